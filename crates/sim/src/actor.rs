@@ -1,35 +1,35 @@
-//! Simulated programs that are not nodes: clients, and masters and workers of other authors.
+//! Simulated programs that are not nodes: clients, and third-party masters and workers.
 
 use mutirao_wire::time::Time;
 use serde_json::Value;
 
-use super::context::{Check, Context};
-use super::network::Arrival;
+use super::context::{InvariantResult, SimContext};
+use super::network::NetworkEvent;
 
-/// A simulated program. It calls machines and sends bytes through the [`Context`], and reports what it is told to its
-/// oracle there.
-pub(super) trait Actor {
-    /// When it acts next if nothing arrives.
+/// A simulated program. It uses the [`SimContext`] to connect to machines, to send bytes, and to report received
+/// answers to its oracle.
+pub(super) trait SimActor {
+    /// When the actor next acts if nothing arrives.
     fn deadline(&self) -> Option<Time>;
 
-    /// Acts, because its deadline has come.
-    fn tick(&mut self, context: &mut Context) -> Check;
+    /// Called when the actor's deadline is reached.
+    fn tick(&mut self, context: &mut SimContext) -> InvariantResult;
 
-    /// Handles what the network delivers.
-    fn arrival(&mut self, arrival: Arrival, context: &mut Context) -> Check;
+    /// Handles a network event.
+    fn on_arrival(&mut self, arrival: NetworkEvent, context: &mut SimContext) -> InvariantResult;
 
-    /// Handles the end of the faults.
-    fn calm(&mut self, context: &mut Context);
+    /// Called when fault injection stops.
+    fn on_faults_stopped(&mut self, context: &mut SimContext);
 
-    /// What it still waits for after the faults, for people. `None` if the world may end.
-    fn missing(&self) -> Option<String> {
+    /// Describes what the actor is still waiting for after faults have stopped. `None` if the run may end.
+    fn waiting_for(&self) -> Option<String> {
         None
     }
 }
 
-/// Takes the first complete line from received bytes; `null` if it is not JSON.
-pub(super) fn take_line(read: &mut Vec<u8>) -> Option<Value> {
-    let end = read.iter().position(|byte| *byte == b'\n')?;
-    let line: Vec<u8> = read.drain(..=end).collect();
+/// Removes the first complete line from the buffer and parses it. Invalid JSON yields `null`.
+pub(super) fn take_line(buffer: &mut Vec<u8>) -> Option<Value> {
+    let end = buffer.iter().position(|byte| *byte == b'\n')?;
+    let line: Vec<u8> = buffer.drain(..=end).collect();
     Some(serde_json::from_slice(&line).unwrap_or(Value::Null))
 }

@@ -1,7 +1,7 @@
 //! The connection of a simulated client, on which it sends one request at a time.
 //!
 //! ```text
-//!   down ─ call ─> dialling ──> up: a request ──> its answer, a pause, the next request
+//!   down ──────> connecting ──> up: a request ──> its answer, a delay, the next request
 //!    ^                │          │ lost, or no answer in time: the request may have been carried out or not
 //!    └────────────────┴──────────┘
 //! ```
@@ -11,169 +11,171 @@ use std::time::Duration;
 use mutirao_wire::time::Time;
 use serde_json::Value;
 
-use super::actor::{Actor, take_line};
-use super::context::{Check, Context};
-use super::network::{Arrival, Conn, Host};
+use super::actor::{SimActor, take_line};
+use super::context::{InvariantResult, SimContext};
+use super::network::{HostId, NetworkEvent, SimConnId};
 
 /// Timeout of a connection attempt.
-const DIAL_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What distinguishes one kind of client from another: its requests, and what it does with the answers.
-pub(super) trait Client {
-    /// What a request is about.
-    type About;
+/// The behaviour of a simulated client: which requests it sends, and how it handles the answers.
+pub(super) trait SimClient {
+    /// Describes the operation that a request performs.
+    type Operation;
 
-    /// The machine that the next request goes to. `connected`: the one to which there is a connection.
-    fn server(&mut self, connected: Option<Host>, context: &mut Context) -> Host;
+    /// Chooses the machine for the next request. `connected` is the machine that the client is connected to, if any.
+    fn choose_server(&mut self, connected: Option<HostId>, context: &mut SimContext) -> HostId;
 
-    /// The next request. `None` if there is nothing to ask at the moment.
-    fn ask(&mut self, context: &mut Context) -> Option<Request<Self::About>>;
+    /// Builds the next request. Returns `None` if the client has nothing to send at the moment.
+    fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<Self::Operation>>;
 
-    /// Handles a line. `asked`: the request that it answers, if it has the ID of the pending one.
-    fn heard(
+    /// Handles a received line. `pending` is the outstanding request, if the line carries its ID.
+    fn on_message(
         &mut self,
         line: &Value,
-        asked: Option<&Asked<Self::About>>,
-        context: &mut Context,
-    ) -> Result<Next, String>;
+        pending: Option<&SentRequest<Self::Operation>>,
+        context: &mut SimContext,
+    ) -> Result<ClientAction, String>;
 
     /// Handles a failed connection, or a request without an answer.
-    fn failed(&mut self, _asked: Option<Asked<Self::About>>) {}
+    fn on_failure(&mut self, _asked: Option<SentRequest<Self::Operation>>) {}
 
-    /// Handles the end of the faults.
-    fn calm(&mut self, context: &mut Context);
+    /// Called when fault injection stops.
+    fn on_faults_stopped(&mut self, context: &mut SimContext);
 
-    /// What it still waits for after the faults, for people.
-    fn missing(&self) -> Option<String>;
+    /// Describes what the client is still waiting for after faults have stopped.
+    fn waiting_for(&self) -> Option<String>;
 }
 
-/// A request.
-pub(super) struct Request<About> {
+/// A request that a client wants to send.
+pub(super) struct ClientRequest<About> {
     pub(super) line: Value,
     /// How long to wait for the answer.
-    pub(super) patience: Duration,
-    pub(super) about: About,
+    pub(super) timeout: Duration,
+    pub(super) operation: About,
 }
 
-/// A request without an answer yet.
-pub(super) struct Asked<About> {
+/// A request that has been sent but not yet answered.
+pub(super) struct SentRequest<About> {
     id: Value,
-    until: Time,
-    pub(super) about: About,
-    pub(super) server: Host,
-    /// When it was sent.
+    deadline: Time,
+    pub(super) operation: About,
+    pub(super) server: HostId,
+    /// When the request was sent.
     pub(super) sent: Time,
 }
 
-/// What a client does after a line.
-pub(super) enum Next {
-    /// It waits on: the line was no answer.
+/// A client's next action after receiving a line.
+pub(super) enum ClientAction {
+    /// Keep waiting, because the line was not the answer.
     Wait,
-    /// It sends the next request at this time.
-    Ask(Time),
-    /// Like `Ask`, but on a new connection.
-    AskAnew(Time),
+    /// Send the next request at this time.
+    SendAt(Time),
+    /// Like `SendAt`, but on a new connection.
+    ReconnectAndSendAt(Time),
 }
 
-enum Line {
+enum ClientConnState {
     Down,
-    Dialling(Conn),
+    Connecting(SimConnId),
     /// Connected. Contains received bytes that are not a complete line yet.
-    Up(Conn, Vec<u8>),
+    Up(SimConnId, Vec<u8>),
 }
 
 /// A client with its connection.
-pub(super) struct Caller<C: Client> {
-    host: Host,
+pub(super) struct ClientActor<C: SimClient> {
+    host: HostId,
     client: C,
-    server: Host,
-    line: Line,
-    asked: Option<Asked<C::About>>,
+    server: HostId,
+    state: ClientConnState,
+    pending: Option<SentRequest<C::Operation>>,
     due: Time,
 }
 
-impl<C: Client> Caller<C> {
-    pub(super) fn new(host: Host, client: C, now: Time) -> Caller<C> {
-        Caller { host, client, server: host, line: Line::Down, asked: None, due: now }
+impl<C: SimClient> ClientActor<C> {
+    pub(super) fn new(host: HostId, client: C, now: Time) -> ClientActor<C> {
+        ClientActor { host, client, server: host, state: ClientConnState::Down, pending: None, due: now }
     }
 
-    fn hang_up(&mut self, context: &mut Context) {
-        if let Line::Up(conn, _) = std::mem::replace(&mut self.line, Line::Down) {
+    fn disconnect(&mut self, context: &mut SimContext) {
+        if let ClientConnState::Up(conn, _) = std::mem::replace(&mut self.state, ClientConnState::Down) {
             context.close(self.host, conn);
         }
-        self.due = self.due.max(context.soon(1, 500));
+        self.due = self.due.max(context.random_time(1, 500));
     }
 
-    fn fail(&mut self, context: &mut Context) {
-        self.hang_up(context);
-        self.client.failed(self.asked.take());
+    fn fail(&mut self, context: &mut SimContext) {
+        self.disconnect(context);
+        self.client.on_failure(self.pending.take());
     }
 
-    fn ask(&mut self, conn: Conn, context: &mut Context) -> Check {
-        let Some(Request { line, patience, about }) = self.client.ask(context) else {
-            self.due = context.soon(10, 2000);
+    fn send_request(&mut self, conn: SimConnId, context: &mut SimContext) -> InvariantResult {
+        let Some(ClientRequest { line, timeout, operation }) = self.client.next_request(context) else {
+            self.due = context.random_time(10, 2000);
             return Ok(());
         };
         let server = self.server;
         let sent = context.now;
-        self.asked = Some(Asked { id: line["ID"].clone(), until: sent + patience, about, server, sent });
+        self.pending = Some(SentRequest { id: line["ID"].clone(), deadline: sent + timeout, operation, server, sent });
         context.send(self.host, conn, format!("{line}\n").into_bytes())
     }
 
-    fn heard(&mut self, line: &Value, context: &mut Context) -> Check {
-        let asked = self.asked.as_ref().filter(|asked| asked.id == line["ID"]);
-        match self.client.heard(line, asked, context)? {
-            Next::Wait => {}
-            Next::Ask(due) => (self.asked, self.due) = (None, due),
-            Next::AskAnew(due) => {
-                self.asked = None;
+    fn on_message(&mut self, line: &Value, context: &mut SimContext) -> InvariantResult {
+        let pending = self.pending.as_ref().filter(|pending| pending.id == line["ID"]);
+        match self.client.on_message(line, pending, context)? {
+            ClientAction::Wait => {}
+            ClientAction::SendAt(due) => (self.pending, self.due) = (None, due),
+            ClientAction::ReconnectAndSendAt(due) => {
+                self.pending = None;
                 self.due = due;
-                self.hang_up(context);
+                self.disconnect(context);
             }
         }
         Ok(())
     }
 }
 
-impl<C: Client> Actor for Caller<C> {
+impl<C: SimClient> SimActor for ClientActor<C> {
     fn deadline(&self) -> Option<Time> {
-        match (&self.line, &self.asked) {
-            (Line::Dialling(_), _) => None,
-            (_, Some(asked)) => Some(asked.until),
+        match (&self.state, &self.pending) {
+            (ClientConnState::Connecting(_), _) => None,
+            (_, Some(pending)) => Some(pending.deadline),
             (_, None) => Some(self.due),
         }
     }
 
-    fn tick(&mut self, context: &mut Context) -> Check {
-        match self.line {
-            Line::Dialling(_) => {}
-            Line::Down => {
-                self.server = self.client.server(None, context);
-                self.line = Line::Dialling(context.call(self.host, self.server, DIAL_WITHIN));
+    fn tick(&mut self, context: &mut SimContext) -> InvariantResult {
+        match self.state {
+            ClientConnState::Connecting(_) => {}
+            ClientConnState::Down => {
+                self.server = self.client.choose_server(None, context);
+                self.state = ClientConnState::Connecting(context.connect(self.host, self.server, CONNECT_TIMEOUT));
             }
-            Line::Up(..) if self.asked.is_some() => self.fail(context),
-            Line::Up(conn, _) => match self.client.server(Some(self.server), context) {
-                server if server == self.server => return self.ask(conn, context),
-                _ => self.hang_up(context),
+            ClientConnState::Up(..) if self.pending.is_some() => self.fail(context),
+            ClientConnState::Up(conn, _) => match self.client.choose_server(Some(self.server), context) {
+                server if server == self.server => return self.send_request(conn, context),
+                _ => self.disconnect(context),
             },
         }
         Ok(())
     }
 
-    fn arrival(&mut self, arrival: Arrival, context: &mut Context) -> Check {
-        match (arrival, &mut self.line) {
-            (Arrival::Connected { conn }, Line::Dialling(mine)) if conn == *mine => {
-                self.line = Line::Up(conn, Vec::new());
+    fn on_arrival(&mut self, arrival: NetworkEvent, context: &mut SimContext) -> InvariantResult {
+        match (arrival, &mut self.state) {
+            (NetworkEvent::Connected { conn }, ClientConnState::Connecting(mine)) if conn == *mine => {
+                self.state = ClientConnState::Up(conn, Vec::new());
                 self.due = context.now;
             }
-            (Arrival::Refused { conn, .. }, Line::Dialling(mine)) if conn == *mine => self.fail(context),
-            (Arrival::Closed { conn }, Line::Up(mine, _)) if conn == *mine => self.fail(context),
-            (Arrival::Bytes { conn, bytes }, Line::Up(mine, read)) if conn == *mine => {
+            (NetworkEvent::Refused { conn, .. }, ClientConnState::Connecting(mine)) if conn == *mine => {
+                self.fail(context)
+            }
+            (NetworkEvent::Closed { conn }, ClientConnState::Up(mine, _)) if conn == *mine => self.fail(context),
+            (NetworkEvent::Bytes { conn, bytes }, ClientConnState::Up(mine, read)) if conn == *mine => {
                 read.extend(bytes);
-                while let Line::Up(_, read) = &mut self.line
+                while let ClientConnState::Up(_, read) = &mut self.state
                     && let Some(line) = take_line(read)
                 {
-                    self.heard(&line, context)?;
+                    self.on_message(&line, context)?;
                 }
             }
             _ => {}
@@ -181,11 +183,11 @@ impl<C: Client> Actor for Caller<C> {
         Ok(())
     }
 
-    fn calm(&mut self, context: &mut Context) {
-        self.client.calm(context);
+    fn on_faults_stopped(&mut self, context: &mut SimContext) {
+        self.client.on_faults_stopped(context);
     }
 
-    fn missing(&self) -> Option<String> {
-        self.client.missing()
+    fn waiting_for(&self) -> Option<String> {
+        self.client.waiting_for()
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   write ─> waiting ─ begin ─> being written ─ end ──> durable, reported
-//!               │                │   ^  └── error: jobs and values are given up, the group's writes are retried
+//!               │                │   ^  └── error: job and value writes are dropped, group writes are retried
 //!               │                └───┘
 //!               └──── crash ─────┴────> lost, except the beginning of the batch being written
 //! ```
@@ -20,42 +20,42 @@ use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, JobStatus, LedgerEntry};
 
-use super::dice::Dice;
+use super::rng::SimRng;
 
-/// Pause before a failed batch of the group is retried.
-const AGAIN: Duration = Duration::from_millis(100);
+/// Delay before a failed batch of the group's log is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A write to one of the logs.
 #[derive(Clone, Debug)]
-pub(super) enum Write {
+pub(super) enum DiskWrite {
     Job(Ticket, JobWrite),
     Group(LogTicket, GroupWrite),
-    /// Each entry with the wall clock of the write.
+    /// Shared value entries, each with the wall-clock time of its write.
     Values(Vec<(Duration, Entry)>),
 }
 
-impl Write {
-    pub(super) fn log(&self) -> Log {
+impl DiskWrite {
+    pub(super) fn log(&self) -> DiskLog {
         match self {
-            Write::Job(..) => Log::Jobs,
-            Write::Group(..) => Log::Group,
-            Write::Values(_) => Log::Values,
+            DiskWrite::Job(..) => DiskLog::Jobs,
+            DiskWrite::Group(..) => DiskLog::Group,
+            DiskWrite::Values(_) => DiskLog::Values,
         }
     }
 
-    /// The report that this write and all before it are durable.
-    fn written(&self) -> CoreInput {
+    /// The input that tells the master that this write and all earlier ones are durable.
+    fn ack(&self) -> CoreInput {
         match self {
-            Write::Job(through, _) => Input::Written { through: *through }.into(),
-            Write::Group(through, _) => Input::GroupWritten { through: *through }.into(),
-            Write::Values(_) => CoreInput::ValuesStored(Ok(())),
+            DiskWrite::Job(through, _) => Input::Written { through: *through }.into(),
+            DiskWrite::Group(through, _) => Input::GroupWritten { through: *through }.into(),
+            DiskWrite::Values(_) => CoreInput::ValuesStored(Ok(())),
         }
     }
 }
 
 /// The logs of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Log {
+pub(super) enum DiskLog {
     Jobs,
     Group,
     Values,
@@ -63,27 +63,27 @@ pub(super) enum Log {
 
 /// The writes of a log that are not durable yet.
 #[derive(Clone, Debug, Default)]
-struct Queue {
-    waiting: VecDeque<Write>,
-    under_way: VecDeque<Write>,
+struct LogWriteQueue {
+    waiting: VecDeque<DiskWrite>,
+    in_flight: VecDeque<DiskWrite>,
     busy: bool,
-    /// Whether the master was told that the group's writes fail.
+    /// Whether the master has been notified that writes to the group's log are failing.
     reported_failing: bool,
 }
 
 /// A stored job.
 #[derive(Clone, Debug)]
-struct Kept {
+struct JobOnDisk {
     spec: JobSpec,
-    put: Time,
+    created_at: Time,
     state: StoredState,
-    changed: Time,
+    changed_at: Time,
 }
 
-/// What was durable on a disk at one moment.
+/// The durable contents of a disk at one moment.
 #[derive(Clone, Debug)]
-pub(super) struct Backup {
-    jobs: SortedMap<JobNumber, Kept>,
+pub(super) struct DiskSnapshot {
+    jobs: SortedMap<JobNumber, JobOnDisk>,
     highest: Option<JobNumber>,
     group: StoredGroup,
     values: Vec<(Duration, Entry)>,
@@ -91,135 +91,149 @@ pub(super) struct Backup {
 
 /// The disk of a machine.
 #[derive(Clone, Debug)]
-pub(super) struct Disk {
-    jobs: SortedMap<JobNumber, Kept>,
-    /// The highest number of a job that was ever stored.
+pub(super) struct SimDisk {
+    jobs: SortedMap<JobNumber, JobOnDisk>,
+    /// The highest job number ever stored.
     highest: Option<JobNumber>,
     group: StoredGroup,
     values: Vec<(Duration, Entry)>,
-    queues: [Queue; 3],
-    /// Until then, most batches fail.
+    queues: [LogWriteQueue; 3],
+    /// Most batches of writes fail until this time.
     pub(super) failing_until: Time,
-    /// Until then, each batch takes this much longer.
+    /// Until the given time, each batch takes the given duration longer.
     pub(super) slow: (Time, Duration),
     /// Deliberate fault: jobs that were reported as durable but are not.
-    lied: SortedSet<JobNumber>,
-    loses_ends: bool,
+    falsely_acked: SortedSet<JobNumber>,
+    loses_outcomes: bool,
     /// Whether the data directory was ever lost.
     pub(super) was_lost: bool,
 }
 
-impl Disk {
-    /// An empty disk. `loses_ends`: a deliberate fault loses stored ends of jobs.
-    pub(super) fn new(loses_ends: bool, dice: &mut Dice) -> Disk {
-        Disk {
+impl SimDisk {
+    /// An empty disk. `loses_outcomes` injects a fault that drops the outcomes of finished jobs.
+    pub(super) fn new(loses_outcomes: bool, rng: &mut SimRng) -> SimDisk {
+        SimDisk {
             jobs: SortedMap::new(),
             highest: None,
-            group: fresh(dice),
+            group: fresh_group(rng),
             values: Vec::new(),
             queues: Default::default(),
             failing_until: Time::ZERO,
             slow: (Time::ZERO, Duration::ZERO),
-            lied: SortedSet::new(),
-            loses_ends,
+            falsely_acked: SortedSet::new(),
+            loses_outcomes,
             was_lost: false,
         }
     }
 
-    /// Takes a write.
-    pub(super) fn take(&mut self, write: Write) {
+    /// Queues a write.
+    pub(super) fn enqueue(&mut self, write: DiskWrite) {
         self.queues[write.log() as usize].waiting.push_back(write);
     }
 
     /// Deliberate fault: reports all waiting writes as durable, although they are not.
-    pub(super) fn lie(&mut self, log: Log) -> Option<CoreInput> {
+    pub(super) fn ack_without_sync(&mut self, log: DiskLog) -> Option<CoreInput> {
         let waiting = &self.queues[log as usize].waiting;
         let jobs = waiting.iter().filter_map(|write| match write {
-            Write::Job(_, write) => Some(write.number()),
-            Write::Group(..) | Write::Values(_) => None,
+            DiskWrite::Job(_, write) => Some(write.number()),
+            DiskWrite::Group(..) | DiskWrite::Values(_) => None,
         });
-        self.lied.extend(jobs);
-        waiting.back().map(Write::written)
+        self.falsely_acked.extend(jobs);
+        waiting.back().map(DiskWrite::ack)
     }
 
     /// Starts a batch, if there is something to write and none is being written. Returns how long it takes.
-    pub(super) fn begin(&mut self, log: Log, sync: Duration, now: Time, dice: &mut Dice) -> Option<Duration> {
+    pub(super) fn begin_batch(
+        &mut self,
+        log: DiskLog,
+        sync: Duration,
+        now: Time,
+        rng: &mut SimRng,
+    ) -> Option<Duration> {
         let queue = &mut self.queues[log as usize];
-        if queue.busy || (queue.waiting.is_empty() && queue.under_way.is_empty()) {
+        if queue.busy || (queue.waiting.is_empty() && queue.in_flight.is_empty()) {
             return None;
         }
         queue.busy = true;
-        if !queue.under_way.is_empty() {
-            return Some(AGAIN);
+        if !queue.in_flight.is_empty() {
+            return Some(RETRY_DELAY);
         }
-        let most = if dice.chance(70) { queue.waiting.len() } else { 1 + dice.pick(queue.waiting.len()) };
-        queue.under_way = queue.waiting.drain(..most).collect();
+        let most = if rng.chance(70) { queue.waiting.len() } else { 1 + rng.pick(queue.waiting.len()) };
+        queue.in_flight = queue.waiting.drain(..most).collect();
         let slow = if now < self.slow.0 { self.slow.1 } else { Duration::ZERO };
-        Some(dice.duration(Duration::ZERO, sync) + slow)
+        Some(rng.duration(Duration::ZERO, sync) + slow)
     }
 
-    /// Ends a batch, successfully or not. Returns the reports for the master, and whether the batch failed.
+    /// Completes the current batch of writes, which may fail. Returns the inputs for the master, and whether the batch
+    /// failed.
     ///
-    /// Invariant: writes fit what is stored.
-    pub(super) fn end(&mut self, log: Log, now: Time, dice: &mut Dice) -> Result<(Vec<CoreInput>, bool), String> {
-        let fails = now < self.failing_until && dice.chance(80);
+    /// Invariant: writes are consistent with the stored state.
+    pub(super) fn finish_batch(
+        &mut self,
+        log: DiskLog,
+        now: Time,
+        rng: &mut SimRng,
+    ) -> Result<(Vec<CoreInput>, bool), String> {
+        let fails = now < self.failing_until && rng.chance(80);
         let queue = &mut self.queues[log as usize];
         queue.busy = false;
         let reason = || "no space left".to_owned();
-        let mut told = Vec::new();
-        if fails && log == Log::Group {
+        let mut reports = Vec::new();
+        if fails && log == DiskLog::Group {
             if !std::mem::replace(&mut queue.reported_failing, true) {
-                told.push(Input::GroupTrouble { reason: Some(reason()) }.into());
+                reports.push(Input::GroupTrouble { reason: Some(reason()) }.into());
             }
-            return Ok((told, true));
+            return Ok((reports, true));
         }
-        let batch = std::mem::take(&mut queue.under_way);
-        if fails && let (Some(Write::Job(from, _)), Some(Write::Job(through, _))) = (batch.front(), batch.back()) {
-            told.push(Input::WriteFailed { from: *from, through: *through, reason: reason() }.into());
-            return Ok((told, true));
+        let batch = std::mem::take(&mut queue.in_flight);
+        if fails
+            && let (Some(DiskWrite::Job(from, _)), Some(DiskWrite::Job(through, _))) = (batch.front(), batch.back())
+        {
+            reports.push(Input::WriteFailed { from: *from, through: *through, reason: reason() }.into());
+            return Ok((reports, true));
         }
-        if fails && log == Log::Values {
+        if fails && log == DiskLog::Values {
             return Ok((vec![CoreInput::ValuesStored(Err(reason()))], true));
         }
         if std::mem::take(&mut queue.reported_failing) {
-            told.push(Input::GroupTrouble { reason: None }.into());
+            reports.push(Input::GroupTrouble { reason: None }.into());
         }
-        told.extend(batch.back().map(Write::written));
+        reports.extend(batch.back().map(DiskWrite::ack));
         batch.into_iter().try_for_each(|write| self.store(write, now))?;
-        Ok((told, false))
+        Ok((reports, false))
     }
 
-    /// Handles a crash: waiting writes are lost, and of the current batch none, the first few or all writes are kept.
-    pub(super) fn crash(&mut self, now: Time, dice: &mut Dice) -> Result<(), String> {
-        self.lied.clear();
-        for Queue { under_way, .. } in std::mem::take(&mut self.queues) {
-            let kept = match dice.pick(3) {
+    /// Simulates a crash. Queued writes are lost, and a random prefix of the batch in flight survives.
+    pub(super) fn crash(&mut self, now: Time, rng: &mut SimRng) -> Result<(), String> {
+        self.falsely_acked.clear();
+        for LogWriteQueue { in_flight, .. } in std::mem::take(&mut self.queues) {
+            let kept = match rng.pick(3) {
                 0 => 0,
-                1 => under_way.len(),
-                _ => dice.pick(under_way.len() + 1),
+                1 => in_flight.len(),
+                _ => rng.pick(in_flight.len() + 1),
             };
-            under_way.into_iter().take(kept).try_for_each(|write| self.store(write, now))?;
+            in_flight.into_iter().take(kept).try_for_each(|write| self.store(write, now))?;
         }
         Ok(())
     }
 
-    /// Ends all errors and delays.
+    /// Stops injecting write errors and delays.
     pub(super) fn heal(&mut self) {
         self.failing_until = Time::ZERO;
         self.slow = (Time::ZERO, Duration::ZERO);
     }
 
-    /// Handles the loss of the data directory.
-    pub(super) fn lose(&mut self, dice: &mut Dice) {
+    /// Simulates the loss of the data directory.
+    pub(super) fn wipe(&mut self, rng: &mut SimRng) {
         self.jobs.clear();
         self.highest = None;
         self.values.clear();
         self.was_lost = true;
-        self.group = fresh(dice);
+        self.group = fresh_group(rng);
     }
 
-    pub(super) fn back_up(&self) -> Backup {
-        Backup {
+    pub(super) fn back_up(&self) -> DiskSnapshot {
+        DiskSnapshot {
             jobs: self.jobs.clone(),
             highest: self.highest,
             group: self.group.clone(),
@@ -228,8 +242,8 @@ impl Disk {
     }
 
     /// Replaces the data directory with an older copy.
-    pub(super) fn restore(&mut self, backup: Backup) {
-        Backup { jobs: self.jobs, highest: self.highest, group: self.group, values: self.values } = backup;
+    pub(super) fn restore(&mut self, backup: DiskSnapshot) {
+        DiskSnapshot { jobs: self.jobs, highest: self.highest, group: self.group, values: self.values } = backup;
         self.was_lost = true;
     }
 
@@ -237,44 +251,44 @@ impl Disk {
         self.highest
     }
 
-    /// The jobs that a master finds when it starts.
+    /// The jobs that the master loads at start-up.
     pub(super) fn stored_jobs(&self, now: Time) -> Vec<StoredJob> {
-        let stored = |(number, kept): (&JobNumber, &Kept)| StoredJob {
+        let stored = |(number, kept): (&JobNumber, &JobOnDisk)| StoredJob {
             number: *number,
             spec: kept.spec.clone(),
             state: kept.state.clone(),
-            age: now.since(kept.put),
-            state_age: now.since(kept.changed),
+            age: now.since(kept.created_at),
+            state_age: now.since(kept.changed_at),
         };
         self.jobs.iter().map(stored).collect()
     }
 
-    /// The state of the group that a master finds when it starts.
+    /// The consensus state that the master loads at start-up.
     pub(super) fn stored_group(&self) -> &StoredGroup {
         &self.group
     }
 
-    /// The shared values that a master finds when it starts.
+    /// The shared values that the master loads at start-up.
     pub(super) fn stored_values(&self) -> Vec<(Duration, Entry)> {
         self.values.clone()
     }
 
     /// Whether this job is durable, or was reported as such.
-    pub(super) fn has(&self, number: JobNumber) -> bool {
-        self.jobs.contains_key(&number) || self.lied.contains(&number)
+    pub(super) fn has_job(&self, number: JobNumber) -> bool {
+        self.jobs.contains_key(&number) || self.falsely_acked.contains(&number)
     }
 
-    /// Whether no writes of jobs are left.
-    pub(super) fn has_written_jobs(&self) -> bool {
-        let queue = &self.queues[Log::Jobs as usize];
+    /// Whether no job writes are queued or in flight.
+    pub(super) fn is_job_log_flushed(&self) -> bool {
+        let queue = &self.queues[DiskLog::Jobs as usize];
         !queue.busy && queue.waiting.is_empty()
     }
 
-    fn store(&mut self, write: Write, now: Time) -> Result<(), String> {
+    fn store(&mut self, write: DiskWrite, now: Time) -> Result<(), String> {
         match write {
-            Write::Job(_, write) => self.store_job(write, now),
-            Write::Group(ticket, write) => self.store_group(ticket, write),
-            Write::Values(entries) => {
+            DiskWrite::Job(_, write) => self.store_job(write, now),
+            DiskWrite::Group(ticket, write) => self.store_group(ticket, write),
+            DiskWrite::Values(entries) => {
                 self.values.extend(entries);
                 Ok(())
             }
@@ -285,15 +299,15 @@ impl Disk {
     fn store_group(&mut self, ticket: LogTicket, write: GroupWrite) -> Result<(), String> {
         let text = format!("{write:?}");
         if let GroupWrite::Append(entries) = &write
-            && let Some(entry) = entries.iter().find(|entry| !is_read_back(entry))
+            && let Some(entry) = entries.iter().find(|entry| !round_trips(entry))
         {
             return Err(format!("write {}: reading it back gives another entry than {entry:?}", ticket.0));
         }
         self.group.apply(write).map_err(|why| format!("write {} does not fit what is stored: {why}: {text}", ticket.0))
     }
 
-    /// Invariants: job numbers grow, states belong to stored jobs, and an end replaces another one only if one of
-    /// them is BURIED, or a NOK job was kicked in between.
+    /// Invariants: job numbers increase, states belong to stored jobs, and one outcome replaces another only if one of
+    /// them is BURIED, or a NOK job was retried in between.
     fn store_job(&mut self, write: JobWrite, now: Time) -> Result<(), String> {
         match write {
             JobWrite::Put { number, spec } => {
@@ -302,11 +316,12 @@ impl Disk {
                 }
                 let state = StoredState::Open { attempt: 0, spared: 0 };
                 self.highest = Some(number);
-                self.jobs.insert(number, Kept { spec, put: now, state, changed: now });
+                self.jobs.insert(number, JobOnDisk { spec, created_at: now, state, changed_at: now });
             }
             JobWrite::State { number, state } => {
                 let Some(kept) = self.jobs.get_mut(&number) else {
-                    // A reservation follows its job at once, and the store leaves it out if the job was not stored.
+                    // The reservation of the first attempt is written right after the job. The store skips it if
+                    // writing the job failed.
                     if matches!(state, StoredState::Begun { attempt: 1, .. }) && self.failing_until > Time::ZERO {
                         return Ok(());
                     }
@@ -323,14 +338,14 @@ impl Disk {
                 let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
                 let buried = [was, is].contains(&Some(JobStatus::Buried));
                 let kicked = was == Some(JobStatus::Nok) && is.is_none();
-                // Masters that were cut off from each other may both have ended a job.
+                // During a partition, two masters may both have finished a replicated job.
                 let is_copied = kept.spec.key.as_ref().is_some_and(|key| key.contains("COPIES"));
                 if was.is_some() && kept.state != state && !buried && !kicked && !unseen && !is_copied {
                     return Err(format!("{number:?} ended twice: as {:?}, then as {state:?}", kept.state));
                 }
-                if !(self.loses_ends && is.is_some()) {
+                if !(self.loses_outcomes && is.is_some()) {
                     kept.state = state;
-                    kept.changed = now;
+                    kept.changed_at = now;
                 }
             }
             JobWrite::Remove { number } => {
@@ -341,14 +356,14 @@ impl Disk {
     }
 }
 
-fn is_read_back(entry: &LedgerEntry) -> bool {
+fn round_trips(entry: &LedgerEntry) -> bool {
     let mut text = String::new();
     entry.to_json(&mut text);
     LedgerEntry::from_json(&text).is_ok_and(|read| read == *entry)
 }
 
-/// A new data directory.
-fn fresh(dice: &mut Dice) -> StoredGroup {
-    let text = format!("{:016x}", dice.next());
+/// The consensus state of a new data directory.
+fn fresh_group(rng: &mut SimRng) -> StoredGroup {
+    let text = format!("{:016x}", rng.next());
     StoredGroup::fresh(GroupId::new(text).expect("hexadecimal digits"))
 }

@@ -1,12 +1,13 @@
-//! Drains: an operator drains and resumes workers and masters at any master, in half of the worlds with all kinds of
-//! faults, except those of registries and apps. After the faults it resumes them all, so every job must still end and
-//! every worker must come home.
+//! Drains: an operator drains and resumes workers and masters through any master. This happens in half of the worlds
+//! that have all kinds of faults, except registry and app worlds. After the faults the operator resumes all nodes, so
+//! every job must still finish and every worker must return to its home master.
 //!
-//! From the time that a master has acknowledged a drain as stored until somebody asks any master to resume that node,
-//! these laws hold, also after a restart:
+//! From the time a master acknowledges that a drain is stored until any master is asked to resume that node, these
+//! invariants hold, even across restarts:
 //!
 //! 1. **A drained worker gets no new attempt** from that master.
-//! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores copies for others.
+//! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores replicas for other
+//!    masters.
 
 use std::time::Duration;
 
@@ -16,82 +17,89 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ControlAction, ControlAnswer};
 use serde_json::{Value, json};
 
-use super::client::{Asked, Client, Next, Request};
-use super::context::{Check, Context};
-use super::host::Observation;
+use super::client::{ClientAction, ClientRequest, SentRequest, SimClient};
+use super::context::{InvariantResult, SimContext};
+use super::host::NodeObservation;
 use super::machine::master_of;
-use super::network::Host;
-use super::oracle::{Oracle, View};
-use super::plan::{Plan, Program};
+use super::network::HostId;
+use super::oracle::{Oracle, WorldView};
+use super::plan::{Plan, SimProgram};
 
-/// Versions count milliseconds. Within this time, a resume at one master may beat a later drain at another.
-const SAME_TIME: Duration = Duration::from_millis(2);
+/// Versions have millisecond resolution, so within this time a resume at one master may override a later drain at
+/// another.
+const VERSION_RESOLUTION: Duration = Duration::from_millis(2);
 
-/// The first id of the node on a machine, if that is a native master or any worker.
-fn node_id(host: Host, plan: &Plan) -> Option<String> {
+/// The initial id of the node on a machine. `None` unless the machine runs a native master or a worker.
+fn node_id(host: HostId, plan: &Plan) -> Option<String> {
     match plan.programs[host] {
-        Program::Master { .. } => Some(format!("master-{host}")),
-        Program::Worker { .. } => Some(format!("worker-{host}")),
-        Program::ForeignWorker { .. } => Some(format!("FOREIGN_{host}")),
+        SimProgram::Master { .. } => Some(format!("master-{host}")),
+        SimProgram::Worker { .. } => Some(format!("worker-{host}")),
+        SimProgram::ThirdPartyWorker { .. } => Some(format!("FOREIGN_{host}")),
         _ => None,
     }
 }
 
-/// Checks the laws.
+/// Checks the invariants of drains.
 #[derive(Default)]
-pub(super) struct Drains {
-    /// When each master received the last request on each link, if that is a drain. A link has one request at a time.
-    asked: SortedMap<(Host, LinkId), Time>,
-    /// When any master last received a resume of a node.
+pub(super) struct DrainOracle {
+    /// For each master and link whose latest request is a drain: when it was received. A link carries one request at a
+    /// time.
+    requested_at: SortedMap<(HostId, LinkId), Time>,
+    /// For each node, when any master last received a request to resume it.
     resumed: SortedMap<String, Time>,
-    /// The drains for which the laws hold now, each with its master.
-    binding: SortedSet<(Host, String)>,
-    /// Whether the write has succeeded to which the master reacts. `None`: it reacts to something else.
+    /// The drains to which the invariants currently apply, each with its master.
+    confirmed: SortedSet<(HostId, String)>,
+    /// Whether the write that the master is reacting to has succeeded. `None` if it is reacting to something else.
     is_written: Option<bool>,
-    /// The attempts that were sent. A master may send one again when its worker reconnects.
+    /// The attempts that have been assigned. A master may resend an assignment when its worker reconnects.
     sent: SortedSet<Attempt>,
 }
 
-impl Drains {
-    /// Whether this answer, if it is to a drain, promises that the drain lasts. The drain of a stranger's guest is
-    /// answered without a write, and does not last. A master is nobody's guest.
-    fn is_promise(&self, answer: &ControlAnswer, plan: &Plan) -> bool {
+impl DrainOracle {
+    /// Whether this answer to a drain request guarantees that the drain is durable. The drain of a worker borrowed from
+    /// a third-party master is answered without a write, and is not durable. That exception never applies to masters.
+    fn is_durable_ack(&self, answer: &ControlAnswer, plan: &Plan) -> bool {
         let is_master = master_of(answer.worker.as_str()).is_some_and(|master| master < plan.masters);
         self.is_written.unwrap_or(is_master)
     }
 
-    fn observe(&mut self, host: Host, observation: &Observation, see: &View<'_>) -> Check {
-        // With its disk, a master loses its drains and perhaps its id.
-        let remembers = !see.machines[host].disk.was_lost;
-        let is_drained =
-            |node: Host| remembers && node_id(node, see.plan).is_some_and(|id| self.binding.contains(&(host, id)));
-        if matches!(observation, Observation::Received { .. }) {
+    fn observe(&mut self, host: HostId, observation: &NodeObservation, world: &WorldView<'_>) -> InvariantResult {
+        // A master that loses its disk also loses its drains, and perhaps its id.
+        let remembers = !world.machines[host].disk.was_lost;
+        let is_drained = |node: HostId| {
+            remembers && node_id(node, world.plan).is_some_and(|id| self.confirmed.contains(&(host, id)))
+        };
+        if matches!(observation, NodeObservation::Received { .. }) {
             self.is_written = None;
         }
         match observation {
-            Observation::ValuesStored { is_ok } => self.is_written = Some(*is_ok),
-            Observation::Sent { to, body: Body::Job(order), .. } => {
+            NodeObservation::ValuesStored { is_ok } => self.is_written = Some(*is_ok),
+            NodeObservation::Sent { to, body: Body::Job(order), .. } => {
                 if is_drained(*to) && !self.sent.contains(&order.attempt) {
                     return Err(format!("master {host} sends {:?} to the drained worker {to}", order.attempt));
                 }
                 self.sent.insert(order.attempt.clone());
             }
-            Observation::NewJob if is_drained(host) => return Err(format!("the drained master {host} accepts a job")),
-            Observation::Received { link, body: Body::Control(control), .. } => {
+            NodeObservation::NewJob if is_drained(host) => {
+                return Err(format!("the drained master {host} accepts a job"));
+            }
+            NodeObservation::Received { link, body: Body::Control(control), .. } => {
                 let node = control.worker.to_string();
-                self.asked.remove(&(host, *link));
+                self.requested_at.remove(&(host, *link));
                 if control.action == ControlAction::Drain {
-                    self.asked.insert((host, *link), see.now);
+                    self.requested_at.insert((host, *link), world.now);
                 } else if control.action == ControlAction::Resume {
-                    self.binding.retain(|(_, drained)| *drained != node);
-                    self.resumed.insert(node, see.now);
+                    self.confirmed.retain(|(_, drained)| *drained != node);
+                    self.resumed.insert(node, world.now);
                 }
             }
-            Observation::Sent { link, body: Body::ControlAnswer(answer), .. } if self.is_promise(answer, see.plan) => {
+            NodeObservation::Sent { link, body: Body::ControlAnswer(answer), .. }
+                if self.is_durable_ack(answer, world.plan) =>
+            {
                 let drain = (host, answer.worker.to_string());
-                let resumed = self.resumed.get(&drain.1).map_or(Time::ZERO, |at| *at + SAME_TIME);
-                if self.asked.get(&(host, *link)).is_some_and(|asked| *asked > resumed) {
-                    self.binding.insert(drain);
+                let resumed = self.resumed.get(&drain.1).map_or(Time::ZERO, |at| *at + VERSION_RESOLUTION);
+                if self.requested_at.get(&(host, *link)).is_some_and(|asked| *asked > resumed) {
+                    self.confirmed.insert(drain);
                 }
             }
             _ => {}
@@ -100,85 +108,92 @@ impl Drains {
     }
 }
 
-impl Oracle for Drains {
-    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
+impl Oracle for DrainOracle {
+    fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
         self.is_written = None;
-        observations.iter().try_for_each(|observation| self.observe(host, observation, see))
+        observations.iter().try_for_each(|observation| self.observe(host, observation, world))
     }
 }
 
-/// Drains, resumes and checks nodes all through the faults, and then resumes them at every master.
+/// An operator client that drains, resumes and checks nodes while faults are injected, and afterwards resumes them at
+/// every master.
 #[derive(Default)]
-pub(super) struct Drainer {
-    asked: u64,
-    /// The nodes that it has ever tried to drain.
-    touched: SortedSet<String>,
-    /// After the faults: the masters and nodes that are left of the current round of resumes.
-    round: Option<Vec<(Host, String)>>,
-    /// Whether the current round has found a drain.
-    has_found: bool,
-    /// Whether a whole round has found none.
+pub(super) struct DrainClient {
+    request_count: u64,
+    /// The nodes that this client has ever tried to drain.
+    drained_nodes: SortedSet<String>,
+    /// After the faults: the (master, node) pairs that remain in the current round of resume requests.
+    round: Option<Vec<(HostId, String)>>,
+    /// Whether the current round has found a node that was still drained.
+    found_drain: bool,
+    /// Whether a whole round has found no drained node.
     is_done: bool,
 }
 
-impl Drainer {
+impl DrainClient {
     fn begin_round(&mut self, masters: usize) {
-        let at = |master| self.touched.iter().map(move |node| (master, node.clone()));
+        let at = |master| self.drained_nodes.iter().map(move |node| (master, node.clone()));
         self.round = Some((0..masters).flat_map(at).collect());
-        self.has_found = false;
+        self.found_drain = false;
     }
 }
 
-impl Client for Drainer {
-    /// Whether the request belongs to a round.
-    type About = bool;
+impl SimClient for DrainClient {
+    /// Whether the request is part of a final round of resume requests.
+    type Operation = bool;
 
-    fn server(&mut self, connected: Option<Host>, context: &mut Context) -> Host {
+    fn choose_server(&mut self, connected: Option<HostId>, context: &mut SimContext) -> HostId {
         match (self.round.as_ref().and_then(|round| round.last()), connected) {
             (Some((master, _)), _) => *master,
-            (None, Some(master)) if context.dice.chance(70) => master,
-            (None, _) => context.dice.pick(context.plan.masters),
+            (None, Some(master)) if context.rng.chance(70) => master,
+            (None, _) => context.rng.pick(context.plan.masters),
         }
     }
 
-    fn ask(&mut self, context: &mut Context) -> Option<Request<bool>> {
-        let Context { plan, dice, .. } = context;
+    fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<bool>> {
+        let SimContext { plan, rng, .. } = context;
         let (action, node) = match &self.round {
             Some(round) => ("RESUME", round.last()?.1.clone()),
             None => {
-                let node = node_id(dice.pick(plan.programs.len()), plan)?;
-                self.touched.insert(node.clone());
-                (dice.one_of(&["DRAIN", "RESUME", "RESUME", "CHECK"]), node)
+                let node = node_id(rng.pick(plan.programs.len()), plan)?;
+                self.drained_nodes.insert(node.clone());
+                (rng.one_of(&["DRAIN", "RESUME", "RESUME", "CHECK"]), node)
             }
         };
-        self.asked += 1;
-        let line = json!({ "TASK": "CONTROL", "ACTION": action, "WORKER_UUID": node, "ID": self.asked.to_string() });
-        Some(Request { line, patience: Duration::from_secs(5), about: self.round.is_some() })
+        self.request_count += 1;
+        let line =
+            json!({ "TASK": "CONTROL", "ACTION": action, "WORKER_UUID": node, "ID": self.request_count.to_string() });
+        Some(ClientRequest { line, timeout: Duration::from_secs(5), operation: self.round.is_some() })
     }
 
-    fn heard(&mut self, answer: &Value, asked: Option<&Asked<bool>>, context: &mut Context) -> Result<Next, String> {
-        let Some(asked) = asked else { return Ok(Next::Wait) };
-        let Some(round) = self.round.as_mut().filter(|_| asked.about) else {
-            let pause = context.dice.duration(Duration::ZERO, context.plan.interval * 2);
-            return Ok(Next::Ask(context.now + pause));
+    fn on_message(
+        &mut self,
+        answer: &Value,
+        asked: Option<&SentRequest<bool>>,
+        context: &mut SimContext,
+    ) -> Result<ClientAction, String> {
+        let Some(asked) = asked else { return Ok(ClientAction::Wait) };
+        let Some(round) = self.round.as_mut().filter(|_| asked.operation) else {
+            let pause = context.rng.duration(Duration::ZERO, context.plan.interval * 2);
+            return Ok(ClientAction::SendAt(context.now + pause));
         };
         round.pop();
-        self.has_found |= !matches!(answer["ERROR"].as_str(), Some("WRONG_STATE" | "NOT_FOUND"));
+        self.found_drain |= !matches!(answer["ERROR"].as_str(), Some("WRONG_STATE" | "NOT_FOUND"));
         if !round.is_empty() {
-            return Ok(Next::Ask(context.now));
+            return Ok(ClientAction::SendAt(context.now));
         }
-        // The rounds go on, because a drain from the time of the faults may still arrive.
-        self.is_done = !self.has_found;
+        // Keep running rounds, because a drain request sent during the faults may still arrive.
+        self.is_done = !self.found_drain;
         self.begin_round(context.plan.masters);
-        Ok(Next::Ask(context.now + if self.is_done { Duration::from_secs(10) } else { Duration::ZERO }))
+        Ok(ClientAction::SendAt(context.now + if self.is_done { Duration::from_secs(10) } else { Duration::ZERO }))
     }
 
-    fn calm(&mut self, context: &mut Context) {
-        self.is_done = self.touched.is_empty();
+    fn on_faults_stopped(&mut self, context: &mut SimContext) {
+        self.is_done = self.drained_nodes.is_empty();
         self.begin_round(context.plan.masters);
     }
 
-    fn missing(&self) -> Option<String> {
+    fn waiting_for(&self) -> Option<String> {
         (!self.is_done).then(|| "not every node is resumed".to_owned())
     }
 }

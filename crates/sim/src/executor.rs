@@ -1,4 +1,4 @@
-//! A simulated executor: runs take some time, and succeed or fail.
+//! A simulated job executor for workers. Each run takes a random time, and then succeeds or fails.
 
 use std::time::Duration;
 
@@ -7,28 +7,28 @@ use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::course::Range;
 use mutirao_wire::{Attempt, Json};
 
-use super::dice::Dice;
 use super::jobs::JobPlan;
+use super::rng::SimRng;
 
-/// The longest time until a stopped run ends. A real one is asked to end, and killed after two seconds.
-const STOPPING: Duration = Duration::from_secs(2);
+/// The maximum time that a run takes to stop. A real process is asked to exit, and killed after two seconds.
+const MAX_STOP_TIME: Duration = Duration::from_secs(2);
 
-/// A run.
+/// A run on the simulated executor.
 #[derive(Clone, Debug)]
-struct Running {
-    /// The job and attempt. `None` for tasks of masters of other authors.
+struct SimRun {
+    /// The job and attempt. `None` for tasks from third-party masters.
     attempt: Option<Attempt>,
-    /// The result that it computes.
-    made: Made,
-    /// `None` if it has ended.
+    /// The result that the run computes.
+    computed: ComputedResult,
+    /// The outcome that the run will have. `None` once it has ended.
     outcome: Option<Outcome>,
     stopped: bool,
 }
 
-/// A result that was really computed.
+/// Identifies a result that a worker actually computed, so that oracles can detect invented results.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Made {
-    /// A unique number.
+pub(super) struct ComputedResult {
+    /// A serial number that is unique to this result.
     pub(super) serial: u64,
     /// The key of the job.
     pub(super) key: String,
@@ -36,50 +36,55 @@ pub(super) struct Made {
 
 /// The executor of a worker.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Executor {
-    runs: SortedMap<RunId, Running>,
+pub(super) struct SimExecutor {
+    runs: SortedMap<RunId, SimRun>,
 }
 
-impl Executor {
-    /// Starts a run that will compute `made`. Returns how long it takes, which `MICROS` in its PARAMS may set.
-    pub(super) fn start(&mut self, run: &Run, made: Made, plan: &JobPlan, dice: &mut Dice) -> Duration {
+impl SimExecutor {
+    /// Starts a run that will produce `computed`. Returns its duration, which is random unless its PARAMS contain
+    /// `MICROS`.
+    pub(super) fn start(&mut self, run: &Run, computed: ComputedResult, plan: &JobPlan, rng: &mut SimRng) -> Duration {
         let result = Json::of(&match Range::of(&run.params.value()) {
             Ok(range) => serde_json::json!({ "sum": range.sum() }),
-            Err(_) => serde_json::json!({ "SERIAL": made.serial, "KEY": &made.key }),
+            Err(_) => serde_json::json!({ "SERIAL": computed.serial, "KEY": &computed.key }),
         });
-        let mut takes = dice.duration(plan.run_least, plan.run_most);
-        if plan.short > 0 && dice.chance(plan.short) {
-            takes /= 50;
+        let mut duration = rng.duration(plan.min_run, plan.max_run);
+        if plan.short_percent > 0 && rng.chance(plan.short_percent) {
+            duration /= 50;
         }
-        let takes = run.params.value()["MICROS"].as_u64().map_or(takes, Duration::from_micros);
-        let outcome = if takes > run.timeout {
+        let duration = run.params.value()["MICROS"].as_u64().map_or(duration, Duration::from_micros);
+        let outcome = if duration > run.timeout {
             Outcome::Failed { detail: "its time is up".to_owned(), result: None, retry: true }
-        } else if !dice.chance(plan.failing) {
+        } else if !rng.chance(plan.failure_percent) {
             Outcome::Ok(result)
         } else {
-            let retry = dice.chance(80);
-            Outcome::Failed { detail: format!("failed, {}", made.serial), result: (!retry).then_some(result), retry }
+            let retry = rng.chance(80);
+            Outcome::Failed {
+                detail: format!("failed, {}", computed.serial),
+                result: (!retry).then_some(result),
+                retry,
+            }
         };
-        let running = Running { attempt: run.attempt.clone(), made, outcome: Some(outcome), stopped: false };
+        let running = SimRun { attempt: run.attempt.clone(), computed, outcome: Some(outcome), stopped: false };
         self.runs.insert(run.run, running);
-        takes.min(run.timeout)
+        duration.min(run.timeout)
     }
 
     /// Stops a run. Returns how long that takes at most.
-    pub(super) fn stop(&mut self, run: RunId, dice: &mut Dice) -> Option<Duration> {
+    pub(super) fn stop(&mut self, run: RunId, rng: &mut SimRng) -> Option<Duration> {
         let running = self.runs.get_mut(&run).filter(|running| running.outcome.is_some())?;
         running.stopped = true;
-        if !dice.chance(20) {
+        if !rng.chance(20) {
             let detail = "it was stopped".to_owned();
             running.outcome = Some(Outcome::Failed { detail, result: None, retry: true });
         }
-        Some(dice.duration(Duration::ZERO, STOPPING))
+        Some(rng.duration(Duration::ZERO, MAX_STOP_TIME))
     }
 
-    /// Ends a run, unless it has ended already. Returns its outcome and what it has computed.
-    pub(super) fn end(&mut self, run: RunId) -> Option<(Outcome, Made)> {
+    /// Finishes a run, and returns its outcome and computed result. Returns `None` if it has already finished.
+    pub(super) fn finish(&mut self, run: RunId) -> Option<(Outcome, ComputedResult)> {
         let running = self.runs.get_mut(&run)?;
-        running.outcome.take().map(|outcome| (outcome, running.made.clone()))
+        running.outcome.take().map(|outcome| (outcome, running.computed.clone()))
     }
 
     /// Kills all runs.
@@ -97,9 +102,9 @@ impl Executor {
         self.runs.get(&run).filter(|running| running.outcome.is_some()).map(|running| running.stopped)
     }
 
-    /// The attempts that run and were not told to stop. `None` for tasks of masters of other authors.
-    pub(super) fn unstopped(&self) -> impl Iterator<Item = Option<&Attempt>> {
-        let unstopped = |running: &&Running| running.outcome.is_some() && !running.stopped;
+    /// The attempts that are running and were not told to stop. `None` for tasks from third-party masters.
+    pub(super) fn active_attempts(&self) -> impl Iterator<Item = Option<&Attempt>> {
+        let unstopped = |running: &&SimRun| running.outcome.is_some() && !running.stopped;
         self.runs.values().filter(unstopped).map(|running| running.attempt.as_ref())
     }
 }

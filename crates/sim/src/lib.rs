@@ -10,24 +10,25 @@
 //! perhaps the beginning of the batch that is being written. They also reject writes for a while, or are slow. A run
 //! has two phases:
 //!
-//! 1. **Safety**: faults happen. After every step the oracles check each node against what was sent and received.
-//! 2. **Liveness**: all faults end. Soon everything must recover.
+//! 1. **Safety**: faults are injected. After every step, the oracles check each node against the messages it has sent
+//!    and received.
+//! 2. **Liveness**: fault injection stops, and the cluster must recover within a time limit.
 //!
-//! There is one world for all subjects; see [`Kind`]. A subject consists of three parts:
+//! All scenarios share one implementation of the world; see [`Kind`]. A scenario consists of three parts:
 //!
 //! | part | examples |
 //! |---|---|
-//! | a function that draws a [`Plan`]: machines, parameters and faults | `jobs::farm`, `agreement::plan` |
-//! | actors that are not nodes, such as clients | `client::Client`, `actor::Actor` |
-//! | an `oracle::Oracle`, which checks the invariants | `registry::Registry`, `jobs::Jobs` |
+//! | a function that generates a random [`Plan`]: machines, parameters and faults | `jobs::farm`, `agreement::plan` |
+//! | actors that are not nodes, such as clients | `client::SimClient`, `actor::SimActor` |
+//! | an `oracle::Oracle`, which checks the invariants | `registry::RegistryOracle`, `jobs::JobsOracle` |
 //!
-//! Gossip, shared values and drains have no kind of their own. They run beside the other subjects, with the laws of
-//! `membership`, `values` and `drains`. So do lent `slots`, which also have some worlds of loans to themselves.
-//! Half of those add `needs`.
-//! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole
-//! nodes, and `help` compares a batch among broken helpers with the same batch alone.
+//! Gossip, shared values and drains have no kind of their own. They run alongside the other scenarios, and their
+//! invariants are in `membership`, `values` and `drains`. The same goes for lent `slots`, to which some loan worlds are
+//! also dedicated. Half of those worlds add `needs`. The module `gossip` runs the gossip state machine without a node,
+//! to measure large clusters. `scale` measures lending with whole nodes, and `faulty_lenders` compares a batch that
+//! borrows from broken lenders with the same batch run alone.
 //!
-//! `outages` checks what a lab promises to long jobs.
+//! `outages` checks a lab's guarantees for long-running jobs.
 //!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 
@@ -37,17 +38,15 @@ mod apps;
 mod client;
 mod clock;
 mod context;
-mod copies;
-mod dice;
 mod disk;
 mod drains;
 mod executor;
 mod faults;
-mod foreign;
-pub mod gossip;
 #[cfg(test)]
-mod help;
+mod faulty_lenders;
+pub mod gossip;
 mod host;
+mod injected_faults;
 mod jobs;
 mod loans;
 mod machine;
@@ -58,14 +57,16 @@ mod oracle;
 #[cfg(test)]
 mod outages;
 mod plan;
-mod planted;
 mod plot;
 mod registry;
+mod replication;
+mod rng;
 pub mod scale;
 pub mod scenario;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod third_party;
 mod values;
 mod world;
 
@@ -73,27 +74,27 @@ use std::ops::AddAssign;
 use std::time::{Duration, Instant};
 
 pub use host::TARGET as LOG_TARGET;
+pub use injected_faults::Planted;
+/// The deliberate bugs that can be injected into a consensus simulation to test its oracle.
+pub use injected_faults::Planted as PlantedInGroup;
 pub use plan::Plan;
-pub use planted::Planted;
-/// The deliberate faults for group worlds.
-pub use planted::Planted as PlantedInGroup;
 
 /// The kinds of simulated worlds, and what each one checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// Masters that send each other heartbeats: are their registries correct?
+    /// Masters exchange heartbeats. Checks that their peer registries are correct.
     Registry,
-    /// Masters with workers and clients: does every accepted job end properly?
+    /// Masters with workers and clients. Checks that every accepted job finishes correctly.
     Farm,
-    /// One master and two workers whose connections are cut for less than the timeout: is no job started twice?
+    /// One master and two workers, with network outages shorter than the timeout. Checks that no job starts twice.
     Cuts,
-    /// Masters that agree: are leaders, settings and leases consistent?
+    /// Masters form a consensus group. Checks that leaders, settings and leases are consistent.
     Group,
-    /// Masters that lend workers and slots to each other: are jobs, workers and loans consistent?
+    /// Masters lend workers and slots to each other. Checks that jobs, workers and loans are consistent.
     Loans,
-    /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
+    /// Masters replicate each other's jobs and lose their disks. Checks that no job is lost or repeated.
     Copies,
-    /// Masters that keep an app running on workers: are missing instances replaced in time, and none doubled?
+    /// Masters keep an app running on workers. Checks that missing instances are replaced in time and never duplicated.
     Fleet,
 }
 
@@ -102,7 +103,7 @@ impl Kind {
     pub const ALL: [Kind; 7] =
         [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
 
-    /// The name on the command line.
+    /// The name of this kind on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Kind::Registry => "registry",
@@ -127,9 +128,9 @@ pub struct Tally {
     pub faults: u64,
     /// Crashed processes.
     pub crashes: u64,
-    /// TIMEOUT events in registry worlds, all of them justified.
+    /// TIMEOUT events in registry simulations. The oracle has verified each of them.
     pub timeouts: u64,
-    /// Accepted jobs, all of which have ended.
+    /// Accepted jobs, all of which have finished.
     pub jobs: u64,
     /// Attempts that native workers started.
     pub attempts: u64,
@@ -143,11 +144,11 @@ pub struct Tally {
     pub leaders: u64,
     /// Loans of workers, or of their slots.
     pub loans: u64,
-    /// Loans to or from simulated programs of other authors. Included in `loans`.
+    /// Loans to or from simulated third-party programs. Included in `loans`.
     pub strange: u64,
     /// Adopted workers.
     pub adopted: u64,
-    /// Worlds that ran long enough to check that saturated borrowers share workers fairly.
+    /// Simulations that ran long enough to check that saturated borrowers share workers fairly.
     pub feasts: u64,
     /// Settings and leases that a group agreed on.
     pub agreed: u64,
@@ -173,7 +174,7 @@ pub struct Report {
     pub kind: Kind,
     /// The seed of the run.
     pub seed: u64,
-    /// What happened.
+    /// The counters of the run.
     pub tally: Tally,
     /// Hash of everything that every node did.
     pub trace: u64,
@@ -187,7 +188,7 @@ pub struct Failure {
     pub kind: Kind,
     /// The seed of the run.
     pub seed: u64,
-    /// The step in which it was found.
+    /// The step in which the violation was found.
     pub step: u64,
     /// Virtual microseconds since the start.
     pub at_us: u64,
@@ -196,9 +197,9 @@ pub struct Failure {
 }
 
 /// Prints the seed if a run panics. Nodes of debug builds panic when an internal check fails.
-struct Seed(Kind, u64);
+struct SeedPrinter(Kind, u64);
 
-impl Drop for Seed {
+impl Drop for SeedPrinter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{} world, seed {}: it panicked; {}", self.0.as_str(), self.1, replay(self.0, self.1));
@@ -210,31 +211,30 @@ fn replay(kind: Kind, seed: u64) -> String {
     format!("replay: node tool simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
 }
 
-/// Runs the world of one seed to its end.
+/// Runs the simulation for one seed to completion.
 pub fn run(kind: Kind, seed: u64) -> Result<Report, Failure> {
-    let _seed = Seed(kind, seed);
+    let _seed = SeedPrinter(kind, seed);
     world::World::new(Plan::of(kind, seed, Planted::Nothing)).run()
 }
 
-/// Runs a world with a deliberate fault that violates an invariant. If no failure is reported, the oracle does not
-/// work.
-pub fn run_planted(seed: u64, planted: Planted) -> Result<Report, Failure> {
-    world::World::new(Plan::of(planted.kind(), seed, planted)).run()
+/// Runs a simulation with an injected bug that violates an invariant. If no failure is reported, the oracle is broken.
+pub fn run_planted(seed: u64, injected: Planted) -> Result<Report, Failure> {
+    world::World::new(Plan::of(injected.kind(), seed, injected)).run()
 }
 
-/// Like [`run_planted`], always in a group world.
-pub fn run_planted_in_group(seed: u64, planted: PlantedInGroup) -> Result<Report, Failure> {
-    world::World::new(Plan::of(Kind::Group, seed, planted)).run()
+/// Like [`run_planted`], but always simulates a consensus group.
+pub fn run_planted_in_group(seed: u64, injected: PlantedInGroup) -> Result<Report, Failure> {
+    world::World::new(Plan::of(Kind::Group, seed, injected)).run()
 }
 
-/// Runs the seeds `first`, `first + 1`, ..., each in every given kind of world. Ends after `seeds` seeds, at the
-/// first violation, or when `within` is over, which is checked between two runs.
+/// Runs the seeds `first`, `first + 1`, ..., each in every given kind of world. Stops after `seeds` seeds, at the first
+/// violation, or when `within` has elapsed, which is checked between runs.
 pub fn run_many(kinds: &[Kind], first: u64, seeds: u64, within: Option<Duration>) -> Result<Tally, Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut total = Tally::default();
     for seed in (first..).take(usize::try_from(seeds).unwrap_or(usize::MAX)) {
         for kind in kinds {
-            if within.is_some_and(|within| begun.elapsed() >= within) {
+            if within.is_some_and(|within| started.elapsed() >= within) {
                 return Ok(total);
             }
             total += run(*kind, seed)?.tally;

@@ -1,4 +1,4 @@
-//! The machines of a world, and how their programs are started.
+//! Simulated machines, and the code that starts their programs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,198 +16,203 @@ use mutirao_wire::slots::{FEATURES, GUEST, ISOLATED};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
-use super::actor::Actor;
+use super::actor::SimActor;
 use super::agreement::GroupClient;
-use super::client::Caller;
-use super::clock::Clock;
-use super::context::Context;
-use super::dice::Dice;
-use super::disk::{Backup, Disk};
-use super::drains::Drainer;
-use super::executor::Executor;
-use super::foreign::{ForeignMaster, ForeignWorker, FourTaskPeer};
+use super::client::ClientActor;
+use super::clock::SkewedClock;
+use super::context::SimContext;
+use super::disk::{DiskSnapshot, SimDisk};
+use super::drains::DrainClient;
+use super::executor::SimExecutor;
 use super::host::{NativeHost, address};
 use super::jobs::JobClient;
-use super::network::{Arrival, Host};
-use super::plan::{Plan, Program};
+use super::network::{HostId, NetworkEvent};
+use super::plan::{Plan, SimProgram};
+use super::rng::SimRng;
+use super::third_party::{MinimalPeer, ThirdPartyMaster, ThirdPartyWorker};
 use super::values::ValueClient;
-use super::world::BEGIN;
+use super::world::WALL_CLOCK_START;
 use super::{Planted, scale};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// An event for the program on a machine.
 #[derive(Clone, Debug)]
-pub(super) enum Event {
-    /// The network delivers something.
-    Arrival(Arrival),
-    /// The disk or the executor reports something to a node.
-    Told(CoreInput),
-    /// The deadline of the program has come.
+pub(super) enum MachineEvent {
+    /// An event from the network.
+    Arrival(NetworkEvent),
+    /// An input for the node, from the disk or the executor.
+    Input(CoreInput),
+    /// The program's deadline has been reached.
     Tick,
 }
 
 /// The process on a machine.
-pub(super) enum Process {
-    /// None.
+pub(super) enum MachineProcess {
+    /// No process is running.
     Down,
-    /// A node. `paused`: since when it is paused. `inbox`: what it will see afterwards.
-    Node { it: Box<NativeHost>, paused: Option<Time>, inbox: VecDeque<Event> },
-    /// Another program.
-    Actor(Box<dyn Actor>),
+    /// A node. `paused` is when it was paused, and `inbox` holds the events to deliver when it resumes.
+    Node { it: Box<NativeHost>, paused: Option<Time>, inbox: VecDeque<MachineEvent> },
+    /// A program that is not a node.
+    Actor(Box<dyn SimActor>),
 }
 
-/// A machine.
-pub(super) struct Machine {
-    pub(super) process: Process,
-    pub(super) clock: Clock,
-    /// What its wall clock showed when the world began.
+/// A simulated machine with its process, clock, disk and executor.
+pub(super) struct SimMachine {
+    pub(super) process: MachineProcess,
+    pub(super) clock: SkewedClock,
+    /// The machine's wall-clock time when the simulation began.
     wall_at_zero: Duration,
-    /// How often a process was started on this machine.
-    pub(super) life: u64,
-    /// How often its disk was destroyed, so that it got a new id.
-    pub(super) losses: u64,
-    /// The latest time in which it is cut off from the other masters on purpose.
+    /// The number of times a process has been started on this machine.
+    pub(super) incarnation: u64,
+    /// How often the disk was destroyed, which gives the master a new id each time.
+    pub(super) disk_losses: u64,
+    /// The latest period during which this master is deliberately cut off from the others.
     pub(super) cut_off: Option<std::ops::Range<Time>>,
     /// The next scheduled wake-up.
-    pub(super) armed: Time,
-    pub(super) disk: Disk,
+    pub(super) next_tick: Time,
+    pub(super) disk: SimDisk,
     /// An older copy of the disk.
-    pub(super) backup: Option<Backup>,
-    pub(super) lineage: Lineage,
-    /// The stored book of generation 2026/2, and the one that is being written.
-    pub(super) book: Book,
-    pub(super) next_book: Option<Book>,
-    /// The guest jobs that a master has stored at its last stop. `None`: it stores none, and hands them back instead.
+    pub(super) backup: Option<DiskSnapshot>,
+    pub(super) restore_history: Lineage,
+    /// The stored loan state of protocol generation 2026/2, and the version that is being written.
+    pub(super) course_state: Book,
+    pub(super) pending_course_state: Option<Book>,
+    /// The guest jobs that the master saved at its last shutdown. `None` if it returns them to the borrower instead of
+    /// saving them.
     pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
-    /// The masters that have answered at its peers' addresses.
-    pub(super) occupants: Vec<(Address, Occupant)>,
-    /// How often it has set a group aside.
+    /// The master last seen at each peer address.
+    pub(super) expected_masters: Vec<(Address, Occupant)>,
+    /// How often this master has archived a group.
     pub(super) archives: u64,
-    pub(super) executor: Executor,
-    /// The processes of apps, by the life in which they were started and their number.
-    pub(super) instances: SortedMap<(u64, u64), crate::apps::Instance>,
-    /// The last life in which it was told to stop.
-    pub(super) stops_in: u64,
-    /// Whether it is never started again.
-    pub(super) gone: bool,
+    pub(super) executor: SimExecutor,
+    /// The app processes, keyed by the incarnation that started them and their number.
+    pub(super) instances: SortedMap<(u64, u64), crate::apps::SimInstance>,
+    /// The last incarnation in which the node was told to stop.
+    pub(super) stop_requested_in: u64,
+    /// Whether the machine is never started again.
+    pub(super) stays_down: bool,
 }
 
-impl Machine {
-    /// A machine that is switched off. The clocks of clients and foreign programs are exact.
-    pub(super) fn new(host: Host, plan: &Plan, dice: &mut Dice) -> Machine {
-        let is_node = !plan.is_client(host) && !plan.is_foreign(host);
-        Machine {
-            process: Process::Down,
-            clock: Clock::draw(if is_node { plan.skew } else { 0 }, dice),
-            wall_at_zero: BEGIN,
-            life: 0,
-            losses: 0,
+impl SimMachine {
+    /// A machine that is switched off. The clocks of clients and third-party programs are exact.
+    pub(super) fn new(host: HostId, plan: &Plan, rng: &mut SimRng) -> SimMachine {
+        let is_node = !plan.is_client(host) && !plan.is_third_party(host);
+        SimMachine {
+            process: MachineProcess::Down,
+            clock: SkewedClock::random(if is_node { plan.skew } else { 0 }, rng),
+            wall_at_zero: WALL_CLOCK_START,
+            incarnation: 0,
+            disk_losses: 0,
             cut_off: None,
-            armed: Time::FAR,
-            disk: Disk::new(plan.planted == Planted::EndsLost, dice),
+            next_tick: Time::FAR,
+            disk: SimDisk::new(plan.injected == Planted::EndsLost, rng),
             backup: None,
-            lineage: Lineage::default(),
-            book: Book::default(),
-            next_book: None,
+            restore_history: Lineage::default(),
+            course_state: Book::default(),
+            pending_course_state: None,
             guests: None,
-            occupants: Vec::new(),
+            expected_masters: Vec::new(),
             archives: 0,
-            executor: Executor::default(),
+            executor: SimExecutor::default(),
             instances: SortedMap::new(),
-            stops_in: 0,
-            gone: false,
+            stop_requested_in: 0,
+            stays_down: false,
         }
     }
 
     /// The node of this machine, if it is running.
     pub(super) fn node(&self) -> Option<CoreView<'_>> {
         match &self.process {
-            Process::Node { it, .. } => Some(it.node.view()),
+            MachineProcess::Node { it, .. } => Some(it.node.view()),
             _ => None,
         }
     }
 
-    /// The id of the master on this machine. Job ids have only its first eight characters.
-    pub(super) fn master_id(&self, host: Host) -> String {
-        if self.losses == 0 { format!("master-{host}") } else { format!("new{}-{host}", self.losses) }
+    /// The id of the master on this machine. Job ids include only its first eight characters.
+    pub(super) fn master_id(&self, host: HostId) -> String {
+        if self.disk_losses == 0 { format!("master-{host}") } else { format!("new{}-{host}", self.disk_losses) }
     }
 
-    /// What the wall clock of this machine shows.
+    /// This machine's wall-clock time.
     pub(super) fn wall(&self, now: Time) -> Duration {
         self.wall_at_zero + now.since(Time::ZERO)
     }
 
     /// Whether no process is running on this machine.
     pub(super) fn is_down(&self) -> bool {
-        matches!(self.process, Process::Down)
+        matches!(self.process, MachineProcess::Down)
     }
 
     /// Starts the program of this machine. Returns the first event for it.
-    pub(super) fn start(&mut self, host: Host, context: &mut Context) -> Result<Event, String> {
-        // A write that a crash has interrupted may have been completed.
-        if let Some(book) = self.next_book.take().filter(|_| context.dice.chance(50)) {
-            self.book = book;
+    pub(super) fn start(&mut self, host: HostId, context: &mut SimContext) -> Result<MachineEvent, String> {
+        // A write that was in flight during a crash may still have reached the disk.
+        if let Some(course_state) = self.pending_course_state.take().filter(|_| context.rng.chance(50)) {
+            self.course_state = course_state;
         }
         if context.plan.has_wrong_dates {
-            let error = if context.dice.chance(50) { YEAR } else { context.dice.duration(Duration::ZERO, YEAR * 2) };
-            self.wall_at_zero = BEGIN - YEAR + error;
+            let error = if context.rng.chance(50) { YEAR } else { context.rng.duration(Duration::ZERO, YEAR * 2) };
+            self.wall_at_zero = WALL_CLOCK_START - YEAR + error;
         }
-        let actor: Box<dyn Actor> = match context.plan.programs[host].clone() {
-            Program::Master { .. } | Program::Worker { .. } => {
+        let actor: Box<dyn SimActor> = match context.plan.programs[host].clone() {
+            SimProgram::Master { .. } | SimProgram::Worker { .. } => {
                 let it = Box::new(NativeHost::new(host, self.clock, self.node_from_disk(host, context)?));
-                self.process = Process::Node { it, paused: None, inbox: VecDeque::new() };
-                let works = matches!(context.plan.programs[host], Program::Worker { .. });
-                return Ok(Event::Told(if works { offers(host, &context.plan) } else { Input::Tick }.into()));
+                self.process = MachineProcess::Node { it, paused: None, inbox: VecDeque::new() };
+                let is_worker = matches!(context.plan.programs[host], SimProgram::Worker { .. });
+                return Ok(MachineEvent::Input(
+                    if is_worker { offers(host, &context.plan) } else { Input::Tick }.into(),
+                ));
             }
-            Program::ForeignMaster(behaviour) => Box::new(ForeignMaster::new(host, self.life, behaviour, context)),
-            Program::FourTaskPeer(behaviour) => Box::new(FourTaskPeer::new(host, behaviour)),
-            Program::ForeignWorker { home } => {
-                Box::new(Caller::new(host, ForeignWorker::new(host, home, context), context.now))
+            SimProgram::ThirdPartyMaster(behaviour) => {
+                Box::new(ThirdPartyMaster::new(host, self.incarnation, behaviour, context))
             }
-            Program::JobClient { home } if context.plan.kind == super::Kind::Copies => {
-                Box::new(Caller::new(host, super::copies::CopyClient::new(host, home), context.now))
+            SimProgram::MinimalPeer(behaviour) => Box::new(MinimalPeer::new(host, behaviour)),
+            SimProgram::ThirdPartyWorker { home } => {
+                Box::new(ClientActor::new(host, ThirdPartyWorker::new(host, home, context), context.now))
             }
-            Program::JobClient { home } => {
-                Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
+            SimProgram::JobClient { home } if context.plan.kind == super::Kind::Copies => {
+                Box::new(ClientActor::new(host, super::replication::ReplicationClient::new(host, home), context.now))
             }
-            Program::GroupClient if context.plan.kind == super::Kind::Fleet => {
-                Box::new(Caller::new(host, crate::apps::Operator::default(), context.now))
+            SimProgram::JobClient { home } => {
+                Box::new(ClientActor::new(host, JobClient::new(host, home, context), context.now))
             }
-            Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
-            Program::Stream { home } => {
-                Box::new(Caller::new(host, super::needs::Stream::new(home, context), context.now))
+            SimProgram::GroupClient if context.plan.kind == super::Kind::Fleet => {
+                Box::new(ClientActor::new(host, crate::apps::AppClient::default(), context.now))
             }
-            Program::ValueClient => Box::new(Caller::new(host, ValueClient::new(host), context.now)),
-            Program::Drainer => Box::new(Caller::new(host, Drainer::default(), context.now)),
-            Program::Submitter(jobs) => Box::new(scale::Submitter::new(host, jobs)),
+            SimProgram::GroupClient => Box::new(ClientActor::new(host, GroupClient::new(host), context.now)),
+            SimProgram::SmallJobClient { home } => {
+                Box::new(ClientActor::new(host, super::needs::SmallJobClient::new(home, context), context.now))
+            }
+            SimProgram::ValueClient => Box::new(ClientActor::new(host, ValueClient::new(host), context.now)),
+            SimProgram::DrainClient => Box::new(ClientActor::new(host, DrainClient::default(), context.now)),
+            SimProgram::Submitter(jobs) => Box::new(scale::WorkloadSubmitter::new(host, jobs)),
         };
-        self.process = Process::Actor(actor);
-        Ok(Event::Tick)
+        self.process = MachineProcess::Actor(actor);
+        Ok(MachineEvent::Tick)
     }
 
     /// Creates the node of this machine, restored from its disk.
-    fn node_from_disk(&mut self, host: Host, context: &mut Context) -> Result<Core, String> {
-        let Context { plan, dice, now, .. } = context;
-        let at = |hosts: &[Host]| -> Vec<Address> { hosts.iter().map(|host| Address::of(address(*host))).collect() };
+    fn node_from_disk(&mut self, host: HostId, context: &mut SimContext) -> Result<Core, String> {
+        let SimContext { plan, rng, now, .. } = context;
+        let at = |hosts: &[HostId]| -> Vec<Address> { hosts.iter().map(|host| Address::of(address(*host))).collect() };
         let mut config = Config {
             interval: plan.interval,
             timeout: plan.timeout,
             forget: if plan.is_exercise { Config::default().forget } else { plan.timeout * 4 },
             bind: address(host),
-            queue: QueueConfig { retry_pause: plan.jobs.retry_pause, ..QueueConfig::default() },
+            queue: QueueConfig { retry_pause: plan.jobs.retry_delay, ..QueueConfig::default() },
             ..Config::default()
         };
         let name = match &plan.programs[host] {
-            Program::Worker { masters, slots, .. } => {
-                let slots = slots + u32::from(plan.planted == Planted::TooManySlots);
+            SimProgram::Worker { masters, slots, .. } => {
+                let slots = slots + u32::from(plan.injected == Planted::TooManySlots);
                 config.worker = Some(WorkerConfig { masters: at(masters), slots, grace: plan.jobs.grace });
                 config.role = Role::Worker;
                 format!("worker-{host}")
             }
-            Program::Master { peers } => {
+            SimProgram::Master { peers } => {
                 config.peers = at(peers);
-                if plan.is_measured { scale::master_id(host) } else { self.master_id(host) }
+                if plan.is_benchmark { scale::master_id(host) } else { self.master_id(host) }
             }
             other => return Err(format!("{other:?} is no node")),
         };
@@ -219,18 +224,18 @@ impl Machine {
             config.forget_owner = loans.forget_owner;
         }
         if let Some(agreement) = agreement {
-            config.group = format!("group-{}", agreement.of[host]);
+            config.group = format!("group-{}", agreement.group_of[host]);
         }
         let identity = Identity { server_id: ServerId::new(name.clone()).ok_or("a name that is no id")?, name };
-        let boot = u32::try_from(self.life).map_err(|error| error.to_string())?;
-        let seed = dice.next();
+        let boot = u32::try_from(self.incarnation).map_err(|error| error.to_string())?;
+        let seed = rng.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
-        startup.occupants(self.occupants.clone());
+        startup.occupants(self.expected_masters.clone());
         startup.jobs(self.disk.stored_jobs(*now));
-        startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.lineage });
+        startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.restore_history });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
-        startup.lab(plan.patience == Patience::Growing);
-        if is_master && plan.patience == Patience::Growing {
+        startup.lab(plan.grace_policy == Patience::Growing);
+        if is_master && plan.grace_policy == Patience::Growing {
             startup.favours(Vec::new());
             self.guests.get_or_insert_default();
         }
@@ -238,13 +243,13 @@ impl Machine {
             startup.gossip(seed.rotate_left(8), plan.has_udp);
         }
         if let Some(loans) = loans {
-            // Deliberate fault: a new start reuses the epochs of the first.
-            let boot = if plan.planted == Planted::OldBoots { 1 } else { boot };
+            // Deliberate fault: after a restart, the master reuses the epochs of its first boot.
+            let boot = if plan.injected == Planted::OldBoots { 1 } else { boot };
             let grace = if plan.slots.ignores_grace { Duration::from_secs(3600) } else { loans.config.grace };
             startup.loans(LoanConfig { grace, ..loans.config.clone() }, boot, seed);
         }
-        if let Some(amount) = plan.stocks.get(&host) {
-            startup.stock(amount.stock());
+        if let Some(amount) = plan.resources.get(&host) {
+            startup.stock(amount.to_worker_resources());
         }
         if let Some(slots) = plan.slots.config(host) {
             startup.slots(slots);
@@ -258,31 +263,31 @@ impl Machine {
         }
         if let Some(agreement) = agreement {
             let mut entropy = [0; 32];
-            entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.next().to_be_bytes()));
-            startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next());
+            entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&rng.next().to_be_bytes()));
+            startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, rng.next());
             startup.may_be_exercise();
             startup.snapshot_every(agreement.snapshot_every);
         }
         if plan.kind == super::Kind::Fleet {
-            let number = |life: u64| (host as u64) << 32 | life;
-            // A third of the workers have no state directory, and so know no earlier start.
-            let follows =
-                (self.life.saturating_sub(4)..self.life).filter(|_| !(plan.seed + host as u64).is_multiple_of(3));
+            let number = |incarnation: u64| (host as u64) << 32 | incarnation;
+            // A third of the workers have no state directory, so they do not remember earlier incarnations.
+            let follows = (self.incarnation.saturating_sub(4)..self.incarnation)
+                .filter(|_| !(plan.seed + host as u64).is_multiple_of(3));
             startup.instances(Session {
-                number: number(self.life),
+                number: number(self.incarnation),
                 follows: follows.map(number).collect(),
                 machine: host as u64,
             });
         }
         let course = if plan.is_course { super::loans::course::settings(host, plan) } else { Default::default() };
-        startup.course(course, Some(self.book.clone()), seed.rotate_left(24));
+        startup.course(course, Some(self.course_state.clone()), seed.rotate_left(24));
         Core::start(startup, self.wall(*now), self.clock.at(*now))
             .map_err(|why| format!("master {host} cannot use its stored state: {why}"))
     }
 }
 
 /// The services that a worker offers.
-fn offers(host: Host, plan: &Plan) -> Input {
+fn offers(host: HostId, plan: &Plan) -> Input {
     let name = |text: &str| ServiceName::new(text).expect("a name of letters");
     let offer = |service, methods: &[&str]| ServiceOffer {
         name: name(service),
@@ -299,12 +304,12 @@ fn offers(host: Host, plan: &Plan) -> Input {
     Input::Offers(services.into_iter().map(|service| offer(service, methods)).chain(mark).collect())
 }
 
-/// The native worker with this id, `worker-N`.
-pub(super) fn worker_of(id: &str) -> Option<Host> {
+/// Parses a native worker's id, `worker-N`, into its host.
+pub(super) fn worker_of(id: &str) -> Option<HostId> {
     id.strip_prefix("worker-")?.parse().ok()
 }
 
-/// The native master with this id, `master-N`, or with this job, `master-N-<boot>-<count>`.
-pub(super) fn master_of(id: &str) -> Option<Host> {
+/// Extracts a native master's host from its id, `master-N`, or from a job id, `master-N-<boot>-<count>`.
+pub(super) fn master_of(id: &str) -> Option<HostId> {
     id.strip_prefix("master-")?.split('-').next()?.parse().ok()
 }

@@ -1,13 +1,14 @@
-//! Needs: jobs that take several slots, memory or GPUs, beside a steady stream of small jobs.
+//! Simulates jobs with resource needs (several slots, memory or GPUs) that compete with a steady stream of small jobs.
 //!
-//! Every eighth world of loans, from seed 5 on, is a world of `slots` with these additions. Some workers are older than
-//! needs. Each job fits on the relief worker of its master, or, if it needs a licence, only on workers of the last
-//! master.
+//! Every eighth loan world, starting at seed 5, is a `slots` world with these additions. Some workers act like older
+//! releases that do not support needs. Each job fits on its master's relief worker (which starts after the faults) or,
+//! if it needs a licence, only on workers of the last master.
 //!
-//! 1. **No worker is overbooked**, no GPU is given to two runs, and an older worker gets no job with needs.
-//! 2. **No job starves.** Small jobs keep all slots busy until every other job has ended, which must be within
-//!    [`STARVED_AFTER`] from the last fault. The last master has no small jobs of its own, because they would rightly go
-//!    before all guests.
+//! 1. **No worker is overbooked**, no GPU is assigned to two runs, and a worker of an older release never gets a job
+//!    with needs.
+//! 2. **No job starves.** Small jobs keep all slots busy until every other job has finished, which must happen within
+//!    [`STARVATION_TIMEOUT`] of the last fault. The last master has no small jobs, because its own jobs would take
+//!    priority over all guest jobs.
 
 use std::time::Duration;
 
@@ -16,40 +17,41 @@ use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::Stock;
 use serde_json::{Value, json};
 
-use crate::client::{Asked, Client, Next, Request};
-use crate::context::{Check, Context};
-use crate::dice::Dice;
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
-use crate::plan::{Plan, Program};
+use crate::client::{ClientAction, ClientRequest, SentRequest, SimClient};
+use crate::context::{InvariantResult, SimContext};
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
+use crate::plan::{Plan, SimProgram};
+use crate::rng::SimRng;
 
-/// This is longer than all jobs of a world take one after the other.
-const STARVED_AFTER: Duration = Duration::from_secs(400);
+/// A job counts as starved after this time, which is longer than running all jobs of a world in sequence.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// What a relief worker has, and the most that a job needs.
-const LARGEST: Amount = Amount { slots: 4, memory: 100, gpus: 2, licences: 0 };
+/// The resources of a relief worker, which are also the most that any job needs.
+const LARGEST: SimResources = SimResources { slots: 4, memory: 100, gpus: 2, licences: 0 };
 
-/// A stream keeps this many jobs waiting at its master. That is more than all other clients submit.
-const WAITING: u64 = 20;
+/// A client of small jobs keeps this many waiting at its master. That is more than all other clients submit.
+const BACKLOG: u64 = 20;
 
-/// The `USER` of all jobs of streams.
+/// The `USER` parameter of all small jobs.
 pub(super) const SMALL: &str = "small";
 
-/// What a worker has, or what a job takes.
+/// The resources that a worker has or a job needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Amount {
+pub(super) struct SimResources {
     slots: u64,
     memory: u64,
     gpus: u64,
     licences: u64,
 }
 
-impl Amount {
-    /// What a job takes. Clients repeat that in the PARAMS, so that the laws do not rely on what the nodes pass on.
-    fn of(run: &Run) -> Amount {
-        let takes = serde_json::from_value(run.params.value()["TAKES"].clone());
-        let [slots, memory, gpus, licences] = takes.unwrap_or([1, 0, 0, 0]);
-        Amount { slots, memory, gpus, licences }
+impl SimResources {
+    /// The resources that a job needs. Clients repeat them in PARAMS, so that the oracle does not rely on what the
+    /// nodes pass on.
+    fn of(run: &Run) -> SimResources {
+        let needed = serde_json::from_value(run.params.value()["TAKES"].clone());
+        let [slots, memory, gpus, licences] = needed.unwrap_or([1, 0, 0, 0]);
+        SimResources { slots, memory, gpus, licences }
     }
 
     fn named(self) -> Vec<String> {
@@ -57,45 +59,46 @@ impl Amount {
         counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{name}={count}")).collect()
     }
 
-    /// What a worker with this amount tells its master.
-    pub(super) fn stock(self) -> Stock {
-        let mut stock = Stock { memory: self.memory, ..Stock::default() };
+    /// These resources as a worker reports them to its master.
+    pub(super) fn to_worker_resources(self) -> Stock {
+        let mut resources = Stock { memory: self.memory, ..Stock::default() };
         for text in self.named().iter() {
-            stock.named.add(text).expect("the name and its count are valid");
+            resources.named.add(text).expect("the name and its count are valid");
         }
-        stock
+        resources
     }
 }
 
-/// Gives the workers of a world of slots their amounts, and adds the streams.
-pub(super) fn add_to(plan: &mut Plan, dice: &mut Dice) {
+/// Gives resources to the workers of a slots world, and adds the clients that submit small jobs.
+pub(super) fn add_to(plan: &mut Plan, rng: &mut SimRng) {
     let last = plan.masters - 1;
     for (host, program) in plan.programs.iter_mut().enumerate() {
-        let Program::Worker { home, slots, relief, .. } = program else { continue };
+        let SimProgram::Worker { home, slots, relief, .. } = program else { continue };
         let licences = u64::from(*home == last);
         if *relief {
             *slots = LARGEST.slots as u32;
-            plan.stocks.insert(host, Amount { licences, ..LARGEST });
-        } else if dice.chance(80) {
-            let memory = dice.between(20, 150);
-            plan.stocks.insert(host, Amount { slots: (*slots).into(), memory, gpus: dice.between(0, 3), licences });
+            plan.resources.insert(host, SimResources { licences, ..LARGEST });
+        } else if rng.chance(80) {
+            let memory = rng.between(20, 150);
+            plan.resources
+                .insert(host, SimResources { slots: (*slots).into(), memory, gpus: rng.between(0, 3), licences });
         }
     }
-    plan.programs.extend((0..last).map(|home| Program::Stream { home }));
-    plan.jobs.count = 4 + dice.pick(3);
-    plan.jobs.short = 0;
-    plan.jobs.run_most = dice.duration(Duration::from_secs(4), Duration::from_secs(8));
-    plan.jobs.run_least = plan.jobs.run_most / 4;
-    plan.jobs.timeout = plan.jobs.run_most * 2;
-    // Over a slower network, a stream could not keep up with the workers.
+    plan.programs.extend((0..last).map(|home| SimProgram::SmallJobClient { home }));
+    plan.jobs.count = 4 + rng.pick(3);
+    plan.jobs.short_percent = 0;
+    plan.jobs.max_run = rng.duration(Duration::from_secs(4), Duration::from_secs(8));
+    plan.jobs.min_run = plan.jobs.max_run / 4;
+    plan.jobs.timeout = plan.jobs.max_run * 2;
+    // On a slower network, the clients could not submit small jobs fast enough to keep the workers busy.
     plan.delay_max = plan.delay_min + Duration::from_millis(10);
-    plan.recovery = STARVED_AFTER;
+    plan.recovery = STARVATION_TIMEOUT;
 }
 
-/// Draws what a job needs. `may_borrow`: it can reach the workers of the last master.
-pub(super) fn draw(submit: &mut Value, may_borrow: bool, dice: &mut Dice) {
-    let mut some = |most| if dice.chance(50) { dice.between(1, most) } else { 0 };
-    let amount = Amount {
+/// Adds random needs to a submission. `may_borrow` says whether the job can reach the workers of the last master.
+pub(super) fn add_random_needs(submit: &mut Value, may_borrow: bool, rng: &mut SimRng) {
+    let mut some = |most| if rng.chance(50) { rng.between(1, most) } else { 0 };
+    let amount = SimResources {
         slots: some(LARGEST.slots).max(1),
         memory: some(LARGEST.memory),
         gpus: some(LARGEST.gpus),
@@ -107,99 +110,114 @@ pub(super) fn draw(submit: &mut Value, may_borrow: bool, dice: &mut Dice) {
     submit["PARAMS"]["TAKES"] = json!([amount.slots, amount.memory, amount.gpus, amount.licences]);
 }
 
-/// A client that keeps small jobs waiting at its master, until the jobs of all other clients have ended.
-pub(super) struct Stream {
-    home: Host,
-    asked: u64,
-    /// How many jobs it submits before it looks at the queue again.
-    lacking: u64,
+/// A client that maintains a backlog of small jobs at its master until all other clients' jobs have finished.
+pub(super) struct SmallJobClient {
+    home: HostId,
+    request_count: u64,
+    /// How many jobs to submit before checking the queue again.
+    to_submit: u64,
 }
 
-impl Stream {
-    pub(super) fn new(home: Host, context: &mut Context) -> Stream {
-        context.oracles.jobs.submitted(SMALL, 1);
-        Stream { home, asked: 0, lacking: 0 }
+impl SmallJobClient {
+    pub(super) fn new(home: HostId, context: &mut SimContext) -> SmallJobClient {
+        context.oracles.jobs.record_submitted(SMALL, 1);
+        SmallJobClient { home, request_count: 0, to_submit: 0 }
     }
 }
 
-impl Client for Stream {
-    type About = ();
+impl SimClient for SmallJobClient {
+    type Operation = ();
 
-    fn server(&mut self, _: Option<Host>, _: &mut Context) -> Host {
+    fn choose_server(&mut self, _: Option<HostId>, _: &mut SimContext) -> HostId {
         self.home
     }
 
-    fn ask(&mut self, context: &mut Context) -> Option<Request<()>> {
-        if context.calm.is_some() && context.oracles.jobs.have_ended_except(SMALL) {
+    fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<()>> {
+        if context.faults_stopped_at.is_some() && context.oracles.jobs.have_ended_except(SMALL) {
             return None;
         }
-        let mut line = match self.lacking {
+        let mut line = match self.to_submit {
             0 => json!({ "TASK": "JOBS" }),
             _ => json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "USER": SMALL }, "ATTEMPTS": 1 }),
         };
-        self.lacking = self.lacking.saturating_sub(1);
-        self.asked += 1;
-        line["ID"] = json!(self.asked.to_string());
-        Some(Request { line, patience: Duration::from_secs(15), about: () })
+        self.to_submit = self.to_submit.saturating_sub(1);
+        self.request_count += 1;
+        line["ID"] = json!(self.request_count.to_string());
+        Some(ClientRequest { line, timeout: Duration::from_secs(15), operation: () })
     }
 
-    fn heard(&mut self, answer: &Value, asked: Option<&Asked<()>>, context: &mut Context) -> Result<Next, String> {
+    fn on_message(
+        &mut self,
+        answer: &Value,
+        asked: Option<&SentRequest<()>>,
+        context: &mut SimContext,
+    ) -> Result<ClientAction, String> {
         if asked.is_none() {
-            return Ok(Next::Wait);
+            return Ok(ClientAction::Wait);
         }
         if let Some(queued) = answer["QUEUED"].as_u64() {
-            self.lacking = WAITING.saturating_sub(queued);
+            self.to_submit = BACKLOG.saturating_sub(queued);
         }
-        Ok(Next::Ask(if self.lacking > 0 { context.now } else { context.soon(300, 600) }))
+        Ok(ClientAction::SendAt(if self.to_submit > 0 { context.now } else { context.random_time(300, 600) }))
     }
 
-    fn calm(&mut self, _: &mut Context) {}
+    fn on_faults_stopped(&mut self, _: &mut SimContext) {}
 
-    fn missing(&self) -> Option<String> {
+    fn waiting_for(&self) -> Option<String> {
         None
     }
 }
 
-/// Checks the first law. The world checks the second, because clients wait for their jobs.
+/// Checks that no worker is overbooked. Starvation is detected by the world itself, because clients wait for their
+/// jobs.
 #[derive(Default)]
-pub(super) struct Bookings {
-    /// For each worker, what its runs take, and the numbers of their GPUs.
-    runs: SortedMap<Host, Vec<(RunId, Amount, Vec<u32>)>>,
+pub(super) struct OverbookingOracle {
+    /// For each worker, the resources that its runs use, and the numbers of their GPUs.
+    runs: SortedMap<HostId, Vec<(RunId, SimResources, Vec<u32>)>>,
 }
 
-impl Oracle for Bookings {
-    fn started(&mut self, host: Host, _: &View<'_>) {
+impl Oracle for OverbookingOracle {
+    fn on_node_started(&mut self, host: HostId, _: &WorldView<'_>) {
         self.runs.remove(&host);
     }
 
-    fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
-        let machine = &see.machines[worker];
-        let takes = Amount::of(run);
-        let Some(has) = see.plan.stocks.get(&worker) else {
-            let is_small = takes == Amount { slots: 1, ..Amount::default() };
-            return if is_small { Ok(()) } else { Err(format!("the older worker {worker} runs a job with {takes:?}")) };
+    fn check_run_start(&mut self, worker: HostId, run: &Run, world: &WorldView<'_>) -> InvariantResult {
+        let machine = &world.machines[worker];
+        let needed = SimResources::of(run);
+        let Some(available) = world.plan.resources.get(&worker) else {
+            let is_small = needed == SimResources { slots: 1, ..SimResources::default() };
+            return if is_small {
+                Ok(())
+            } else {
+                Err(format!("the older worker {worker} runs a job with {needed:?}"))
+            };
         };
         let units = machine.node().and_then(|node| node.allotment(run.run)).into_iter().flat_map(|it| &it.units);
         let gpus: Vec<u32> = units.filter(|(name, _)| name.as_str() == "gpu").flat_map(|it| it.1.clone()).collect();
         let runs = self.runs.entry(worker).or_default();
         runs.retain(|(run, ..)| machine.executor.is_stopped(*run).is_some());
-        let mut sum = takes;
+        let mut sum = needed;
         for (other, amount, _) in runs.iter() {
-            // The slot of a small job is free as soon as that is told to stop.
+            // A small job's slot is free as soon as the job is told to stop.
             let is_free = amount.slots == 1 && machine.executor.is_stopped(*other) == Some(true);
             sum.slots += if is_free { 0 } else { amount.slots };
             sum.memory += amount.memory;
             sum.gpus += amount.gpus;
             sum.licences += amount.licences;
         }
-        if sum.slots > has.slots || sum.memory > has.memory || sum.gpus > has.gpus || sum.licences > has.licences {
-            return Err(format!("worker {worker} is overbooked: it has {has:?}, and its runs take {sum:?}"));
+        if sum.slots > available.slots
+            || sum.memory > available.memory
+            || sum.gpus > available.gpus
+            || sum.licences > available.licences
+        {
+            return Err(format!("worker {worker} is overbooked: it has {available:?}, and its runs take {sum:?}"));
         }
-        let is_free = |gpu: &u32| u64::from(*gpu) < has.gpus && runs.iter().all(|(.., taken)| !taken.contains(gpu));
-        if gpus.iter().filter(|gpu| is_free(gpu)).count() as u64 != takes.gpus {
-            return Err(format!("worker {worker} gives the GPUs {gpus:?} to a job with {takes:?}, beside {runs:?}"));
+        let is_free =
+            |gpu: &u32| u64::from(*gpu) < available.gpus && runs.iter().all(|(.., taken)| !taken.contains(gpu));
+        if gpus.iter().filter(|gpu| is_free(gpu)).count() as u64 != needed.gpus {
+            return Err(format!("worker {worker} gives the GPUs {gpus:?} to a job with {needed:?}, beside {runs:?}"));
         }
-        runs.push((run.run, takes, gpus));
+        runs.push((run.run, needed, gpus));
         Ok(())
     }
 }

@@ -1,129 +1,137 @@
-//! Oracles check the invariants. Each subject has one: it collects what nodes, disks and clients show, and compares it.
+//! Oracles check the invariants. Each scenario has one, which collects observations from nodes, disks and clients and
+//! compares them.
 
 use std::time::Duration;
 
 use mutirao_state_machine::Run;
 use mutirao_wire::time::Time;
 
-use super::agreement::Agreement;
-use super::context::Check;
-use super::drains::Drains;
-use super::foreign::Flood;
-use super::host::Observation;
-use super::jobs::Jobs;
-use super::loans::{Fairness, Loans, course};
-use super::machine::Machine;
-use super::membership::Membership;
-use super::network::Host;
-use super::plan::{Plan, Program};
-use super::registry::Registry;
-use super::slots::{Guests, Offers, Waits};
-use super::values::Values;
+use super::agreement::AgreementOracle;
+use super::context::InvariantResult;
+use super::drains::DrainOracle;
+use super::host::NodeObservation;
+use super::jobs::JobsOracle;
+use super::loans::{FairnessOracle, LoansOracle, course};
+use super::machine::SimMachine;
+use super::membership::MembershipOracle;
+use super::network::HostId;
+use super::plan::{Plan, SimProgram};
+use super::registry::RegistryOracle;
+use super::slots::{GuestOracle, OfferOracle, WaitOracle};
+use super::third_party::FloodOracle;
+use super::values::ValuesOracle;
 use super::{Kind, Tally};
 
-/// A view of the whole world.
-pub(super) struct View<'w> {
+/// A read-only view of the whole simulation, for the oracles.
+pub(super) struct WorldView<'w> {
     pub(super) plan: &'w Plan,
-    pub(super) machines: &'w [Machine],
+    pub(super) machines: &'w [SimMachine],
     pub(super) now: Time,
-    /// When the faults ended.
-    pub(super) calm: Option<Time>,
-    /// The number of faults until now.
+    /// When fault injection stopped.
+    pub(super) faults_stopped_at: Option<Time>,
+    /// The number of faults injected so far.
     pub(super) faults: u64,
 }
 
-/// The invariants of a subject. The world calls these functions for every node. Clients report to their oracle
+/// Checks the invariants of one scenario. The world calls these methods for every node. Clients report to their oracle
 /// directly.
 pub(super) trait Oracle {
-    /// A node has been started.
-    fn started(&mut self, _host: Host, _see: &View<'_>) {}
+    /// Called after a node has started.
+    fn on_node_started(&mut self, _host: HostId, _world: &WorldView<'_>) {}
 
-    /// A node continues after a pause of this length, by its own clock.
-    fn resumed(&mut self, _host: Host, _pause: Duration) {}
+    /// Called when a paused node resumes. The pause is measured on the node's own clock.
+    fn on_node_resumed(&mut self, _host: HostId, _pause: Duration) {}
 
-    /// A node has ended or crashed.
-    fn ended(&mut self, _host: Host, _now: Time) {}
+    /// Called after a node has stopped or crashed.
+    fn on_node_stopped(&mut self, _host: HostId, _now: Time) {}
 
-    /// Checks a node after it has handled an input, and before anybody else learns of it.
-    fn acted(&mut self, _host: Host, _observations: &[Observation], _see: &View<'_>) -> Check {
+    /// Checks a node after it has handled an input, before its outputs reach any other machine.
+    fn check_step(
+        &mut self,
+        _host: HostId,
+        _observations: &[NodeObservation],
+        _world: &WorldView<'_>,
+    ) -> InvariantResult {
         Ok(())
     }
 
     /// Checks a run that a node is about to start.
-    fn starts(&mut self, _worker: Host, _run: &Run, _see: &View<'_>) -> Check {
+    fn check_run_start(&mut self, _worker: HostId, _run: &Run, _world: &WorldView<'_>) -> InvariantResult {
         Ok(())
     }
 
-    /// Looks at all machines, once per heartbeat interval. After the faults, returns what has not recovered yet.
-    fn survey(&mut self, _see: &View<'_>) -> Result<Vec<String>, String> {
+    /// Checks all machines, once per heartbeat interval. After the faults, returns descriptions of whatever has not
+    /// recovered yet.
+    fn check_periodically(&mut self, _world: &WorldView<'_>) -> Result<Vec<String>, String> {
         Ok(Vec::new())
     }
 
-    /// Adds its counters.
-    fn count(&self, _tally: &mut Tally) {}
+    /// Adds this oracle's counters to those of the run.
+    fn add_stats(&self, _stats: &mut Tally) {}
 }
 
-/// All oracles of a world.
+/// All invariant checkers of a simulation.
 pub(super) struct Oracles {
-    pub(super) jobs: Jobs,
-    pub(super) agreement: Agreement,
-    pub(super) values: Values,
-    pub(super) flood: Flood,
-    /// The laws of jobs assume that each job has one master.
+    pub(super) jobs: JobsOracle,
+    pub(super) agreement: AgreementOracle,
+    pub(super) values: ValuesOracle,
+    pub(super) flood: FloodOracle,
+    /// Whether to check the job invariants, which assume that each job has one master.
     checks_jobs: bool,
-    /// Those to which no client reports.
+    /// The oracles to which no client reports.
     others: Vec<Box<dyn Oracle>>,
 }
 
 impl Oracles {
     pub(super) fn new(plan: &Plan) -> Oracles {
         Oracles {
-            jobs: Jobs::default(),
-            agreement: Agreement::default(),
-            values: Values::default(),
-            flood: Flood::default(),
-            checks_jobs: plan.kind != Kind::Copies && !plan.is_measured,
-            others: if plan.is_measured { Vec::new() } else { Oracles::others(plan) },
+            jobs: JobsOracle::default(),
+            agreement: AgreementOracle::default(),
+            values: ValuesOracle::default(),
+            flood: FloodOracle::default(),
+            checks_jobs: plan.kind != Kind::Copies && !plan.is_benchmark,
+            others: if plan.is_benchmark { Vec::new() } else { Oracles::others(plan) },
         }
     }
 
     fn others(plan: &Plan) -> Vec<Box<dyn Oracle>> {
         let mut others: Vec<Box<dyn Oracle>> = Vec::new();
         if plan.has_gossip {
-            others.push(Box::new(Membership));
+            others.push(Box::new(MembershipOracle));
         }
-        if plan.programs.iter().any(|program| matches!(program, Program::Drainer)) {
-            others.push(Box::new(Drains::default()));
+        if plan.programs.iter().any(|program| matches!(program, SimProgram::DrainClient)) {
+            others.push(Box::new(DrainOracle::default()));
         }
         if plan.kind == Kind::Registry {
-            others.push(Box::new(Registry::default()));
+            others.push(Box::new(RegistryOracle::default()));
         }
         if plan.kind == Kind::Copies {
-            others.push(Box::new(super::copies::Copies::default()));
+            others.push(Box::new(super::replication::ReplicationOracle::default()));
         }
         if plan.kind == Kind::Fleet {
-            others.push(Box::new(crate::apps::Apps::default()));
+            others.push(Box::new(crate::apps::AppsOracle::default()));
         }
         if let Some(loans) = plan.loans.as_ref().filter(|_| plan.kind == Kind::Loans) {
-            others.push(Box::new(Loans::default()));
+            others.push(Box::new(LoansOracle::default()));
             if loans.fairness {
-                others.push(Box::new(Fairness::new(loans.config.lease)));
+                others.push(Box::new(FairnessOracle::new(loans.config.lease)));
             }
         }
         if !plan.slots.rules.is_empty() {
-            others.push(Box::new(Offers::default()));
+            others.push(Box::new(OfferOracle::default()));
         }
-        // These laws assume that each job has one master.
+        // These invariants assume that each job has one master.
         if !plan.slots.rules.is_empty() && plan.kind != Kind::Copies {
-            others.push(Box::new(Guests::default()));
-            // Beside needs, a free slot may be too small for a job, or be kept for a larger one.
-            match plan.stocks.is_empty() {
-                true => others.push(Box::new(Waits::default())),
-                false => others.push(Box::new(super::needs::Bookings::default())),
+            others.push(Box::new(GuestOracle::default()));
+            // When jobs have needs, a free slot may be too small for a job or reserved for a larger one, so waiting
+            // times are not checked.
+            match plan.resources.is_empty() {
+                true => others.push(Box::new(WaitOracle::default())),
+                false => others.push(Box::new(super::needs::OverbookingOracle::default())),
             }
         }
         if plan.is_course {
-            others.push(Box::new(course::Course::default()));
+            others.push(Box::new(course::CourseLoanOracle::default()));
         }
         others
     }

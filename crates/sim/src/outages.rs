@@ -1,8 +1,9 @@
-//! The promise of a lab, as laws about one job in each [`Shape`] of lab:
+//! Tests how a lab handles outages, with one job in each [`LabTopology`]. The guarantees are:
 //!
-//! - A job that has run for an hour starts once, whatever is out of reach for ten minutes.
-//! - A young job is repeated as quickly as without a lab. If it comes back, it goes on and its replacement stops.
-//! - No job waits for a worker that is back without it, and outages bury none.
+//! - A job that has run for an hour is not restarted, whichever machine is unreachable for ten minutes.
+//! - A recently started job is rerun as quickly as without a lab. If the original attempt comes back, it continues and
+//!   its replacement is stopped.
+//! - No job waits for a worker that has come back without it, and outages bury no job.
 
 use std::time::Duration;
 
@@ -12,160 +13,167 @@ use mutirao_wire::{JobStatus, Json, decode};
 use serde_json::json;
 
 use crate::agreement::AgreementPlan;
-use crate::dice::Dice;
 use crate::host::address;
-use crate::machine::Event;
-use crate::network::Host;
-use crate::plan::{Program, masters};
-use crate::scale::{self, Size};
+use crate::machine::MachineEvent;
+use crate::network::HostId;
+use crate::plan::{SimProgram, masters};
+use crate::rng::SimRng;
+use crate::scale::{self, ClusterSize};
 use crate::slots::SlotPlan;
-use crate::world::{Step, World};
+use crate::world::{SimStep, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The master of the job.
-const HOME: Host = 0;
+/// The master to which the job is submitted.
+const HOME: HostId = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Shape {
+enum LabTopology {
     OneMaster,
-    /// The job runs on a worker of this master, and has this many copies.
+    /// The job runs on a worker of the master `runs_at`, and is stored on `copies` masters.
     TwoMasters {
-        runs_at: Host,
+        runs_at: HostId,
         copies: u32,
     },
-    /// The job is a guest in another lab. This master opens the connections.
+    /// The job runs as a guest in another lab. `caller` is the master that opens the connections.
     Neighbour {
-        caller: Host,
+        caller: HostId,
     },
 }
 
-const SHAPES: [Shape; 7] = [
-    Shape::OneMaster,
-    Shape::TwoMasters { runs_at: HOME, copies: 1 },
-    Shape::TwoMasters { runs_at: HOME, copies: 2 },
-    Shape::TwoMasters { runs_at: 1, copies: 1 },
-    Shape::TwoMasters { runs_at: 1, copies: 2 },
-    Shape::Neighbour { caller: HOME },
-    Shape::Neighbour { caller: 1 },
+const TOPOLOGIES: [LabTopology; 7] = [
+    LabTopology::OneMaster,
+    LabTopology::TwoMasters { runs_at: HOME, copies: 1 },
+    LabTopology::TwoMasters { runs_at: HOME, copies: 2 },
+    LabTopology::TwoMasters { runs_at: 1, copies: 1 },
+    LabTopology::TwoMasters { runs_at: 1, copies: 2 },
+    LabTopology::Neighbour { caller: HOME },
+    LabTopology::Neighbour { caller: 1 },
 ];
 
 #[derive(Clone, Copy, Debug)]
-enum Outage {
-    CutOff(Host),
-    Crash(Host),
-    Shutdown(Host),
-    Suspended(Host),
+enum LabOutage {
+    CutOff(HostId),
+    Crash(HostId),
+    Shutdown(HostId),
+    Suspended(HostId),
     WholeNetwork,
     AllMasters,
 }
 
 /// A lab in which the job runs on `worker`. Each master also has an idle worker.
-struct Lab {
+struct OutageLab {
     world: World,
-    worker: Host,
+    worker: HostId,
     starts: usize,
-    /// The runs that were not stopped, the oldest first.
-    runs: Vec<(Host, RunId)>,
+    /// The active runs, oldest first.
+    runs: Vec<(HostId, RunId)>,
 }
 
-impl Lab {
-    fn new(shape: Shape, patience: Patience, seed: u64) -> Lab {
-        let (count, runs_at, copies) = match shape {
-            Shape::OneMaster => (1, HOME, 1),
-            Shape::TwoMasters { runs_at, copies } => (2, runs_at, copies),
-            Shape::Neighbour { .. } => (2, 1, 1),
+impl OutageLab {
+    fn new(topology: LabTopology, grace_policy: Patience, seed: u64) -> OutageLab {
+        let (count, runs_at, copies) = match topology {
+            LabTopology::OneMaster => (1, HOME, 1),
+            LabTopology::TwoMasters { runs_at, copies } => (2, runs_at, copies),
+            LabTopology::Neighbour { .. } => (2, 1, 1),
         };
-        let mut plan = scale::plan(Size { masters: count, workers: 1, slots: 1 }, [].into(), seed);
+        let mut plan = scale::plan(ClusterSize { masters: count, workers: 1, slots: 1 }, [].into(), seed);
         plan.programs = masters(count, 0);
-        let worker_of = |home| Program::Worker { home, masters: vec![home], slots: 1, relief: false };
+        let worker_of = |home| SimProgram::Worker { home, masters: vec![home], slots: 1, relief: false };
         plan.programs.extend([runs_at].into_iter().chain(0..count).map(worker_of));
-        plan.slots = SlotPlan::everybody(&plan.programs);
-        if let Shape::Neighbour { caller } = shape {
-            plan.programs[..count].fill(Program::Master { peers: Vec::new() });
+        plan.slots = SlotPlan::all_lending(&plan.programs);
+        if let LabTopology::Neighbour { caller } = topology {
+            plan.programs[..count].fill(SimProgram::Master { peers: Vec::new() });
             plan.slots.outsider = Some(caller);
             plan.slots.isolates = caller == HOME;
         } else {
-            plan.agreement = Some(AgreementPlan::draw(vec![0; count], SECOND * 5, &mut Dice::new(seed)));
+            plan.agreement = Some(AgreementPlan::random(vec![0; count], SECOND * 5, &mut SimRng::new(seed)));
         }
-        plan.patience = patience;
+        plan.grace_policy = grace_policy;
         plan.jobs.count = 1;
         plan.safety = MINUTE * 10_000;
         let idle = count + 1..plan.programs.len();
-        let mut lab = Lab { world: World::new(plan), worker: count, starts: 0, runs: Vec::new() };
-        lab.world.run_orders = Some(Vec::new());
-        idle.clone().for_each(|host| lab.world.machines[host].gone = true);
+        let mut lab = OutageLab { world: World::new(plan), worker: count, starts: 0, runs: Vec::new() };
+        lab.world.run_commands = Some(Vec::new());
+        idle.clone().for_each(|host| lab.world.machines[host].stays_down = true);
         lab.world.begin();
-        lab.pass(SECOND * 15);
+        lab.advance(SECOND * 15);
         let link = LinkId(1 << 40);
         let line =
             json!({"TASK": "SUBMIT", "SERVICE": "work", "TIMEOUT_MS": 86_400_000, "ATTEMPTS": 1, "COPIES": copies});
-        lab.tell(HOME, Input::LinkOpened { link, local: address(HOME), remote: address(HOME) });
-        lab.tell(HOME, Input::Message { link, message: decode(line.to_string().as_bytes()).unwrap() });
-        lab.pass(SECOND * 2);
+        lab.deliver(HOME, Input::LinkOpened { link, local: address(HOME), remote: address(HOME) });
+        lab.deliver(HOME, Input::Message { link, message: decode(line.to_string().as_bytes()).unwrap() });
+        lab.advance(SECOND * 2);
         idle.for_each(|host| lab.switch_on(host));
-        lab.pass(SECOND * 8);
-        assert_eq!(lab.workers(), [lab.worker], "{shape:?}");
+        lab.advance(SECOND * 8);
+        assert_eq!(lab.workers(), [lab.worker], "{topology:?}");
         lab
     }
 
-    fn tell(&mut self, host: Host, input: Input) {
-        self.world.tell(host, Event::Told(input.into())).unwrap();
+    fn deliver(&mut self, host: HostId, input: Input) {
+        self.world.deliver(host, MachineEvent::Input(input.into())).unwrap();
     }
 
-    fn switch_on(&mut self, host: Host) {
-        self.world.machines[host].gone = false;
-        self.world.execute(Step::Start { host }).unwrap();
+    fn switch_on(&mut self, host: HostId) {
+        self.world.machines[host].stays_down = false;
+        self.world.execute(SimStep::Start { host }).unwrap();
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let until = self.world.context.now + time;
         while self.world.context.now < until {
             self.world.step().unwrap();
-            for (host, order) in self.world.run_orders.replace(Vec::new()).unwrap() {
-                if let Output::Start(run) = order {
+            for (host, command) in self.world.run_commands.replace(Vec::new()).unwrap() {
+                if let Output::Start(run) = command {
                     self.starts += 1;
                     self.runs.push((host, run.run));
-                } else if let Output::StopRun { run } = order {
-                    self.end((host, run), Outcome::Failed { detail: "stopped".into(), result: None, retry: true });
+                } else if let Output::StopRun { run } = command {
+                    self.finish_run(
+                        (host, run),
+                        Outcome::Failed { detail: "stopped".into(), result: None, retry: true },
+                    );
                 }
             }
         }
     }
 
-    fn end(&mut self, (host, run): (Host, RunId), outcome: Outcome) {
+    fn finish_run(&mut self, (host, run): (HostId, RunId), outcome: Outcome) {
         self.runs.retain(|other| *other != (host, run));
-        self.tell(host, Input::Finished { run, outcome });
+        self.deliver(host, Input::Finished { run, outcome });
     }
 
-    fn workers(&self) -> Vec<Host> {
+    fn workers(&self) -> Vec<HostId> {
         self.runs.iter().map(|(host, _)| *host).collect()
     }
 
-    fn outages(&self) -> Vec<Outage> {
-        let of_masters =
-            (0..self.worker).flat_map(|host| [Outage::CutOff(host), Outage::Crash(host), Outage::Shutdown(host)]);
-        let others =
-            [Outage::CutOff(self.worker), Outage::Suspended(self.worker), Outage::WholeNetwork, Outage::AllMasters];
+    fn outages(&self) -> Vec<LabOutage> {
+        let of_masters = (0..self.worker)
+            .flat_map(|host| [LabOutage::CutOff(host), LabOutage::Crash(host), LabOutage::Shutdown(host)]);
+        let others = [
+            LabOutage::CutOff(self.worker),
+            LabOutage::Suspended(self.worker),
+            LabOutage::WholeNetwork,
+            LabOutage::AllMasters,
+        ];
         of_masters.chain(others).collect()
     }
 
-    fn begin(&mut self, outage: Outage) {
+    fn begin(&mut self, outage: LabOutage) {
         let hosts = 0..self.world.machines.len();
         match outage {
-            Outage::CutOff(host) => hosts.for_each(|other| self.world.cut_between(host, other, true)),
-            Outage::WholeNetwork => hosts.for_each(|host| self.begin(Outage::CutOff(host))),
-            Outage::AllMasters => (0..self.worker).for_each(|host| self.begin(Outage::Crash(host))),
-            Outage::Suspended(host) => self.world.pause(host, MINUTE * 10_000),
-            Outage::Crash(host) => {
+            LabOutage::CutOff(host) => hosts.for_each(|other| self.world.cut_between(host, other, true)),
+            LabOutage::WholeNetwork => hosts.for_each(|host| self.begin(LabOutage::CutOff(host))),
+            LabOutage::AllMasters => (0..self.worker).for_each(|host| self.begin(LabOutage::Crash(host))),
+            LabOutage::Suspended(host) => self.world.pause(host, MINUTE * 10_000),
+            LabOutage::Crash(host) => {
                 self.runs.retain(|(worker, _)| *worker != host);
-                self.world.machines[host].gone = true;
+                self.world.machines[host].stays_down = true;
                 self.world.crash(host, Duration::ZERO).unwrap();
             }
-            Outage::Shutdown(host) => {
-                self.world.machines[host].gone = true;
-                self.world.tell_to_stop(host).unwrap();
+            LabOutage::Shutdown(host) => {
+                self.world.machines[host].stays_down = true;
+                self.world.request_stop(host).unwrap();
             }
         }
     }
@@ -173,28 +181,29 @@ impl Lab {
     fn recover(&mut self) {
         self.world.heal(Duration::ZERO);
         for host in 0..self.world.machines.len() {
-            self.world.execute(Step::Resume { host }).unwrap();
+            self.world.execute(SimStep::Resume { host }).unwrap();
             self.switch_on(host);
         }
-        self.pass(SECOND * 15);
+        self.advance(SECOND * 15);
     }
 
-    fn suffer(&mut self, outage: Outage, time: Duration) {
+    fn run_outage(&mut self, outage: LabOutage, time: Duration) {
         self.begin(outage);
-        self.pass(time);
+        self.advance(time);
         self.recover();
     }
 
-    /// Lets the job grow older. All nodes sleep meanwhile, because their heartbeats take long to simulate.
-    fn skip(&mut self, time: Duration) {
+    /// Advances the job's age. All nodes are paused meanwhile, because their heartbeats are slow to simulate.
+    fn fast_forward(&mut self, time: Duration) {
         (0..self.world.machines.len()).for_each(|host| self.world.pause(host, time));
-        self.pass(time + SECOND * 10);
+        self.advance(time + SECOND * 10);
     }
 
-    /// Lets the oldest run succeed, and ends all outages after `rest`. Returns whether that ends the job.
-    fn succeeds(&mut self, rest: Duration) -> bool {
-        self.end(self.runs[0], Outcome::Ok(Json::null()));
-        self.pass(rest);
+    /// Completes the oldest run successfully, waits for `rest`, and ends all outages. Returns whether the job has then
+    /// succeeded.
+    fn finish_job(&mut self, rest: Duration) -> bool {
+        self.finish_run(self.runs[0], Outcome::Ok(Json::null()));
+        self.advance(rest);
         self.recover();
         self.count(JobStatus::Ok) == 1 && self.runs.is_empty()
     }
@@ -206,51 +215,60 @@ impl Lab {
     }
 }
 
-/// The first law, for outages of this `length`. The seed decides the order of the outages, and during which one the job ends.
-fn check_promise(shape: Shape, patience: Patience, length: Duration, seed: u64) -> Result<(), String> {
-    let mut lab = Lab::new(shape, patience, seed);
-    let mut dice = Dice::new(seed);
+/// Checks that a long-running job survives outages of this `length` without a restart. The seed decides the order of
+/// the outages, and during which one the job finishes.
+fn check_job_survives(
+    topology: LabTopology,
+    grace_policy: Patience,
+    length: Duration,
+    seed: u64,
+) -> Result<(), String> {
+    let mut lab = OutageLab::new(topology, grace_policy, seed);
+    let mut rng = SimRng::new(seed);
     let mut outages = lab.outages();
-    let last = dice.one_of(&outages);
-    lab.skip(length * 6);
+    let last = rng.one_of(&outages);
+    lab.fast_forward(length * 6);
     while !outages.is_empty() {
-        let outage = outages.remove(dice.pick(outages.len()));
-        lab.suffer(outage, length);
+        let outage = outages.remove(rng.pick(outages.len()));
+        lab.run_outage(outage, length);
         if lab.starts != 1 || lab.runs.is_empty() {
-            return Err(format!("{shape:?}, seed {seed}: after {outage:?}, {} starts and {:?}", lab.starts, lab.runs));
+            return Err(format!(
+                "{topology:?}, seed {seed}: after {outage:?}, {} starts and {:?}",
+                lab.starts, lab.runs
+            ));
         }
     }
     lab.begin(last);
-    lab.pass(length / 2);
-    let is_kept = lab.succeeds(length / 2) && lab.starts == 1;
-    is_kept.then_some(()).ok_or_else(|| format!("{shape:?}, seed {seed}: the result is lost in {last:?}"))
+    lab.advance(length / 2);
+    let is_kept = lab.finish_job(length / 2) && lab.starts == 1;
+    is_kept.then_some(()).ok_or_else(|| format!("{topology:?}, seed {seed}: the result is lost in {last:?}"))
 }
 
 #[test]
 #[ignore = "takes minutes without optimisation"]
 fn a_job_that_has_run_for_an_hour_outlasts_ten_minutes_of_any_outage() {
-    for (shape, seed) in SHAPES.into_iter().zip(0..) {
-        check_promise(shape, Patience::Growing, MINUTE * 10, seed).unwrap();
+    for (topology, seed) in TOPOLOGIES.into_iter().zip(0..) {
+        check_job_survives(topology, Patience::Growing, MINUTE * 10, seed).unwrap();
     }
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
 fn only_a_lab_keeps_a_job_through_outages_of_a_sixth_of_its_age() {
-    check_promise(Shape::OneMaster, Patience::Growing, SECOND * 20, 0).unwrap();
-    check_promise(Shape::OneMaster, Patience::Strict, SECOND * 20, 0).unwrap_err();
+    check_job_survives(LabTopology::OneMaster, Patience::Growing, SECOND * 20, 0).unwrap();
+    check_job_survives(LabTopology::OneMaster, Patience::Strict, SECOND * 20, 0).unwrap_err();
 }
 
 #[test]
 #[ignore = "takes minutes without optimisation"]
-fn a_young_job_goes_on_after_any_short_outage() {
-    for shape in SHAPES {
-        for outage in Lab::new(shape, Patience::Growing, 0).outages() {
-            let mut lab = Lab::new(shape, Patience::Growing, 1);
+fn a_young_job_continues_after_any_short_outage() {
+    for topology in TOPOLOGIES {
+        for outage in OutageLab::new(topology, Patience::Growing, 0).outages() {
+            let mut lab = OutageLab::new(topology, Patience::Growing, 1);
             let first = lab.runs[0];
-            lab.suffer(outage, SECOND * 25);
-            assert_eq!(lab.runs.first(), Some(&first), "{shape:?}, {outage:?}");
-            assert!(lab.succeeds(SECOND), "{shape:?}, {outage:?}");
+            lab.run_outage(outage, SECOND * 25);
+            assert_eq!(lab.runs.first(), Some(&first), "{topology:?}, {outage:?}");
+            assert!(lab.finish_job(SECOND), "{topology:?}, {outage:?}");
         }
     }
 }
@@ -258,23 +276,23 @@ fn a_young_job_goes_on_after_any_short_outage() {
 #[test]
 #[ignore = "takes long without optimisation"]
 fn a_young_job_is_repeated_at_once_and_its_replacement_stops_when_it_is_back() {
-    for shape in SHAPES {
-        let mut lab = Lab::new(shape, Patience::Growing, 2);
-        lab.begin(Outage::CutOff(lab.worker));
-        lab.pass(SECOND * 11);
-        assert_eq!(lab.runs.len(), 2, "{shape:?}");
+    for topology in TOPOLOGIES {
+        let mut lab = OutageLab::new(topology, Patience::Growing, 2);
+        lab.begin(LabOutage::CutOff(lab.worker));
+        lab.advance(SECOND * 11);
+        assert_eq!(lab.runs.len(), 2, "{topology:?}");
         lab.recover();
-        assert_eq!((lab.workers(), lab.starts), (vec![lab.worker], 2), "{shape:?}");
-        assert!(lab.succeeds(SECOND), "{shape:?}");
+        assert_eq!((lab.workers(), lab.starts), (vec![lab.worker], 2), "{topology:?}");
+        assert!(lab.finish_job(SECOND), "{topology:?}");
     }
 }
 
 #[test]
 fn a_machine_that_has_slept_does_not_stop_a_replacement_that_is_far_ahead() {
-    let mut lab = Lab::new(Shape::OneMaster, Patience::Growing, 3);
-    lab.begin(Outage::Suspended(lab.worker));
-    lab.pass(SECOND * 15);
-    lab.skip(MINUTE * 60);
+    let mut lab = OutageLab::new(LabTopology::OneMaster, Patience::Growing, 3);
+    lab.begin(LabOutage::Suspended(lab.worker));
+    lab.advance(SECOND * 15);
+    lab.fast_forward(MINUTE * 60);
     lab.recover();
     assert_eq!(lab.workers(), [lab.worker + 1]);
 }
@@ -282,47 +300,49 @@ fn a_machine_that_has_slept_does_not_stop_a_replacement_that_is_far_ahead() {
 #[test]
 #[ignore = "takes minutes without optimisation"]
 fn an_old_job_starts_again_when_its_worker_is_back_without_it_or_stays_away() {
-    for shape in SHAPES {
+    for topology in TOPOLOGIES {
         for (hits_masters, stays_away) in [(false, false), (true, false), (false, true)] {
-            let mut lab = Lab::new(shape, Patience::Growing, 4);
-            lab.skip(MINUTE * if stays_away { 2 } else { 60 });
-            lab.begin(Outage::Crash(lab.worker));
+            let mut lab = OutageLab::new(topology, Patience::Growing, 4);
+            lab.fast_forward(MINUTE * if stays_away { 2 } else { 60 });
+            lab.begin(LabOutage::Crash(lab.worker));
             if hits_masters {
-                lab.begin(Outage::AllMasters);
+                lab.begin(LabOutage::AllMasters);
             }
-            lab.pass(SECOND * 20);
-            assert_eq!(lab.starts, 1, "{shape:?}");
+            lab.advance(SECOND * 20);
+            assert_eq!(lab.starts, 1, "{topology:?}");
             if stays_away {
-                lab.pass(SECOND * 20)
+                lab.advance(SECOND * 20)
             } else {
                 lab.recover()
             }
-            assert_eq!(lab.runs.len(), 1, "{shape:?}, {hits_masters}, {stays_away}");
+            assert_eq!(lab.runs.len(), 1, "{topology:?}, {hits_masters}, {stays_away}");
         }
     }
 }
 
 #[test]
 fn power_cuts_blame_no_job_but_one_that_always_takes_its_worker_down_is_buried() {
-    let mut lab = Lab::new(Shape::OneMaster, Patience::Growing, 5);
+    let mut lab = OutageLab::new(LabTopology::OneMaster, Patience::Growing, 5);
     for _ in 0..6 {
         let worker = lab.workers()[0];
         let id = mutirao_wire::ServerId::new(format!("worker-{worker}")).unwrap();
         assert!(!lab.world.machines[HOME].node().unwrap().is_kept_for_one_job(&id));
-        lab.suffer(Outage::Crash(worker), SECOND);
+        lab.run_outage(LabOutage::Crash(worker), SECOND);
     }
     assert_eq!(lab.count(JobStatus::Buried), 1);
 }
 
 #[test]
 fn nothing_waits_for_a_revoked_neighbour() {
-    let mut lab = Lab::new(Shape::Neighbour { caller: HOME }, Patience::Growing, 6);
-    lab.skip(MINUTE * 60);
+    let mut lab = OutageLab::new(LabTopology::Neighbour { caller: HOME }, Patience::Growing, 6);
+    lab.fast_forward(MINUTE * 60);
     lab.world.cut_between(HOME, 1, true);
-    lab.pass(SECOND * 20);
+    lab.advance(SECOND * 20);
     for (host, neighbour) in [(HOME, "lab1"), (1, "lab0")] {
-        lab.world.tell(host, Event::Told(mutirao_core::CoreInput::NeighbourRevoked(neighbour.into()))).unwrap();
+        lab.world
+            .deliver(host, MachineEvent::Input(mutirao_core::CoreInput::NeighbourRevoked(neighbour.into())))
+            .unwrap();
     }
-    lab.pass(SECOND * 15);
+    lab.advance(SECOND * 15);
     assert_eq!(lab.workers(), [lab.worker + 1]);
 }

@@ -1,4 +1,4 @@
-//! The parameters of a world. All subjects use this one format; each draws its own plans from the seed.
+//! The parameters of a world. All scenarios use this one format, and each generates its own plans from the seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,238 +7,241 @@ use mutirao_sorted::{Order, SortedMap};
 use mutirao_state_machine::patience::Patience;
 
 use super::agreement::{self, AgreementPlan};
-use super::dice::Dice;
-use super::disk::Log;
-use super::foreign::{Behaviour, FourTaskBehaviour};
+use super::disk::DiskLog;
 use super::jobs::{self, JobPlan};
 use super::loans::{self, LoanPlan};
-use super::needs::Amount;
-use super::network::Host;
+use super::needs::SimResources;
+use super::network::HostId;
+use super::rng::SimRng;
 use super::slots::{self, SlotPlan};
+use super::third_party::{MasterBehaviour, MinimalPeerBehaviour};
 use super::{Kind, Planted, registry, scale};
 
 /// The program that runs on a machine.
 #[derive(Clone, Debug)]
-pub(super) enum Program {
-    /// A master that is configured to call these machines.
-    Master { peers: Vec<Host> },
-    /// A worker of the master `home`. It is configured with `masters`; if there are none, it discovers one. `relief`:
-    /// it is started only after the faults. So it is never lent, and every job can end.
-    Worker { home: Host, masters: Vec<Host>, slots: u32, relief: bool },
-    /// A master of another author.
-    ForeignMaster(Behaviour),
-    /// A student's program that knows at most the four tasks.
-    FourTaskPeer(FourTaskBehaviour),
-    /// A worker of another author, which belongs to this master.
-    ForeignWorker { home: Host },
+pub(super) enum SimProgram {
+    /// A master that is configured with these peers.
+    Master { peers: Vec<HostId> },
+    /// A worker of the master `home`. It is configured with `masters`, or discovers one if that is empty. A `relief`
+    /// worker starts only after the faults, so it is never lent and every job can finish.
+    Worker { home: HostId, masters: Vec<HostId>, slots: u32, relief: bool },
+    /// A third-party master.
+    ThirdPartyMaster(MasterBehaviour),
+    /// A minimal student program that knows at most the four basic tasks.
+    MinimalPeer(MinimalPeerBehaviour),
+    /// A third-party worker that belongs to the master `home`.
+    ThirdPartyWorker { home: HostId },
     /// A client that submits jobs to this master.
-    JobClient { home: Host },
-    /// A client that keeps small jobs waiting at this master.
-    Stream { home: Host },
+    JobClient { home: HostId },
+    /// A client that maintains a backlog of small jobs at the master `home`.
+    SmallJobClient { home: HostId },
     /// A client that changes settings and holds leases at any master.
     GroupClient,
     /// A client that writes, reads and watches shared values at any master.
     ValueClient,
     /// An operator who drains and resumes nodes at any master.
-    Drainer,
-    /// A client that submits these jobs at their times.
-    Submitter(Arc<[scale::Job]>),
+    DrainClient,
+    /// A client that submits each of these jobs at its scheduled time.
+    Submitter(Arc<[scale::WorkloadJob]>),
 }
 
-/// The faults of the first phase.
+/// Which faults are injected during the safety phase.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FaultPlan {
     /// All kinds of faults, at random times.
     Everything,
-    /// Only cuts between the master and its two workers: their number, the longest one, and the time between the end of
-    /// a cut and the beginning of the next one.
+    /// Only network partitions between the master and its two workers: `times` of them, each lasting at most `longest`,
+    /// with at least `pause` in between.
     Cuts { times: u64, longest: Duration, pause: Duration },
-    /// One fault of a master at a time, and this long without faults after each.
+    /// One master fault at a time, each followed by a fault-free period of length `repair`.
     OneAtATime { repair: Duration },
     /// No faults.
     Nothing,
 }
 
-/// The parameters of a world.
+/// The parameters of one simulation.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed.
+    /// The seed from which the whole run is derived.
     pub seed: u64,
     /// Time between heartbeats, 100 ms to 2 s.
     pub interval: Duration,
-    /// Silence after which a peer becomes TIMEOUT, 2.5 to 5 intervals.
+    /// How long a peer may be silent before it is marked TIMEOUT, 2.5 to 5 intervals.
     pub timeout: Duration,
-    /// Shortest transmission time.
+    /// The minimum network latency.
     pub delay_min: Duration,
-    /// Longest transmission time. One in a hundred transmissions takes up to ten times as long.
+    /// The maximum normal network latency. One transmission in a hundred takes up to ten times as long.
     pub delay_max: Duration,
     /// Mean time between two faults.
     pub fault_every: Duration,
-    /// Length of the first phase, which has faults.
+    /// The length of the safety phase, during which faults are injected.
     pub safety: Duration,
-    /// Clocks run up to this many thousandths fast or slow: 0 to 100.
+    /// The maximum clock drift in parts per thousand, 0 to 100.
     pub skew: u64,
-    /// Lost datagrams, in percent.
+    /// The percentage of datagrams that are lost.
     pub loss: u64,
-    /// Duplicated datagrams, in percent.
+    /// The percentage of datagrams that are duplicated.
     pub doubled: u64,
     pub(super) kind: Kind,
     /// A deliberate fault, to test the oracles.
-    pub(super) planted: Planted,
+    pub(super) injected: Planted,
     /// The program of each machine. Native masters come first.
-    pub(super) programs: Vec<Program>,
+    pub(super) programs: Vec<SimProgram>,
     /// The number of native masters.
     pub(super) masters: usize,
     pub(super) faults: FaultPlan,
     /// When random faults begin.
     pub(super) first_fault: Duration,
-    /// The time after the last fault in which everything must recover.
+    /// The time limit for the cluster to recover after the last fault.
     pub(super) recovery: Duration,
     /// Whether native workers are restarted after the faults, each at its original master.
-    pub(super) anew: bool,
-    /// Longest time in which a healthy disk stores a batch.
-    pub(super) sync: Duration,
+    pub(super) restarts_workers: bool,
+    /// The maximum time that a healthy disk takes to sync a batch of writes.
+    pub(super) sync_time: Duration,
     pub(super) jobs: JobPlan,
-    /// Whether the nodes wait as those of a lab do.
-    pub(super) patience: Patience,
-    /// How masters agree. `None` if they form no groups.
+    /// How long nodes wait for unreachable workers and peers: strictly, or as in a lab.
+    pub(super) grace_policy: Patience,
+    /// The consensus parameters. `None` if masters form no groups.
     pub(super) agreement: Option<AgreementPlan>,
     /// How masters lend workers to each other. `None` if they do not.
     pub(super) loans: Option<LoanPlan>,
-    /// Who also lends slots.
+    /// Which masters and workers also lend slots.
     pub(super) slots: SlotPlan,
-    /// What the workers have that know needs. If there are none, no job has needs.
-    pub(super) stocks: SortedMap<Host, Amount>,
-    /// Whether this world only measures. It is too large for the laws of jobs and loans.
-    pub(super) is_measured: bool,
-    /// Whether the nodes speak generation 2026/2.
+    /// The resources of the workers that support needs. If empty, no job has needs.
+    pub(super) resources: SortedMap<HostId, SimResources>,
+    /// Whether this world is only for measurements. Such worlds are too large for checking the job and loan invariants.
+    pub(super) is_benchmark: bool,
+    /// Whether the nodes use protocol generation 2026/2.
     pub(super) is_course: bool,
-    /// Whether masters remember their peers as real ones do: across restarts, and for ten minutes of silence.
+    /// Whether masters remember their peers as in production: across restarts, and for ten minutes after they go
+    /// silent.
     pub(super) is_exercise: bool,
-    /// Whether masters gossip. Scenarios and the worlds of a [`Planted`] fault do without it.
+    /// Whether masters gossip. Gossip is disabled in teaching scenarios and in simulations with a [`Planted`] fault.
     pub(super) has_gossip: bool,
-    /// Whether gossip has UDP, or must do with TCP.
+    /// Whether gossip can use UDP. Otherwise it falls back to TCP.
     pub(super) has_udp: bool,
-    /// Whether a wall clock is wrong by up to a year after every second start.
+    /// Whether half of all process starts get a wall clock that is off by up to a year.
     pub(super) has_wrong_dates: bool,
-    /// Deliberate fault: changes each line and each packet of gossip on its way.
+    /// Deliberate fault: a function that alters each line and each gossip packet in transit.
     pub(super) tamper: Option<fn(&str) -> String>,
     /// Deliberate fault: a master starts without its stored values.
     pub(super) forgets_values: bool,
 }
 
 impl Plan {
-    /// Whether a lost data directory is replaced by an older copy of it, and not by an empty one.
-    pub(super) fn restores(&self) -> bool {
+    /// Whether a lost data directory is restored from an old backup instead of starting empty.
+    pub(super) fn restores_backup(&self) -> bool {
         self.seed % 4 >= 2
     }
 
-    /// The parameters of this seed that all kinds of worlds share. There are no machines yet.
+    /// Generates the parameters that all kinds of worlds share from this seed. The plan has no machines yet.
     pub fn draw(seed: u64) -> Plan {
-        let mut dice = Dice::new(seed);
+        let mut rng = SimRng::new(seed);
         let ms = Duration::from_millis;
-        let interval = dice.duration(ms(100), ms(2000));
-        let delay_min = dice.duration(ms(0), interval / 20);
-        let fault_every = interval * dice.between(1, 20) as u32;
+        let interval = rng.duration(ms(100), ms(2000));
+        let delay_min = rng.duration(ms(0), interval / 20);
+        let fault_every = interval * rng.between(1, 20) as u32;
         Plan {
             seed,
             interval,
-            timeout: draw_timeout(interval, &mut dice),
+            timeout: random_timeout(interval, &mut rng),
             delay_min,
-            delay_max: delay_min + dice.duration(ms(0), interval / 4),
+            delay_max: delay_min + rng.duration(ms(0), interval / 4),
             fault_every,
-            safety: interval * dice.between(40, 120) as u32,
-            skew: dice.one_of(&[0, 0, 10, 100]),
-            loss: dice.between(0, 30),
-            doubled: dice.between(0, 50),
+            safety: interval * rng.between(40, 120) as u32,
+            skew: rng.one_of(&[0, 0, 10, 100]),
+            loss: rng.between(0, 30),
+            doubled: rng.between(0, 50),
             kind: Kind::Registry,
-            planted: Planted::Nothing,
+            injected: Planted::Nothing,
             programs: Vec::new(),
             masters: 0,
             faults: FaultPlan::Everything,
             first_fault: fault_every,
             recovery: Duration::from_secs(3600),
-            anew: false,
-            sync: dice.duration(ms(0), ms(50)),
+            restarts_workers: false,
+            sync_time: rng.duration(ms(0), ms(50)),
             jobs: JobPlan::default(),
-            patience: Patience::Strict,
+            grace_policy: Patience::Strict,
             agreement: None,
             loans: None,
             slots: SlotPlan::default(),
-            stocks: SortedMap::new(),
-            is_measured: false,
+            resources: SortedMap::new(),
+            is_benchmark: false,
             is_course: false,
             is_exercise: false,
             has_gossip: true,
-            has_udp: dice.chance(80),
+            has_udp: rng.chance(80),
             has_wrong_dates: false,
             tamper: None,
             forgets_values: false,
         }
     }
 
-    /// Draws the plan of a world.
-    pub(super) fn of(kind: Kind, seed: u64, planted: Planted) -> Plan {
+    /// Generates the plan for a simulation of the given kind and seed.
+    pub(super) fn of(kind: Kind, seed: u64, injected: Planted) -> Plan {
         let mut plan = match kind {
             Kind::Registry => registry::plan(seed),
             Kind::Farm => jobs::farm(seed),
-            Kind::Cuts => jobs::cuts(seed, planted),
+            Kind::Cuts => jobs::cuts(seed, injected),
             Kind::Group => agreement::plan(seed),
-            Kind::Copies => super::copies::plan(seed),
+            Kind::Copies => super::replication::plan(seed),
             Kind::Fleet => crate::apps::plan(seed),
-            Kind::Loans => loans::plan(seed, planted),
+            Kind::Loans => loans::plan(seed, injected),
         };
-        // A world with a deliberate fault has only its own subject, so that the law of that one is broken first.
-        plan.has_gossip = planted == Planted::Nothing;
-        if planted == Planted::Nothing && matches!(kind, Kind::Farm | Kind::Cuts | Kind::Copies | Kind::Loans) {
+        // A world with a deliberate fault runs only its main scenario, so that this scenario's invariant is violated
+        // first.
+        plan.has_gossip = injected == Planted::Nothing;
+        if injected == Planted::Nothing && matches!(kind, Kind::Farm | Kind::Cuts | Kind::Copies | Kind::Loans) {
             slots::add_to(&mut plan);
         }
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
-            plan.programs.push(Program::ValueClient);
-            // The laws of apps do not know the handover of an instance that a drain causes.
-            if !matches!(kind, Kind::Registry | Kind::Fleet) && Dice::new(seed ^ 0xd7a1).chance(50) {
-                plan.programs.push(Program::Drainer);
+            plan.programs.push(SimProgram::ValueClient);
+            // The app invariants do not allow for the handover of an instance that a drain causes.
+            if !matches!(kind, Kind::Registry | Kind::Fleet) && SimRng::new(seed ^ 0xd7a1).chance(50) {
+                plan.programs.push(SimProgram::DrainClient);
             }
         }
-        // A disk that lies about a ledger reports early, so it must be slow for that to matter.
-        let slow = planted.lies(Log::Group) && plan.agreement.is_some();
-        Plan { kind, planted, sync: if slow { plan.timeout } else { plan.sync }, ..plan }
+        // A disk that acknowledges ledger writes too early must be slow for that to matter.
+        let slow = injected.acks_early(DiskLog::Group) && plan.agreement.is_some();
+        Plan { kind, injected, sync_time: if slow { plan.timeout } else { plan.sync_time }, ..plan }
     }
 
-    /// What is left of these lines or this packet after the deliberate fault `tamper`.
+    /// Applies the deliberate fault `tamper` to these lines or this packet.
     pub(super) fn tampered(&self, bytes: Vec<u8>) -> Vec<u8> {
         let Some(tamper) = self.tamper else { return bytes };
         String::from_utf8_lossy(&bytes).split_inclusive('\n').map(tamper).collect::<String>().into_bytes()
     }
 
     /// Whether this machine is started only after the faults.
-    pub(super) fn is_relief(&self, host: Host) -> bool {
-        matches!(self.programs[host], Program::Worker { relief: true, .. })
+    pub(super) fn is_relief(&self, host: HostId) -> bool {
+        matches!(self.programs[host], SimProgram::Worker { relief: true, .. })
     }
 
-    /// Whether this machine runs a program of another author.
-    pub(super) fn is_foreign(&self, host: Host) -> bool {
+    /// Whether this machine runs a third-party program.
+    pub(super) fn is_third_party(&self, host: HostId) -> bool {
         matches!(
             self.programs[host],
-            Program::ForeignMaster(_) | Program::FourTaskPeer(_) | Program::ForeignWorker { .. }
+            SimProgram::ThirdPartyMaster(_) | SimProgram::MinimalPeer(_) | SimProgram::ThirdPartyWorker { .. }
         )
     }
 
     /// Whether this machine runs a client.
-    pub(super) fn is_client(&self, host: Host) -> bool {
-        use Program::{Drainer, GroupClient, JobClient, Stream, Submitter, ValueClient};
+    pub(super) fn is_client(&self, host: HostId) -> bool {
+        use SimProgram::{DrainClient, GroupClient, JobClient, SmallJobClient, Submitter, ValueClient};
         matches!(
             self.programs[host],
-            JobClient { .. } | Stream { .. } | GroupClient | ValueClient | Drainer | Submitter(_)
+            JobClient { .. } | SmallJobClient { .. } | GroupClient | ValueClient | DrainClient | Submitter(_)
         )
     }
 
-    /// The native masters that gossip must connect with this one, in their order and including itself. Those of
-    /// generation 2026/2 do not gossip with each other.
-    pub(super) fn cluster_of(&self, master: Host) -> Vec<Host> {
-        let calls = |from: Host, to| matches!(&self.programs[from], Program::Master { peers } if peers.contains(&to));
+    /// The native masters that `master` should discover through gossip, including itself, in ascending order. Masters
+    /// that use protocol generation 2026/2 do not gossip with each other.
+    pub(super) fn cluster_of(&self, master: HostId) -> Vec<HostId> {
+        let calls =
+            |from: HostId, to| matches!(&self.programs[from], SimProgram::Master { peers } if peers.contains(&to));
         let mut cluster = vec![master];
-        let joins = |new: Host, cluster: &[Host]| {
+        let joins = |new: HostId, cluster: &[HostId]| {
             !self.is_course && !cluster.contains(&new) && cluster.iter().any(|old| calls(*old, new) || calls(new, *old))
         };
         while let Some(next) = (0..self.masters).find(|new| joins(*new, &cluster)) {
@@ -250,12 +253,13 @@ impl Plan {
 }
 
 /// A timeout of 2.5 to 5 intervals. Like the simulated clocks, it uses whole microseconds.
-pub(super) fn draw_timeout(interval: Duration, dice: &mut Dice) -> Duration {
-    Duration::from_micros(mutirao_wire::time::micros(interval) * dice.between(25, 50) / 10)
+pub(super) fn random_timeout(interval: Duration, rng: &mut SimRng) -> Duration {
+    Duration::from_micros(mutirao_wire::time::micros(interval) * rng.between(25, 50) / 10)
 }
 
-/// Native masters that call each other and `foreign` masters of other authors, which are the next machines.
-pub(super) fn masters(count: usize, foreign: usize) -> Vec<Program> {
-    let peers = |host: Host| (0..count + foreign).filter(|peer| *peer != host).collect();
-    (0..count).map(|host| Program::Master { peers: peers(host) }).collect()
+/// Builds `count` native masters that peer with each other and with the `third_party` masters on the following
+/// machines.
+pub(super) fn masters(count: usize, third_party_count: usize) -> Vec<SimProgram> {
+    let peers = |host: HostId| (0..count + third_party_count).filter(|peer| *peer != host).collect();
+    (0..count).map(|host| SimProgram::Master { peers: peers(host) }).collect()
 }

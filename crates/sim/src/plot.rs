@@ -1,4 +1,4 @@
-//! Draws the measurements of clusters of several sizes as SVG.
+//! Renders SVG line charts of measurements against cluster size.
 
 /// The size of a chart's area, and the distance from one chart to the next, in pixels.
 const WIDTH: f64 = 220.0;
@@ -11,13 +11,13 @@ const STYLES: [(&str, &str); 4] = [("#0072b2", "none"), ("#d55e00", "7 3"), ("#0
 /// A chart with up to four lines.
 pub(super) struct Chart {
     pub(super) title: &'static str,
-    /// The lowest value on the axis, and the least that the highest one is.
+    /// The bottom of the axis, and the minimum value of its top.
     pub(super) range: (f64, f64),
-    /// The name of each line, and its value for each size.
+    /// The label of each line, and its value for each cluster size.
     pub(super) lines: Vec<(&'static str, Vec<f64>)>,
 }
 
-/// Three charts side by side. `sizes`: what is counted, and the sizes of the clusters in ascending order.
+/// Draws three charts side by side. `sizes` is the label of the x axis and the cluster sizes in ascending order.
 pub(super) fn draw(title: &str, sizes: (&str, &[usize]), charts: &[Chart; 3]) -> String {
     let mut svg = vec![
         r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 285" font-family="sans-serif" font-size="12">"#

@@ -1,4 +1,4 @@
-//! Registries: masters that send each other heartbeats, and programs of other authors that only answer them.
+//! Registry worlds: masters that send each other heartbeats, and third-party programs that only answer them.
 //!
 //! The oracle computes what each registry should show from what was sent and received, and checks these invariants:
 //!
@@ -6,11 +6,11 @@
 //!    answer + timeout, within the rounding of the clock.
 //! 2. A machine is listed with the id of its last answer.
 //! 3. No entry appears twice, and no entry is listed that does not exist.
-//! 4. Time in which a process was paused does not count as silence of others.
-//! 5. After the faults every node is soon ALIVE to every other, and from then on nobody becomes TIMEOUT.
+//! 4. Time during which a node is paused does not count towards its peers' timeouts.
+//! 5. Soon after the faults, every node sees every other as ALIVE, and no further TIMEOUT occurs.
 //!
-//! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in
-//! eight has so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
+//! Invariants 1, 2 and 4 apply to the peers that a node sends heartbeats to, not to those that it knows only by gossip.
+//! One world in eight has so many masters that gossip replaces the heartbeats. There only invariants 3 and 5 hold.
 
 use std::time::Duration;
 
@@ -21,108 +21,112 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
 use super::Tally;
-use super::context::Check;
-use super::dice::Dice;
-use super::foreign::Behaviour;
-use super::host::{Observation, host_at};
-use super::machine::Process;
-use super::network::Host;
-use super::oracle::{Oracle, View};
-use super::plan::{Plan, Program};
+use super::context::InvariantResult;
+use super::host::{NodeObservation, host_at};
+use super::machine::MachineProcess;
+use super::network::HostId;
+use super::oracle::{Oracle, WorldView};
+use super::plan::{Plan, SimProgram};
+use super::rng::SimRng;
+use super::third_party::MasterBehaviour;
 
-/// Draws 2 to 6 masters or sometimes a large cluster, and up to 2 masters of other authors.
+/// Generates a world with 2 to 6 masters, or sometimes a large cluster, and up to 2 third-party masters.
 pub(super) fn plan(seed: u64) -> Plan {
-    let mut dice = Dice::new(seed ^ 0x4e91_4e91_4e91_4e91);
+    let mut rng = SimRng::new(seed ^ 0x4e91_4e91_4e91_4e91);
     let plan = Plan::draw(seed);
-    // A large cluster takes long to simulate, so it gets few heartbeats.
+    // A large cluster is slow to simulate, so only use one with a long heartbeat interval and a shorter run.
     let is_large = seed % 4 == 3 && plan.interval >= Duration::from_secs(1);
     let safety = if is_large { plan.safety / 3 } else { plan.safety };
-    let masters = if is_large { FEW_MASTERS + 1 + dice.pick(3) } else { 2 + dice.pick(5) };
-    let foreign = dice.pick(3);
-    let peered = if is_large { 25 } else { dice.one_of(&[30, 60, 100]) };
-    let mut peers = |host: Host| (0..masters + foreign).filter(|peer| *peer != host && dice.chance(peered)).collect();
-    let mut programs: Vec<Program> = (0..masters).map(|host| Program::Master { peers: peers(host) }).collect();
-    programs.extend((0..foreign).map(|_| Program::ForeignMaster(Behaviour::answering(&mut dice))));
+    let masters = if is_large { FEW_MASTERS + 1 + rng.pick(3) } else { 2 + rng.pick(5) };
+    let third_party_count = rng.pick(3);
+    let peered = if is_large { 25 } else { rng.one_of(&[30, 60, 100]) };
+    let mut peers =
+        |host: HostId| (0..masters + third_party_count).filter(|peer| *peer != host && rng.chance(peered)).collect();
+    let mut programs: Vec<SimProgram> = (0..masters).map(|host| SimProgram::Master { peers: peers(host) }).collect();
+    programs.extend(
+        (0..third_party_count).map(|_| SimProgram::ThirdPartyMaster(MasterBehaviour::heartbeat_only(&mut rng))),
+    );
     Plan { programs, masters, safety, has_wrong_dates: true, ..plan }
 }
 
-/// What a node should know about a machine that it calls.
+/// The state that a node should record for a peer that it sends heartbeats to.
 #[derive(Clone, Debug, Default)]
-struct Belief {
-    seen: Option<Time>,
+struct ExpectedPeerState {
+    last_seen: Option<Time>,
     id: Option<String>,
     left: bool,
-    /// How long this process has been paused since the last answer.
+    /// How long the observing node has been paused since the peer's last answer.
     paused: Duration,
-    /// The part of that pause that the node can detect by missed deadlines.
-    provable: Duration,
+    /// The part of `paused` that the node can detect through missed deadlines.
+    detectable: Duration,
 }
 
-/// What one node should know.
+/// The expected contents of one node's registry.
 #[derive(Default)]
-struct Knowledge {
+struct ExpectedRegistry {
     timeout: Duration,
     interval: Duration,
     /// How far the simulated clock may miss a deadline because of rounding.
     tick: Duration,
-    configured: SortedSet<Host>,
-    beliefs: SortedMap<Host, Belief>,
-    asked: SortedMap<LinkId, Host>,
-    /// Ids that have said goodbye.
-    goodbyes: SortedSet<String>,
-    /// Machines whose last answer was cut off. A node may take half an answer for a sign of life, so nothing is
-    /// expected of their entries until the next whole one.
-    garbled: SortedSet<Host>,
+    configured: SortedSet<HostId>,
+    peers: SortedMap<HostId, ExpectedPeerState>,
+    pending_heartbeats: SortedMap<LinkId, HostId>,
+    /// The ids of peers that have announced that they are leaving.
+    departed: SortedSet<String>,
+    /// Machines whose last answer was truncated. A node may treat a partial answer as a sign of life, so their entries
+    /// are not checked until the next complete one.
+    garbled: SortedSet<HostId>,
 }
 
 /// Checks the registries of all nodes.
 #[derive(Default)]
-pub(super) struct Registry {
-    nodes: SortedMap<Host, Knowledge>,
-    /// Justified TIMEOUT events.
+pub(super) struct RegistryOracle {
+    nodes: SortedMap<HostId, ExpectedRegistry>,
+    /// The number of TIMEOUT events, all verified as correct.
     timeouts: u64,
-    /// Whether the time for recovery after the faults is over.
+    /// Whether the recovery time after the faults has elapsed.
     settled: bool,
 }
 
-impl Oracle for Registry {
-    fn started(&mut self, host: Host, see: &View<'_>) {
-        let Program::Master { peers } = &see.plan.programs[host] else { return };
-        let timeout = see.plan.timeout;
-        let interval = see.plan.interval;
-        let tick = see.machines[host].clock.tick();
+impl Oracle for RegistryOracle {
+    fn on_node_started(&mut self, host: HostId, world: &WorldView<'_>) {
+        let SimProgram::Master { peers } = &world.plan.programs[host] else { return };
+        let timeout = world.plan.timeout;
+        let interval = world.plan.interval;
+        let tick = world.machines[host].clock.rounding_error();
         let configured = peers.iter().copied().collect();
-        self.nodes.insert(host, Knowledge { timeout, interval, tick, configured, ..Knowledge::default() });
+        self.nodes
+            .insert(host, ExpectedRegistry { timeout, interval, tick, configured, ..ExpectedRegistry::default() });
     }
 
-    fn resumed(&mut self, host: Host, pause: Duration) {
+    fn on_node_resumed(&mut self, host: HostId, pause: Duration) {
         let Some(node) = self.nodes.get_mut(&host) else { return };
         // A node detects a pause by its first missed deadline, up to an interval after the pause began. It also
         // ignores delays below an interval, which a busy machine may cause.
-        let provable = pause.saturating_sub(node.interval * 2);
-        for belief in node.beliefs.values_mut() {
-            belief.paused += pause;
-            belief.provable += provable;
+        let detectable = pause.saturating_sub(node.interval * 2);
+        for peer in node.peers.values_mut() {
+            peer.paused += pause;
+            peer.detectable += detectable;
         }
     }
 
-    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        let machine = &see.machines[host];
-        let (Some(node), Process::Node { it, .. }) = (self.nodes.get_mut(&host), &machine.process) else {
+    fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
+        let machine = &world.machines[host];
+        let (Some(node), MachineProcess::Node { it, .. }) = (self.nodes.get_mut(&host), &machine.process) else {
             return Ok(());
         };
-        let local = machine.clock.at(see.now);
-        let is_large = see.plan.masters > FEW_MASTERS;
+        let local = machine.clock.at(world.now);
+        let is_large = world.plan.masters > FEW_MASTERS;
         let in_node = |what: String| format!("node {host}: {what}");
         for observation in observations {
             let lost = match observation {
-                Observation::Event(event)
+                NodeObservation::Event(event)
                     if is_large || (event.kind == EventKind::PeerTimeout && shown::is_from_gossip(event)) =>
                 {
                     event.kind == EventKind::PeerTimeout
                 }
                 _ if is_large => false,
-                _ => node.note(observation, local).map_err(in_node)?,
+                _ => node.observe(observation, local).map_err(in_node)?,
             };
             if lost && self.settled {
                 return Err(in_node("a TIMEOUT after all faults had ended".to_owned()));
@@ -132,20 +136,20 @@ impl Oracle for Registry {
         if it.stopped {
             return Ok(());
         }
-        // Each change of the list that includes the members of gossip is an event.
-        if observations.iter().any(|observation| matches!(observation, Observation::Event(_))) {
+        // The full registry, which includes gossip members, only changes together with an event.
+        if observations.iter().any(|observation| matches!(observation, NodeObservation::Event(_))) {
             check_unique(&it.node.view().registry(local)).map_err(in_node)?;
         }
         if is_large { Ok(()) } else { node.check(&it.node.view().called_peers(local), local).map_err(in_node) }
     }
 
-    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
-        let Some(calm) = see.calm else { return Ok(Vec::new()) };
+    fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
+        let Some(faults_stopped_at) = world.faults_stopped_at else { return Ok(Vec::new()) };
         // Long enough for the longest backoff and the last TCP retransmissions, on the slowest clock.
-        let settled = calm + see.plan.timeout * 3 + Duration::from_secs(15);
-        if see.now >= settled && !std::mem::replace(&mut self.settled, true) {
-            for (host, machine) in see.machines.iter().enumerate() {
-                let registry = machine.node().map(|node| node.registry(machine.clock.at(see.now)));
+        let settled = faults_stopped_at + world.plan.timeout * 3 + Duration::from_secs(15);
+        if world.now >= settled && !std::mem::replace(&mut self.settled, true) {
+            for (host, machine) in world.machines.iter().enumerate() {
+                let registry = machine.node().map(|node| node.registry(machine.clock.at(world.now)));
                 if let Some(entry) = registry.iter().flatten().find(|entry| entry.status != Status::Alive) {
                     let address = &entry.address;
                     let status = entry.status.as_str();
@@ -156,72 +160,74 @@ impl Oracle for Registry {
                 }
             }
         }
-        let watched = see.now >= settled + see.plan.interval * 20;
+        let watched = world.now >= settled + world.plan.interval * 20;
         Ok(if watched { Vec::new() } else { vec!["the registries are still watched".to_owned()] })
     }
 
-    fn count(&self, tally: &mut Tally) {
-        tally.timeouts = self.timeouts;
+    fn add_stats(&self, stats: &mut Tally) {
+        stats.timeouts = self.timeouts;
     }
 }
 
 /// Checks that no id and no address is listed twice.
-fn check_unique(registry: &[NodeEntry]) -> Check {
+fn check_unique(registry: &[NodeEntry]) -> InvariantResult {
     let mut ids = SortedSet::new();
-    let mut places = SortedSet::new();
+    let mut addresses = SortedSet::new();
     for entry in registry {
         if let Some(id) = &entry.server_id
             && !ids.insert(id)
         {
             return Err(format!("the id {id} is listed twice"));
         }
-        if !places.insert(&entry.address) {
+        if !addresses.insert(&entry.address) {
             return Err(format!("the address {} is listed twice", entry.address));
         }
     }
     Ok(())
 }
 
-impl Knowledge {
-    /// Checks an observation and learns from it. `now` is the node's own clock. Returns whether a peer became TIMEOUT.
-    fn note(&mut self, observation: &Observation, now: Time) -> Result<bool, String> {
+impl ExpectedRegistry {
+    /// Checks an observation and updates the expected state. `now` is the node's local time. Returns whether a peer was
+    /// marked TIMEOUT.
+    fn observe(&mut self, observation: &NodeObservation, now: Time) -> Result<bool, String> {
         match observation {
-            Observation::Sent { link, to, body: Body::Heartbeat(heartbeat) } if link.is_outbound() => {
-                let before = self.asked.insert(*link, *to);
-                // The plain heartbeat may follow an unanswered one.
+            NodeObservation::Sent { link, to, body: Body::Heartbeat(heartbeat) } if link.is_outbound() => {
+                let before = self.pending_heartbeats.insert(*link, *to);
+                // A heartbeat without optional fields may be sent while an earlier one is still unanswered.
                 if before.is_some() && heartbeat.presence.is_some() {
                     return Err(format!("a second heartbeat was sent to {to} before the first was answered"));
                 }
             }
-            Observation::Gone { link } => {
-                self.asked.remove(link);
+            NodeObservation::LinkClosed { link } => {
+                self.pending_heartbeats.remove(link);
             }
-            Observation::Garbled { from } => {
+            NodeObservation::Garbled { from } => {
                 self.garbled.insert(*from);
             }
-            Observation::Received { link, from, body: Body::HeartbeatAnswer(answer) } => {
-                let asked = self.asked.remove(link);
+            NodeObservation::Received { link, from, body: Body::HeartbeatAnswer(answer) } => {
+                let asked = self.pending_heartbeats.remove(link);
                 if asked.is_some() {
                     self.garbled.remove(from);
                     let id = Some(answer.server_id.as_str().to_owned());
-                    self.beliefs.insert(*from, Belief { seen: Some(now), id, ..Belief::default() });
+                    self.peers
+                        .insert(*from, ExpectedPeerState { last_seen: Some(now), id, ..ExpectedPeerState::default() });
                 }
             }
-            Observation::Received { body: Body::Leave { server_id }, .. } => {
+            NodeObservation::Received { body: Body::Leave { server_id }, .. } => {
                 let id = server_id.as_str().to_owned();
-                for belief in self.beliefs.values_mut().filter(|belief| belief.id.as_ref() == Some(&id)) {
-                    belief.left = true;
+                for peer in self.peers.values_mut().filter(|peer| peer.id.as_ref() == Some(&id)) {
+                    peer.left = true;
                 }
-                self.goodbyes.insert(id);
+                self.departed.insert(id);
             }
-            Observation::Event(event) if event.kind == EventKind::PeerTimeout => {
+            NodeObservation::Event(event) if event.kind == EventKind::PeerTimeout => {
                 let server = event.address.as_ref().map(host_at).ok_or("a TIMEOUT event without address")?;
                 if self.garbled.contains(&server) {
                     return Ok(true);
                 }
-                let belief = self.beliefs.get(&server).ok_or("a TIMEOUT event of a peer that never answered")?;
-                let silent = now.since(belief.seen.ok_or("a TIMEOUT event of a peer that never answered")?);
-                let (early, late) = self.bounds(belief);
+                let peer = self.peers.get(&server).ok_or("a TIMEOUT event of a peer that never answered")?;
+                let silent = now.since(peer.last_seen.ok_or("a TIMEOUT event of a peer that never answered")?);
+                let (early, late) = self.bounds(peer);
                 if silent < early || silent > late {
                     return Err(format!("TIMEOUT of {server} after {silent:?}; expected after {early:?} to {late:?}"));
                 }
@@ -232,13 +238,13 @@ impl Knowledge {
         Ok(false)
     }
 
-    /// The silence from which TIMEOUT is allowed, and from which it is required.
-    fn bounds(&self, belief: &Belief) -> (Duration, Duration) {
-        (self.timeout + belief.provable, self.timeout + belief.paused + self.tick)
+    /// The minimum and maximum time that a peer may be silent before it is marked TIMEOUT.
+    fn bounds(&self, peer: &ExpectedPeerState) -> (Duration, Duration) {
+        (self.timeout + peer.detectable, self.timeout + peer.paused + self.tick)
     }
 
-    /// Checks the peers that a node calls.
-    fn check(&self, registry: &[NodeEntry], now: Time) -> Check {
+    /// Checks the registry entries of the peers that a node sends heartbeats to.
+    fn check(&self, registry: &[NodeEntry], now: Time) -> InvariantResult {
         check_unique(registry)?;
         registry.iter().try_for_each(|entry| self.check_entry(entry, now))?;
         for host in &self.configured {
@@ -249,7 +255,7 @@ impl Knowledge {
         Ok(())
     }
 
-    fn check_entry(&self, entry: &NodeEntry, now: Time) -> Check {
+    fn check_entry(&self, entry: &NodeEntry, now: Time) -> InvariantResult {
         let host = host_at(&entry.address);
         if (entry.learnt == Learnt::Configured) != self.configured.contains(&host) {
             return Err(format!("{host} is wrongly listed as {}", entry.learnt.as_str()));
@@ -257,34 +263,34 @@ impl Knowledge {
         if self.garbled.contains(&host) {
             return Ok(());
         }
-        let Some(belief) = self.beliefs.get(&host) else {
-            let parted = entry.server_id.as_ref().is_some_and(|id| self.goodbyes.contains(id.as_str()));
+        let Some(peer) = self.peers.get(&host) else {
+            let parted = entry.server_id.as_ref().is_some_and(|id| self.departed.contains(id.as_str()));
             return match entry.status {
                 Status::Unknown => Ok(()),
-                // Learnt from its call, and gone before the node called back.
+                // The peer was learnt from its incoming heartbeat, and left before the node connected back.
                 Status::Left if parted => Ok(()),
                 status => Err(format!("{host} never answered, but is {}", status.as_str())),
             };
         };
-        // A learnt entry may have been forgotten and learnt again. It is then new and has never answered.
+        // A discovered peer may have expired and been rediscovered, in which case its new entry has no answer yet.
         if entry.status == Status::Unknown && entry.learnt == Learnt::Heartbeat {
             return Ok(());
         }
         let shown = entry.server_id.as_ref().map(|id| id.as_str().to_owned());
-        if shown != belief.id {
-            return Err(format!("{host} answered as {:?}, but is listed as {shown:?}", belief.id));
+        if shown != peer.id {
+            return Err(format!("{host} answered as {:?}, but is listed as {shown:?}", peer.id));
         }
-        let silent = belief.seen.map(|seen| now.since(seen)).unwrap_or_default();
-        let (early, late) = self.bounds(belief);
-        let lawful: &[Status] = match belief.left {
+        let silent = peer.last_seen.map(|seen| now.since(seen)).unwrap_or_default();
+        let (early, late) = self.bounds(peer);
+        let expected: &[Status] = match peer.left {
             true => &[Status::Left],
             false if silent < early => &[Status::Alive],
             false if silent > late => &[Status::Timeout],
             false => &[Status::Alive, Status::Timeout],
         };
-        if lawful.contains(&entry.status) {
+        if expected.contains(&entry.status) {
             return Ok(());
         }
-        Err(format!("{host} is {} after {silent:?} of silence; expected one of {lawful:?}", entry.status.as_str()))
+        Err(format!("{host} is {} after {silent:?} of silence; expected one of {expected:?}", entry.status.as_str()))
     }
 }

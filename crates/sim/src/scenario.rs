@@ -1,5 +1,5 @@
-//! Scenarios for lessons: small worlds with one scripted fault, told as a timeline. The nodes and the laws are the
-//! usual ones.
+//! Scenarios for teaching: small worlds with one scripted fault, printed as a timeline. They use the usual nodes and
+//! invariants.
 
 use std::time::Duration;
 
@@ -11,41 +11,41 @@ use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};
 
 use super::Kind;
 use super::agreement::AgreementPlan;
-use super::dice::Dice;
-use super::host::Observation;
+use super::host::NodeObservation;
 use super::jobs::JobPlan;
 use super::loans::LoanPlan;
-use super::network::Host;
-use super::plan::{FaultPlan, Plan, Program, masters};
+use super::network::HostId;
+use super::plan::{FaultPlan, Plan, SimProgram, masters};
+use super::rng::SimRng;
 use super::world::World;
 
-/// Every scenario ends within this virtual time.
-const LONGEST: Duration = Duration::from_secs(120);
+/// The time limit of a scenario, in simulated time.
+const MAX_RUN_TIME: Duration = Duration::from_secs(120);
 
-/// The seeds that are tried for a vote that splits.
+/// How many seeds are tried to find a split vote.
 const TRIES: u64 = 200;
 
-/// A world, and what has been told of it.
-struct Story {
+/// A scenario's world and the timeline recorded so far.
+struct ScenarioRun {
     world: World,
-    standings: Vec<Option<GroupStanding>>,
+    roles: Vec<Option<GroupStanding>>,
     lines: Vec<String>,
     /// The terms in which votes were refused.
     refusals: Vec<u64>,
     /// The worker that was last sent a release.
-    released: Option<Host>,
+    released: Option<HostId>,
 }
 
-/// The leader of three masters dies, and the other two stand for election at the same time. Uses the first seed from
-/// `first` on in which that happens.
+/// The leader of three masters dies, and the other two become candidates at the same time. Tries seeds starting at
+/// `first` until one produces a split vote.
 pub fn split_vote(first: u64) -> Result<Vec<String>, String> {
     for seed in (0..TRIES).map(|more| first.wrapping_add(more)) {
-        let (mut story, leader) = Story::of_group(seed)?;
-        story.world.crash(leader, LONGEST)?;
-        story.tell(leader, "FAULT: it is killed. A new leader needs both remaining votes");
-        story.until(|story| story.leaders().any(|it| it != leader))?;
-        if story.refusals.windows(2).any(|terms| terms[0] == terms[1]) {
-            return story.end("Each candidate had voted for itself, so nobody won. Random timeouts let one start the next term first.");
+        let (mut run, leader) = ScenarioRun::with_group(seed)?;
+        run.world.crash(leader, MAX_RUN_TIME)?;
+        run.log(leader, "FAULT: it is killed. A new leader needs both remaining votes");
+        run.run_until(|run| run.leaders().any(|it| it != leader))?;
+        if run.refusals.windows(2).any(|terms| terms[0] == terms[1]) {
+            return run.end("Each candidate had voted for itself, so nobody won. Random timeouts let one start the next term first.");
         }
     }
     Err(format!("no vote was split in {TRIES} seeds; try another --seed"))
@@ -53,143 +53,154 @@ pub fn split_vote(first: u64) -> Result<Vec<String>, String> {
 
 /// The leader of three masters is cut off from the others, and later joins them again.
 pub fn partition(seed: u64) -> Result<Vec<String>, String> {
-    let (mut story, old) = Story::of_group(seed)?;
-    (0..3).for_each(|other| story.world.cut_between(old, other, true));
-    story.tell(old, "FAULT: it is cut off from the other two");
-    let soonest = story.world.context.now + Duration::from_secs(3);
-    story.until(|story| story.world.context.now >= soonest && story.leaders().map(|it| it != old).eq([true]))?;
-    story.world.heal(Duration::ZERO);
-    story.tell(old, "the network works again");
-    story.until(|story| story.standings.windows(2).all(|two| two[0].map(|it| it.term) == two[1].map(|it| it.term)))?;
-    story.end(
+    let (mut run, old) = ScenarioRun::with_group(seed)?;
+    (0..3).for_each(|other| run.world.cut_between(old, other, true));
+    run.log(old, "FAULT: it is cut off from the other two");
+    let soonest = run.world.context.now + Duration::from_secs(3);
+    run.run_until(|run| run.world.context.now >= soonest && run.leaders().map(|it| it != old).eq([true]))?;
+    run.world.heal(Duration::ZERO);
+    run.log(old, "the network works again");
+    run.run_until(|run| run.roles.windows(2).all(|two| two[0].map(|it| it.term) == two[1].map(|it| it.term)))?;
+    run.end(
         "Only the side with a majority had a leader. The old leader stepped down, and then accepted the newer term.",
     )
 }
 
-/// A borrower sends a worker home, but the order never arrives.
+/// A borrower sends a worker home, but the release command is lost.
 pub fn lost_release(seed: u64) -> Result<Vec<String>, String> {
     let second = Duration::from_secs(1);
     let mut programs = masters(2, 0);
-    programs.extend([0, 1].map(|home| Program::Worker { home, masters: vec![home], slots: 1, relief: false }));
-    programs.extend(vec![Program::JobClient { home: 0 }; 12]);
-    let jobs = JobPlan { count: 1, run_least: second, run_most: second, timeout: LONGEST, ..JobPlan::default() };
+    programs.extend([0, 1].map(|home| SimProgram::Worker { home, masters: vec![home], slots: 1, relief: false }));
+    programs.extend(vec![SimProgram::JobClient { home: 0 }; 12]);
+    let jobs = JobPlan { count: 1, min_run: second, max_run: second, timeout: MAX_RUN_TIME, ..JobPlan::default() };
     let load = LoadConfig { capacity: 4, release: 2, hold: second, ..LoadConfig::default() };
     let loans = LoanPlan {
         load,
         config: LoanConfig { keep: 0, ..LoanConfig::default() },
-        forget_owner: LONGEST,
+        forget_owner: MAX_RUN_TIME,
         fairness: false,
     };
-    let mut story =
-        Story::new(Plan { kind: Kind::Loans, programs, masters: 2, jobs, loans: Some(loans), ..calm(seed) });
-    story.until(|story| story.released.is_some())?;
-    let worker = story.released.expect("this was waited for");
-    story.world.cut_between(0, worker, true);
-    story.tell(worker, "FAULT: its network to master-0 fails, and the release is lost");
-    story.until(|story| {
-        story.world.machines.iter().filter_map(|it| it.node()).all(|node| node.loan_counts() == (0, 0))
-    })?;
-    story.end("The worker went home by itself when its borrower fell silent. Its arrival there, not the release, ended the loan.")
+    let mut run = ScenarioRun::new(Plan {
+        kind: Kind::Loans,
+        programs,
+        masters: 2,
+        jobs,
+        loans: Some(loans),
+        ..faultless_plan(seed)
+    });
+    run.run_until(|run| run.released.is_some())?;
+    let worker = run.released.expect("this was waited for");
+    run.world.cut_between(0, worker, true);
+    run.log(worker, "FAULT: its network to master-0 fails, and the release is lost");
+    run.run_until(|run| run.world.machines.iter().filter_map(|it| it.node()).all(|node| node.loan_counts() == (0, 0)))?;
+    run.end("The worker went home by itself when its borrower fell silent. Its arrival there, not the release, ended the loan.")
 }
 
-/// A world without faults, whose network is so slow that messages often cross. It has no gossip, whose packets would
-/// shift the times that the lessons quote whenever it changes.
-fn calm(seed: u64) -> Plan {
+/// A fault-free plan whose network is slow enough that messages often cross. Gossip is disabled, because any change to
+/// it would shift the timestamps quoted in the lessons.
+fn faultless_plan(seed: u64) -> Plan {
     let ms = Duration::from_millis;
     let interval = ms(500);
     let timeout = ms(3000);
     let delay_min = ms(30);
     let delay_max = ms(40);
-    let sync = ms(1);
+    let sync_time = ms(1);
     Plan {
         interval,
         timeout,
         delay_min,
         delay_max,
-        sync,
+        sync_time,
         skew: 0,
         has_gossip: false,
         faults: FaultPlan::Nothing,
-        safety: LONGEST,
+        safety: MAX_RUN_TIME,
         ..Plan::draw(seed)
     }
 }
 
-impl Story {
-    fn new(plan: Plan) -> Story {
-        let standings = vec![None; plan.masters];
+impl ScenarioRun {
+    fn new(plan: Plan) -> ScenarioRun {
+        let roles = vec![None; plan.masters];
         let mut world = World::new(plan);
-        world.watched = Some(Vec::new());
+        world.observed = Some(Vec::new());
         world.begin();
-        Story { world, standings, lines: Vec::new(), refusals: Vec::new(), released: None }
+        ScenarioRun { world, roles, lines: Vec::new(), refusals: Vec::new(), released: None }
     }
 
-    /// Three masters that all vote, and their leader.
-    fn of_group(seed: u64) -> Result<(Story, Host), String> {
-        let agreement = Some(AgreementPlan::draw(vec![0; 3], Duration::from_millis(400), &mut Dice::new(seed)));
-        let mut story =
-            Story::new(Plan { kind: Kind::Group, programs: masters(3, 0), masters: 3, agreement, ..calm(seed) });
-        story.until(|story| story.world.can_lose(0) && story.leaders().count() == 1)?;
-        let leader = story.leaders().next().expect("this was waited for");
-        story.lines = Vec::new();
-        story.refusals = Vec::new();
-        story.standings = vec![None; 3];
-        story.tell_roles();
-        Ok((story, leader))
+    /// Starts a group of three voting masters. Returns the run and the leader.
+    fn with_group(seed: u64) -> Result<(ScenarioRun, HostId), String> {
+        let agreement = Some(AgreementPlan::random(vec![0; 3], Duration::from_millis(400), &mut SimRng::new(seed)));
+        let mut run = ScenarioRun::new(Plan {
+            kind: Kind::Group,
+            programs: masters(3, 0),
+            masters: 3,
+            agreement,
+            ..faultless_plan(seed)
+        });
+        run.run_until(|run| run.world.can_lose(0) && run.leaders().count() == 1)?;
+        let leader = run.leaders().next().expect("this was waited for");
+        run.lines = Vec::new();
+        run.refusals = Vec::new();
+        run.roles = vec![None; 3];
+        run.log_role_changes();
+        Ok((run, leader))
     }
 
-    fn leaders(&self) -> impl Iterator<Item = Host> {
-        (0..self.standings.len()).filter(|host| self.standings[*host].is_some_and(|it| it.role == GroupRole::Leader))
+    fn leaders(&self) -> impl Iterator<Item = HostId> {
+        (0..self.roles.len()).filter(|host| self.roles[*host].is_some_and(|it| it.role == GroupRole::Leader))
     }
 
-    fn tell(&mut self, host: Host, text: &str) {
+    fn log(&mut self, host: HostId, text: &str) {
         let seconds = self.world.context.now.since(Time::ZERO).as_secs_f64();
-        let role = if host < self.standings.len() { "master" } else { "worker" };
+        let role = if host < self.roles.len() { "master" } else { "worker" };
         self.lines.push(format!("{seconds:7.3} s  {role}-{host}  {text}"));
     }
 
-    fn tell_roles(&mut self) {
-        for host in 0..self.standings.len() {
-            let standing = self.world.machines[host].node().and_then(|node| node.group_standing());
-            if let (true, Some(it)) = (std::mem::replace(&mut self.standings[host], standing) != standing, standing) {
-                self.tell(host, &format!("is {} in term {}", it.role.as_str(), it.term));
+    fn log_role_changes(&mut self) {
+        for host in 0..self.roles.len() {
+            let group_status = self.world.machines[host].node().and_then(|node| node.group_standing());
+            if let (true, Some(it)) =
+                (std::mem::replace(&mut self.roles[host], group_status) != group_status, group_status)
+            {
+                self.log(host, &format!("is {} in term {}", it.role.as_str(), it.term));
             }
         }
     }
 
-    fn tell_observation(&mut self, host: Host, observation: Observation) {
+    fn log_observation(&mut self, host: HostId, observation: NodeObservation) {
         use EventKind::{LoanAsked, LoanEnded, WorkerBorrowed, WorkerLent, WorkerLost, WorkerReturned};
         match observation {
-            Observation::Sent { to, body: Body::ElectVote(vote), .. } if !vote.pre => {
+            NodeObservation::Sent { to, body: Body::ElectVote(vote), .. } if !vote.pre => {
                 let verb = if vote.granted { "gives" } else { "refuses" };
                 let term = vote.envelope.term;
                 self.refusals.extend((!vote.granted).then_some(term));
-                self.tell(host, &format!("{verb} master-{to} its vote for term {term}"));
+                self.log(host, &format!("{verb} master-{to} its vote for term {term}"));
             }
-            Observation::Sent { to, body: Body::Move(order), .. } if order.kind == MoveKind::Return => {
+            NodeObservation::Sent { to, body: Body::Move(order), .. } if order.kind == MoveKind::Return => {
                 self.released = Some(to);
-                self.tell(host, &format!("sends command_release to worker-{to}"));
+                self.log(host, &format!("sends command_release to worker-{to}"));
             }
-            Observation::Event(it)
+            NodeObservation::Event(it)
                 if matches!(
                     it.kind,
                     LoanAsked | LoanEnded | WorkerBorrowed | WorkerLent | WorkerLost | WorkerReturned
                 ) =>
             {
-                let whose = if host < self.standings.len() { "" } else { "its master " };
-                self.tell(host, &format!("{whose}{}", it.detail.split(';').next().unwrap_or_default()));
+                let whose = if host < self.roles.len() { "" } else { "its master " };
+                self.log(host, &format!("{whose}{}", it.detail.split(';').next().unwrap_or_default()));
             }
             _ => {}
         }
     }
 
-    fn until(&mut self, is_reached: impl Fn(&Story) -> bool) -> Result<(), String> {
+    fn run_until(&mut self, is_reached: impl Fn(&ScenarioRun) -> bool) -> Result<(), String> {
         while !is_reached(self) {
-            let step = self.world.context.next_step().filter(|_| self.world.context.now < Time::ZERO + LONGEST);
+            let step = self.world.context.next_step().filter(|_| self.world.context.now < Time::ZERO + MAX_RUN_TIME);
             self.world.execute(step.ok_or("the scenario did not reach its end; try another --seed")?)?;
-            self.tell_roles();
-            for (host, observation) in self.world.watched.replace(Vec::new()).unwrap_or_default() {
-                self.tell_observation(host, observation);
+            self.log_role_changes();
+            for (host, observation) in self.world.observed.replace(Vec::new()).unwrap_or_default() {
+                self.log_observation(host, observation);
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The event loop of a world: it lets machines act, carries out what they request, and shows them to the oracles.
+//! The simulation's event loop. It delivers events to machines, carries out their I/O requests, and runs the oracles.
 
 use std::time::Duration;
 
@@ -7,239 +7,250 @@ use mutirao_group::apps::ProcessNews;
 use mutirao_state_machine::{Input, Output, Run, RunId};
 use mutirao_wire::time::Time;
 
-use super::context::{Check, Context};
-use super::disk::{Log, Write};
-use super::host::Observation;
-use super::machine::{Event, Machine, Process};
-use super::network::{Arrival, Host, Transit};
-use super::oracle::{Oracle, View};
+use super::context::{InvariantResult, SimContext};
+use super::disk::{DiskLog, DiskWrite};
+use super::host::NodeObservation;
+use super::machine::{MachineEvent, MachineProcess, SimMachine};
+use super::network::{HostId, NetworkEvent, NetworkStep};
+use super::oracle::{Oracle, WorldView};
 use super::plan::Plan;
 use super::{Failure, Kind, Planted, Report};
 
-/// What the wall clocks show when a world begins.
-pub(super) const BEGIN: Duration = Duration::from_secs(1_800_000_000);
+/// The wall-clock time at which every world starts.
+pub(super) const WALL_CLOCK_START: Duration = Duration::from_secs(1_800_000_000);
 
-/// The highest number of steps at the same time. More means that a process always has something due.
-const MOST_AT_ONCE: u64 = 100_000;
+/// The maximum number of steps at the same instant. Exceeding it means that a process is spinning.
+const MAX_STEPS_PER_INSTANT: u64 = 100_000;
 
 /// A scheduled step of the simulation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Step {
-    /// Something happens in the network.
-    Transit(Transit),
-    /// The deadline of a program comes.
-    Tick { host: Host },
-    /// A paused node continues.
-    Resume { host: Host },
-    /// A machine is started, unless it runs.
-    Start { host: Host },
-    /// A disk has finished a batch.
-    Synced { host: Host, life: u64, log: Log },
-    /// A write of the book ends.
-    BookStored { host: Host, life: u64 },
-    /// A run ends.
-    Ran { host: Host, life: u64, run: RunId },
-    /// There is news of the process of an instance. Without any, it may end.
-    Process { host: Host, life: u64, process: u64, news: Option<ProcessNews> },
+pub(super) enum SimStep {
+    /// A scheduled network step.
+    Network(NetworkStep),
+    /// A program's deadline is reached.
+    Tick { host: HostId },
+    /// A paused node resumes.
+    Resume { host: HostId },
+    /// A machine starts, unless it is already running.
+    Start { host: HostId },
+    /// A disk has finished syncing a batch of writes.
+    Synced { host: HostId, incarnation: u64, log: DiskLog },
+    /// A write of the 2026/2 loan state completes.
+    CourseStateStored { host: HostId, incarnation: u64 },
+    /// A job run finishes on a worker.
+    RunFinished { host: HostId, incarnation: u64, run: RunId },
+    /// An event from an app process. Without an event, checks whether the process has exited.
+    Process { host: HostId, incarnation: u64, process: u64, event: Option<ProcessNews> },
     /// A random fault happens.
     Fault,
-    /// A fault hits one of two masters that exchange jobs, or the way between them.
-    Strike { host: Host, other: Host },
-    /// All cuts end. The longest has lasted for `length`.
+    /// A fault hits one of two masters that exchange jobs, or the network between them.
+    TargetedFault { host: HostId, other: HostId },
+    /// All network partitions heal. `length` is the duration of the longest.
     Heal { length: Duration },
     /// A data directory is lost, after a time without faults.
-    Lose { host: Host, down: Duration },
-    /// The faults end.
+    LoseDisk { host: HostId, down: Duration },
+    /// Fault injection stops.
     EndFaults,
-    /// Lets the oracles look at all machines. After the faults, checks whether everything has recovered.
-    Survey,
+    /// Runs the oracles' periodic checks. After the faults, also checks whether the cluster has recovered.
+    PeriodicCheck,
 }
 
-/// A world.
+/// One simulated cluster: its machines and their environment.
 pub(super) struct World {
-    pub(super) context: Context,
-    pub(super) machines: Vec<Machine>,
-    /// Collects the observations for a scenario.
-    pub(super) watched: Option<Vec<(Host, Observation)>>,
-    /// Collects the orders to start and stop runs, for a driver that plays the executors itself.
-    pub(super) run_orders: Option<Vec<(Host, Output)>>,
+    pub(super) context: SimContext,
+    pub(super) machines: Vec<SimMachine>,
+    /// If set, collects all node observations for a scripted scenario.
+    pub(super) observed: Option<Vec<(HostId, NodeObservation)>>,
+    /// Collects the commands to start and stop runs, for a driver that simulates the executors itself.
+    pub(super) run_commands: Option<Vec<(HostId, Output)>>,
     done: bool,
 }
 
 impl World {
     pub(super) fn new(plan: Plan) -> World {
-        let mut context = Context::new(plan);
-        let Context { plan, dice, .. } = &mut context;
-        let machines = (0..plan.programs.len()).map(|host| Machine::new(host, plan, dice)).collect();
-        World { context, machines, watched: None, run_orders: None, done: false }
+        let mut context = SimContext::new(plan);
+        let SimContext { plan, rng, .. } = &mut context;
+        let machines = (0..plan.programs.len()).map(|host| SimMachine::new(host, plan, rng)).collect();
+        World { context, machines, observed: None, run_commands: None, done: false }
     }
 
-    /// Schedules the first steps.
+    /// Schedules the machine starts, the faults and the first periodic check.
     pub(super) fn begin(&mut self) {
         let latest = self.context.plan.interval * 3;
         for host in 0..self.machines.len() {
-            let at = self.context.dice.duration(Duration::ZERO, latest);
-            self.context.at(Time::ZERO + at, Step::Start { host });
+            let at = self.context.rng.duration(Duration::ZERO, latest);
+            self.context.schedule_at(Time::ZERO + at, SimStep::Start { host });
         }
         self.schedule_faults();
-        self.context.at(Time::ZERO, Step::Survey);
+        self.context.schedule_at(Time::ZERO, SimStep::PeriodicCheck);
     }
 
-    /// Runs the world to its end.
+    /// Runs the simulation to completion.
     pub(super) fn run(mut self) -> Result<Report, Failure> {
         let kind = self.context.plan.kind;
         let seed = self.context.plan.seed;
         self.begin();
         let mut before = Time::ZERO;
-        let mut at_once = 0;
+        let mut steps_this_instant = 0;
         while !self.done
             && let Some(step) = self.context.next_step()
         {
             let now = self.context.now;
-            at_once = if now == before { at_once + 1 } else { 0 };
+            steps_this_instant = if now == before { steps_this_instant + 1 } else { 0 };
             before = now;
             self.context.tally.steps += 1;
-            let happened = match at_once {
-                MOST_AT_ONCE.. => Err(format!("too many steps at the same time, now {step:?}")),
+            let result = match steps_this_instant {
+                MAX_STEPS_PER_INSTANT.. => Err(format!("too many steps at the same time, now {step:?}")),
                 _ => self.execute(step),
             };
             let step = self.context.tally.steps;
-            happened.map_err(|what| Failure { kind, seed, step, at_us: now.as_micros(), what })?;
+            result.map_err(|what| Failure { kind, seed, step, at_us: now.as_micros(), what })?;
         }
-        let mut tally = self.context.tally;
-        tally.runs = 1;
-        self.context.oracles.all().for_each(|oracle| oracle.count(&mut tally));
-        Ok(Report { kind, seed, tally, trace: self.context.trace() })
+        let mut stats = self.context.tally;
+        stats.runs = 1;
+        self.context.oracles.all().for_each(|oracle| oracle.add_stats(&mut stats));
+        Ok(Report { kind, seed, tally: stats, trace: self.context.trace() })
     }
 
-    /// Takes the next step. There always is one until the world has ended.
-    pub(super) fn step(&mut self) -> Check {
+    /// Executes the next step. The schedule is never empty before the simulation has finished.
+    pub(super) fn step(&mut self) -> InvariantResult {
         let step = self.context.next_step().ok_or("nothing is left to happen")?;
         self.execute(step)
     }
 
-    pub(super) fn execute(&mut self, step: Step) -> Check {
-        let Context { now, network, .. } = &mut self.context;
+    pub(super) fn execute(&mut self, step: SimStep) -> InvariantResult {
+        let SimContext { now, network, .. } = &mut self.context;
         match step {
-            Step::Transit(transit) => match network.step(transit, *now) {
-                Some((host, arrival)) => self.tell(host, Event::Arrival(arrival)),
+            SimStep::Network(transit) => match network.step(transit, *now) {
+                Some((host, arrival)) => self.deliver(host, MachineEvent::Arrival(arrival)),
                 None => Ok(()),
             },
-            Step::Tick { host } => {
-                if self.machines[host].armed != *now {
+            SimStep::Tick { host } => {
+                if self.machines[host].next_tick != *now {
                     return Ok(());
                 }
-                self.machines[host].armed = Time::FAR;
-                self.tell(host, Event::Tick)
+                self.machines[host].next_tick = Time::FAR;
+                self.deliver(host, MachineEvent::Tick)
             }
-            Step::Resume { host } => self.resume(host),
-            Step::Start { host } => self.start(host),
-            Step::Synced { host, life, log } => self.synced(host, life, log),
-            Step::BookStored { host, life } => self.book_stored(host, life),
-            Step::Ran { host, life, run } => self.ran(host, life, run),
-            Step::Process { host, life, process, news } => self.process_step(host, (life, process), news),
-            Step::Fault => self.fault(),
-            Step::Strike { host, other } => self.strike(host, other),
-            Step::Heal { length } => {
+            SimStep::Resume { host } => self.resume(host),
+            SimStep::Start { host } => self.start(host),
+            SimStep::Synced { host, incarnation, log } => self.on_synced(host, incarnation, log),
+            SimStep::CourseStateStored { host, incarnation } => self.on_course_state_stored(host, incarnation),
+            SimStep::RunFinished { host, incarnation, run } => self.on_run_finished(host, incarnation, run),
+            SimStep::Process { host, incarnation, process, event } => {
+                self.process_step(host, (incarnation, process), event)
+            }
+            SimStep::Fault => self.inject_fault(),
+            SimStep::TargetedFault { host, other } => self.inject_targeted_fault(host, other),
+            SimStep::Heal { length } => {
                 self.heal(length);
                 Ok(())
             }
-            Step::Lose { host, down } => self.lose_state(host, down),
-            Step::EndFaults => self.end_faults(),
-            Step::Survey => self.survey(),
+            SimStep::LoseDisk { host, down } => self.lose_state(host, down),
+            SimStep::EndFaults => self.end_faults(),
+            SimStep::PeriodicCheck => self.check_periodically(),
         }
     }
 
-    /// All oracles, and what they see.
-    fn oracles(&mut self) -> (impl Iterator<Item = &mut dyn Oracle>, View<'_>) {
-        let Context { plan, now, calm, tally, oracles, .. } = &mut self.context;
-        (oracles.all(), View { plan, machines: &self.machines, now: *now, calm: *calm, faults: tally.faults })
+    /// Returns all oracles together with their view of the world.
+    fn oracles(&mut self) -> (impl Iterator<Item = &mut dyn Oracle>, WorldView<'_>) {
+        let SimContext { plan, now, faults_stopped_at, tally: stats, oracles, .. } = &mut self.context;
+        (
+            oracles.all(),
+            WorldView {
+                plan,
+                machines: &self.machines,
+                now: *now,
+                faults_stopped_at: *faults_stopped_at,
+                faults: stats.faults,
+            },
+        )
     }
 
-    /// Passes an event to the program of a machine. A paused node gets it later.
-    pub(super) fn tell(&mut self, host: Host, event: Event) -> Check {
+    /// Delivers an event to a machine's program. Events for a paused node are queued until it resumes.
+    pub(super) fn deliver(&mut self, host: HostId, event: MachineEvent) -> InvariantResult {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
         let wall = machine.wall(context.now);
         match (&mut machine.process, event) {
-            (Process::Down, _) | (Process::Node { paused: Some(_), .. }, Event::Tick) => {}
-            (Process::Node { paused: Some(_), inbox, .. }, event) => inbox.push_back(event),
-            (Process::Node { it, .. }, event) => {
-                it.give(CoreInput::WallClock(wall), context);
-                let calls = matches!(event, Event::Arrival(Arrival::Connected { .. }));
+            (MachineProcess::Down, _) | (MachineProcess::Node { paused: Some(_), .. }, MachineEvent::Tick) => {}
+            (MachineProcess::Node { paused: Some(_), inbox, .. }, event) => inbox.push_back(event),
+            (MachineProcess::Node { it, .. }, event) => {
+                it.handle_input(CoreInput::WallClock(wall), context);
+                let has_connected = matches!(event, MachineEvent::Arrival(NetworkEvent::Connected { .. }));
                 match event {
-                    Event::Arrival(arrival) => it.arrival(arrival, context),
-                    Event::Told(input) => {
-                        it.give(input, context);
+                    MachineEvent::Arrival(arrival) => it.on_arrival(arrival, context),
+                    MachineEvent::Input(input) => {
+                        it.handle_input(input, context);
                         it.settle(context);
                     }
-                    Event::Tick => it.tick(context),
+                    MachineEvent::Tick => it.tick(context),
                 }
-                let forgets = calls && context.plan.planted == Planted::WorkerForgets;
-                // If it forgot at every connection, it would never get a job beside the forgotten runs.
-                if forgets && machine.executor.unstopped().next().is_some() && context.dice.chance(50) {
-                    // Deliberate fault: the node of a worker forgets everything, but its runs continue.
+                let forgets = has_connected && context.plan.injected == Planted::WorkerForgets;
+                // If the worker forgot at every connection, it would never get a job alongside the forgotten runs.
+                if forgets && machine.executor.active_attempts().next().is_some() && context.rng.chance(50) {
+                    // Deliberate fault: the worker loses its state while its jobs keep running.
                     context.network.host_down(host, context.now);
                     context.network.host_up(host);
                     let first = machine.start(host, context)?;
-                    return self.tell(host, first);
+                    return self.deliver(host, first);
                 }
             }
-            (Process::Actor(it), Event::Arrival(arrival)) => it.arrival(arrival, context)?,
-            (Process::Actor(it), Event::Tick) => it.tick(context)?,
-            (Process::Actor(_), Event::Told(_)) => {}
+            (MachineProcess::Actor(it), MachineEvent::Arrival(arrival)) => it.on_arrival(arrival, context)?,
+            (MachineProcess::Actor(it), MachineEvent::Tick) => it.tick(context)?,
+            (MachineProcess::Actor(_), MachineEvent::Input(_)) => {}
         }
         self.settle(host)
     }
 
-    /// Schedules the next wake-up of a machine, shows a node to the oracles, and carries out what it has requested.
-    pub(super) fn settle(&mut self, host: Host) -> Check {
+    /// Schedules a machine's next tick. For a node, also runs the oracles and carries out its pending requests.
+    pub(super) fn settle(&mut self, host: HostId) -> InvariantResult {
         let machine = &mut self.machines[host];
         let due = match &machine.process {
-            Process::Down | Process::Node { paused: Some(_), .. } => return Ok(()),
-            Process::Actor(it) => it.deadline(),
-            Process::Node { it, .. } => it.deadline().map(|due| machine.clock.reached(due)),
+            MachineProcess::Down | MachineProcess::Node { paused: Some(_), .. } => return Ok(()),
+            MachineProcess::Actor(it) => it.deadline(),
+            MachineProcess::Node { it, .. } => it.deadline().map(|due| machine.clock.to_sim_time(due)),
         };
         let due = due.map_or(Time::FAR, |due| due.max(self.context.now));
-        if std::mem::replace(&mut machine.armed, due) != due && due < Time::FAR {
-            self.context.at(due, Step::Tick { host });
+        if std::mem::replace(&mut machine.next_tick, due) != due && due < Time::FAR {
+            self.context.schedule_at(due, SimStep::Tick { host });
         }
-        let Process::Node { it, .. } = &mut machine.process else { return Ok(()) };
+        let MachineProcess::Node { it, .. } = &mut machine.process else { return Ok(()) };
         it.check()?;
         let requests = std::mem::take(&mut it.requests);
         let observations = std::mem::take(&mut it.observations);
         let stopped = it.stopped;
         // The oracles must see a process as soon as it is started.
-        let (orders, requests): (Vec<_>, Vec<_>) =
+        let (commands, requests): (Vec<_>, Vec<_>) =
             requests.into_iter().partition(|request| matches!(request, CoreOutput::Process(..)));
-        orders.into_iter().try_for_each(|order| self.perform(host, order))?;
-        let (mut oracles, see) = self.oracles();
-        oracles.try_for_each(|oracle| oracle.acted(host, &observations, &see))?;
+        commands.into_iter().try_for_each(|command| self.perform(host, command))?;
+        let (mut oracles, world) = self.oracles();
+        oracles.try_for_each(|oracle| oracle.check_step(host, &observations, &world))?;
         drop(oracles);
-        self.aim(host, &observations);
-        if let Some(watched) = &mut self.watched {
-            watched.extend(observations.into_iter().map(|it| (host, it)));
+        self.schedule_targeted_fault(host, &observations);
+        if let Some(observed) = &mut self.observed {
+            observed.extend(observations.into_iter().map(|it| (host, it)));
         }
         requests.into_iter().try_for_each(|request| self.perform(host, request))?;
-        if stopped { self.leave(host) } else { Ok(()) }
+        if stopped { self.shut_down(host) } else { Ok(()) }
     }
 
-    /// Does what a node requests of its disk and its executor.
-    fn perform(&mut self, host: Host, request: CoreOutput) -> Check {
+    /// Carries out a node's request to its disk or executor.
+    fn perform(&mut self, host: HostId, request: CoreOutput) -> InvariantResult {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
         match request {
             CoreOutput::Basic(request) => self.perform_basic(host, request),
-            CoreOutput::Process(process, order) => self.order_process(host, process, order),
+            CoreOutput::Process(process, command) => self.handle_process_command(host, process, command),
             CoreOutput::StoreValues(batch) => {
                 let wall = machine.wall(context.now);
                 let local = machine.clock.at(context.now);
-                self.write(host, Write::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
+                self.write(host, DiskWrite::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
             }
-            CoreOutput::StoreBook(book) => {
-                machine.next_book = Some(*book);
-                let done = context.soon(0, 300);
-                context.at(done, Step::BookStored { host, life: machine.life });
+            CoreOutput::StoreBook(state) => {
+                machine.pending_course_state = Some(*state);
+                let done = context.random_time(0, 300);
+                context.schedule_at(done, SimStep::CourseStateStored { host, incarnation: machine.incarnation });
                 Ok(())
             }
             CoreOutput::StoreFavours(_) => {
@@ -247,41 +258,44 @@ impl World {
                 Ok(())
             }
             CoreOutput::CaughtUp => {
-                machine.lineage.is_catching_up = false;
+                machine.restore_history.is_catching_up = false;
                 Ok(())
             }
             CoreOutput::ArchiveGroup => self.archive_group(host),
             CoreOutput::StoreOccupants(occupants) if context.plan.is_exercise => {
-                machine.occupants = occupants;
+                machine.expected_masters = occupants;
                 Ok(())
             }
-            // In other worlds, addresses never pass to another cluster.
+            // Other simulations need not persist this, because an address is never reused by another cluster.
             CoreOutput::StoreOccupants(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }
 
-    fn perform_basic(&mut self, host: Host, request: Output) -> Check {
-        self.context.note(&request);
-        if let (Some(orders), Output::Start(_) | Output::StopRun { .. }) = (&mut self.run_orders, &request) {
-            orders.push((host, request));
+    fn perform_basic(&mut self, host: HostId, request: Output) -> InvariantResult {
+        self.context.add_to_trace(&request);
+        if let (Some(commands), Output::Start(_) | Output::StopRun { .. }) = (&mut self.run_commands, &request) {
+            commands.push((host, request));
             return Ok(());
         }
         match request {
             Output::Write { write, .. } if self.context.plan.jobs.count == 0 => {
                 Err(format!("master {host} has no jobs, but requests {write:?}"))
             }
-            Output::Write { ticket, write } => self.write(host, Write::Job(ticket, *write)),
-            Output::WriteGroup { ticket, write } => self.write(host, Write::Group(ticket, write)),
+            Output::Write { ticket, write } => self.write(host, DiskWrite::Job(ticket, *write)),
+            Output::WriteGroup { ticket, write } => self.write(host, DiskWrite::Group(ticket, write)),
             Output::Start(run) => self.start_run(host, &run),
             Output::StopRun { run } => {
                 let context = &mut self.context;
                 let machine = &mut self.machines[host];
                 if let Some(attempt) = machine.executor.attempt(run) {
-                    context.oracles.jobs.dropped(attempt, host);
+                    context.oracles.jobs.record_dropped(attempt, host);
                 }
-                if let Some(takes) = machine.executor.stop(run, &mut context.dice) {
-                    context.at(context.now + takes, Step::Ran { host, life: machine.life, run });
+                if let Some(duration) = machine.executor.stop(run, &mut context.rng) {
+                    context.schedule_at(
+                        context.now + duration,
+                        SimStep::RunFinished { host, incarnation: machine.incarnation, run },
+                    );
                 }
                 Ok(())
             }
@@ -290,116 +304,125 @@ impl World {
         }
     }
 
-    fn start_run(&mut self, host: Host, run: &Run) -> Check {
-        let (mut oracles, see) = self.oracles();
-        oracles.try_for_each(|oracle| oracle.starts(host, run, &see))?;
+    fn start_run(&mut self, host: HostId, run: &Run) -> InvariantResult {
+        let (mut oracles, world) = self.oracles();
+        oracles.try_for_each(|oracle| oracle.check_run_start(host, run, &world))?;
         drop(oracles);
         let context = &mut self.context;
         let machine = &mut self.machines[host];
-        let made = context.oracles.jobs.result(run.params.value()["USER"].as_str().unwrap_or_default());
-        let takes = machine.executor.start(run, made, &context.plan.jobs, &mut context.dice);
-        context.at(context.now + takes, Step::Ran { host, life: machine.life, run: run.run });
+        let computed = context.oracles.jobs.new_result(run.params.value()["USER"].as_str().unwrap_or_default());
+        let duration = machine.executor.start(run, computed, &context.plan.jobs, &mut context.rng);
+        context.schedule_at(
+            context.now + duration,
+            SimStep::RunFinished { host, incarnation: machine.incarnation, run: run.run },
+        );
         Ok(())
     }
 
-    fn ran(&mut self, host: Host, life: u64, run: RunId) -> Check {
+    fn on_run_finished(&mut self, host: HostId, incarnation: u64, run: RunId) -> InvariantResult {
         let machine = &mut self.machines[host];
-        if machine.life != life {
+        if machine.incarnation != incarnation {
             return Ok(());
         }
-        let Some((outcome, made)) = machine.executor.end(run) else { return Ok(()) };
-        // Deliberate fault: nobody has computed the result.
-        if self.context.plan.planted != Planted::MadeUpResults || !self.context.dice.chance(10) {
-            self.context.oracles.jobs.made(made, false);
+        let Some((outcome, computed)) = machine.executor.finish(run) else { return Ok(()) };
+        // Deliberate fault: sometimes leave the result unrecorded, so that it looks fabricated.
+        if self.context.plan.injected != Planted::MadeUpResults || !self.context.rng.chance(10) {
+            self.context.oracles.jobs.record_result(computed, false);
         }
-        self.tell(host, Event::Told(Input::Finished { run, outcome }.into()))
+        self.deliver(host, MachineEvent::Input(Input::Finished { run, outcome }.into()))
     }
 
-    fn write(&mut self, host: Host, write: Write) -> Check {
+    fn write(&mut self, host: HostId, write: DiskWrite) -> InvariantResult {
         let log = write.log();
         let disk = &mut self.machines[host].disk;
-        disk.take(write);
-        let lie = if self.context.plan.planted.lies(log) { disk.lie(log) } else { None };
-        lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie)))?;
+        disk.enqueue(write);
+        let early_ack = if self.context.plan.injected.acks_early(log) { disk.ack_without_sync(log) } else { None };
+        early_ack.map_or(Ok(()), |early_ack| self.deliver(host, MachineEvent::Input(early_ack)))?;
         self.sync(host, log);
         Ok(())
     }
 
-    /// Starts the next batch of a disk.
-    fn sync(&mut self, host: Host, log: Log) {
+    /// Starts writing the next batch of one of a disk's logs.
+    fn sync(&mut self, host: HostId, log: DiskLog) {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
-        if let Some(takes) = machine.disk.begin(log, context.plan.sync, context.now, &mut context.dice) {
-            context.at(context.now + takes, Step::Synced { host, life: machine.life, log });
+        if let Some(duration) = machine.disk.begin_batch(log, context.plan.sync_time, context.now, &mut context.rng) {
+            context
+                .schedule_at(context.now + duration, SimStep::Synced { host, incarnation: machine.incarnation, log });
         }
     }
 
-    fn synced(&mut self, host: Host, life: u64, log: Log) -> Check {
+    fn on_synced(&mut self, host: HostId, incarnation: u64, log: DiskLog) -> InvariantResult {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
-        if machine.life != life || machine.is_down() {
+        if machine.incarnation != incarnation || machine.is_down() {
             return Ok(());
         }
-        let (told, failed) = machine.disk.end(log, context.now, &mut context.dice)?;
+        let (reports, failed) = machine.disk.finish_batch(log, context.now, &mut context.rng)?;
         context.tally.failed_writes += u64::from(failed);
         self.sync(host, log);
-        // A disk that lies has already reported this.
-        let lies = self.context.plan.planted.lies(log);
-        told.into_iter().filter(|_| !lies).try_for_each(|told| self.tell(host, Event::Told(told)))
+        // A disk that acknowledges too early has already reported this batch.
+        let acks_early = self.context.plan.injected.acks_early(log);
+        reports
+            .into_iter()
+            .filter(|_| !acks_early)
+            .try_for_each(|reports| self.deliver(host, MachineEvent::Input(reports)))
     }
 
-    fn book_stored(&mut self, host: Host, life: u64) -> Check {
+    fn on_course_state_stored(&mut self, host: HostId, incarnation: u64) -> InvariantResult {
         let machine = &mut self.machines[host];
-        let Some(book) = machine.next_book.take_if(|_| machine.life == life) else { return Ok(()) };
-        if self.context.calm.is_none() && self.context.dice.chance(5) {
+        let Some(state) = machine.pending_course_state.take_if(|_| machine.incarnation == incarnation) else {
+            return Ok(());
+        };
+        if self.context.faults_stopped_at.is_none() && self.context.rng.chance(5) {
             self.context.tally.failed_writes += 1;
-            return self.tell(host, Event::Told(CoreInput::BookStored(Err("the disk is full".to_owned()))));
+            return self.deliver(host, MachineEvent::Input(CoreInput::BookStored(Err("the disk is full".to_owned()))));
         }
-        machine.book = book;
-        self.tell(host, Event::Told(CoreInput::BookStored(Ok(()))))
+        machine.course_state = state;
+        self.deliver(host, MachineEvent::Input(CoreInput::BookStored(Ok(()))))
     }
 
-    fn start(&mut self, host: Host) -> Check {
+    fn start(&mut self, host: HostId) -> InvariantResult {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
-        let early = context.plan.is_relief(host) && context.calm.is_none();
-        if !machine.is_down() || early || machine.gone {
+        let early = context.plan.is_relief(host) && context.faults_stopped_at.is_none();
+        if !machine.is_down() || early || machine.stays_down {
             return Ok(());
         }
         context.network.host_up(host);
-        machine.life += 1;
-        machine.armed = Time::FAR;
+        machine.incarnation += 1;
+        machine.next_tick = Time::FAR;
         let first = machine.start(host, context)?;
-        let (oracles, see) = self.oracles();
-        oracles.for_each(|oracle| oracle.started(host, &see));
-        self.tell(host, first)
+        let (oracles, world) = self.oracles();
+        oracles.for_each(|oracle| oracle.on_node_started(host, &world));
+        self.deliver(host, first)
     }
 
-    fn resume(&mut self, host: Host) -> Check {
+    fn resume(&mut self, host: HostId) -> InvariantResult {
         let machine = &mut self.machines[host];
-        let Process::Node { paused, inbox, .. } = &mut machine.process else { return Ok(()) };
+        let MachineProcess::Node { paused, inbox, .. } = &mut machine.process else { return Ok(()) };
         let Some(since) = paused.take() else { return Ok(()) };
         let inbox = std::mem::take(inbox);
         let pause = machine.clock.at(self.context.now).since(machine.clock.at(since));
-        self.context.oracles.all().for_each(|oracle| oracle.resumed(host, pause));
+        self.context.oracles.all().for_each(|oracle| oracle.on_node_resumed(host, pause));
         // Read sockets before timers fire.
-        inbox.into_iter().try_for_each(|event| self.tell(host, event))?;
-        self.tell(host, Event::Tick)
+        inbox.into_iter().try_for_each(|event| self.deliver(host, event))?;
+        self.deliver(host, MachineEvent::Tick)
     }
 
-    fn survey(&mut self) -> Check {
+    fn check_periodically(&mut self) -> InvariantResult {
         let mut missing = Vec::new();
-        for (host, machine) in self.machines.iter().enumerate().filter(|_| self.context.calm.is_some()) {
-            if let Process::Actor(it) = &machine.process {
-                missing.extend(it.missing().map(|what| format!("client {host} is waiting: {what}")));
+        for (host, machine) in self.machines.iter().enumerate().filter(|_| self.context.faults_stopped_at.is_some()) {
+            if let MachineProcess::Actor(it) = &machine.process {
+                missing.extend(it.waiting_for().map(|what| format!("client {host} is waiting: {what}")));
             }
         }
-        let (oracles, see) = self.oracles();
+        let (oracles, world) = self.oracles();
         for oracle in oracles {
-            missing.extend(oracle.survey(&see)?);
+            missing.extend(oracle.check_periodically(&world)?);
         }
         let context = &mut self.context;
-        let since = context.calm.map(|calm| context.now.since(calm));
+        let since = context.faults_stopped_at.map(|faults_stopped_at| context.now.since(faults_stopped_at));
         match since {
             Some(since) if missing.is_empty() => {
                 self.done = true;
@@ -411,7 +434,7 @@ impl World {
                 let missing = missing.join("; ");
                 return Err(format!("not ended, not recovered {since:?} after the last fault: {missing}"));
             }
-            _ => context.at(context.now + context.plan.interval, Step::Survey),
+            _ => context.schedule_at(context.now + context.plan.interval, SimStep::PeriodicCheck),
         }
         Ok(())
     }

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use self::partner::{Action, Event, Generation, Habit, Habits, Link, Partner};
+use self::partner::{GeneratedPartner, Habit, PartnerAction, PartnerEvent, PartnerGeneration, PartnerLink, TeamHabits};
 use crate::support::ports::free_port;
 use crate::support::process::command;
 
 #[allow(dead_code)]
-#[path = "../../../crates/sim/src/foreign/partner/mod.rs"]
+#[path = "../../../crates/sim/src/third_party/partner/mod.rs"]
 mod partner;
 
 /// The number of checks that run concurrently. They spend most of their time waiting.
@@ -42,7 +42,7 @@ const MASTER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::UpperCase, "S3-CT03", "other-keys"),
     (Habit::UpperCasePayload, "S3-CT03", "other-keys"),
     (Habit::LowerCase, "S1", "other-keys"),
-    (Habit::OwnKeys, "S3-CT01", "other-keys"),
+    (Habit::CustomKeys, "S3-CT01", "other-keys"),
     (Habit::NoRequestId, "S3-CT03", "wrong-request-id"),
     (Habit::ExtraPayloadKeys, "CT_08-LEND", "ct-extra-key"),
     (Habit::KeepsEpoch, "CT_08-LEND", "ct-epoch"),
@@ -56,15 +56,15 @@ const MASTER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::AlwaysRefuses, "CT_08-LEND", "ct-no-offer"),
     (Habit::NeverRedirects, "S3-CT01", "no-redirect"),
     (Habit::NeverRedirects, "CT_08-LEND", "ct-not-sent"),
-    (Habit::RedirectsTheAsker, "S3-CT01", "redirect-to-master"),
-    (Habit::RedirectsTheAsker, "CT_08-LEND", "ct-not-sent"),
+    (Habit::RedirectsRequester, "S3-CT01", "redirect-to-master"),
+    (Habit::RedirectsRequester, "CT_08-LEND", "ct-not-sent"),
     (Habit::EmptyRedirect, "S3-CT01", "empty-redirect"),
     (Habit::ReadsHostAndPort, "S3-CT01", "guessed-address"),
     (Habit::KeepsLentMark, "S3-CT08", "still-lent"),
     (Habit::NamesItselfTarget, "CT_08-LEND", "ct-target"),
     (Habit::ReleasesToItself, "S3-CT06", "wrong-way-home"),
     (Habit::EmptyRelease, "S3-CT06", "wrong-way-home"),
-    (Habit::TellsOnlyTheOwner, "S3-CT06", "no-release"),
+    (Habit::NotifiesOnlyLender, "S3-CT06", "no-release"),
     (Habit::NeverReleases, "S3-CT06", "no-release"),
     (Habit::NoNotice, "S3-CT06", "no-notice"),
     (Habit::NoNotice, "CT_08-LEND", "ct-no-notice"),
@@ -81,7 +81,7 @@ const WORKER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::UpperCase, "S3-CT04", "other-keys"),
     (Habit::UpperCasePayload, "S3-CT04", "other-keys"),
     (Habit::LowerCase, "S2-CT01", "other-keys"),
-    (Habit::OwnKeys, "S3-CT04", "other-keys"),
+    (Habit::CustomKeys, "S3-CT04", "other-keys"),
     (Habit::NoRequestId, "S3-CT04", "no-request-id"),
     (Habit::ExtraPayloadKeys, "CT_08", "ct-extra-key"),
     (Habit::KeepsEpoch, "", "ct-epoch"),
@@ -92,28 +92,33 @@ const WORKER_FINDINGS: &[ExpectedFinding] = &[
     (Habit::StatusError, "S2-CT01", "other-keys"),
     (Habit::StrayResult, "S2-CT03", "stray-result"),
     (Habit::DropsFirstTask, "", "no-result closed"),
-    (Habit::MissesOrders, "R-BUSY", "missed-redirect"),
-    (Habit::NoPause, "R-RECONNECT", "no-pause"),
+    (Habit::MissesCommands, "R-BUSY", "missed-redirect"),
+    (Habit::NoRetryDelay, "R-RECONNECT", "no-pause"),
     (Habit::StaysWithDeadBorrower, "S3-CT08", "stays-away"),
     (Habit::StaysWithDeadBorrower, "CT_13", "ct-stays-away"),
 ];
 
 /// Whether this generation's specification sends these bytes to the port for workers.
-fn is_for_workers(bytes: &[u8], generation: Generation) -> bool {
+fn is_for_workers(bytes: &[u8], generation: PartnerGeneration) -> bool {
     let text = String::from_utf8_lossy(bytes).to_lowercase();
     let is_of_master =
         ["request_help", "worker_request", "notify_worker", "command_release"].map(|it| text.contains(it));
-    let is_of_worker = text.contains("worker") || generation == Generation::Of2026_1;
+    let is_of_worker = text.contains("worker") || generation == PartnerGeneration::Of2026_1;
     is_of_worker && !is_of_master.contains(&true)
 }
 
 /// Runs a program on real sockets until `is_done` is set. With a second listener, it ignores messages that arrive at
 /// the wrong port.
-fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener], is_done: &AtomicBool) {
+fn serve(
+    mut partner: GeneratedPartner,
+    generation: PartnerGeneration,
+    listeners: &[TcpListener],
+    is_done: &AtomicBool,
+) {
     let start = Instant::now();
-    let (sender, received) = mpsc::channel::<(Link, Vec<u8>)>();
+    let (sender, received) = mpsc::channel::<(PartnerLink, Vec<u8>)>();
     let mut streams = BTreeMap::new();
-    let watch = |link: Link, stream: &TcpStream| {
+    let watch = |link: PartnerLink, stream: &TcpStream| {
         stream.set_nonblocking(false).and(stream.set_nodelay(true)).unwrap();
         let mut stream = stream.try_clone().unwrap();
         let sender = sender.clone();
@@ -142,25 +147,25 @@ fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener]
         }
         let next = received.recv_timeout(Duration::from_millis(10));
         let mut events = vec![match &next {
-            Ok((link, bytes)) if bytes.is_empty() => Event::Closed(*link),
+            Ok((link, bytes)) if bytes.is_empty() => PartnerEvent::Closed(*link),
             Ok((link, bytes)) if is_worker_port.get(link) == Some(&!is_for_workers(bytes, generation)) => continue,
-            Ok((link, bytes)) => Event::Read(*link, bytes),
-            Err(_) if partner.deadline() <= start.elapsed() => Event::Tick,
+            Ok((link, bytes)) => PartnerEvent::Read(*link, bytes),
+            Err(_) if partner.deadline() <= start.elapsed() => PartnerEvent::Tick,
             Err(_) => continue,
         }];
         while let Some(event) = events.pop() {
             for action in partner.handle(event, start.elapsed()) {
                 match action {
-                    Action::Dial(link, to) => match TcpStream::connect(to) {
+                    PartnerAction::Connect(link, to) => match TcpStream::connect(to) {
                         Ok(stream) => {
                             watch(link, &stream);
                             streams.insert(link, stream);
-                            events.push(Event::Opened(link));
+                            events.push(PartnerEvent::Opened(link));
                         }
-                        Err(_) => events.push(Event::Closed(link)),
+                        Err(_) => events.push(PartnerEvent::Closed(link)),
                     },
-                    Action::Write(link, bytes) => drop(streams.get_mut(&link).map(|it| it.write_all(&bytes))),
-                    Action::Close(link) => drop(streams.remove(&link).map(|it| it.shutdown(Shutdown::Both))),
+                    PartnerAction::Write(link, bytes) => drop(streams.get_mut(&link).map(|it| it.write_all(&bytes))),
+                    PartnerAction::Close(link) => drop(streams.remove(&link).map(|it| it.shutdown(Shutdown::Both))),
                 }
             }
         }
@@ -169,13 +174,13 @@ fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener]
 }
 
 /// Runs the checker against a team's master or worker, with generation auto-detection. Returns the JSON report.
-fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
+fn check(habits: &TeamHabits, is_worker: bool, is_thorough: bool) -> Value {
     let [me, other, second] = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
     let mut listeners = vec![TcpListener::bind(me).unwrap()];
     let (partner, mut target) = match is_worker {
-        true => (Partner::worker(habits.clone(), me, other), format!("{other} --as worker")),
+        true => (GeneratedPartner::worker(habits.clone(), me, other), format!("{other} --as worker")),
         false => (
-            Partner::master(habits.clone(), me, Some(other), if is_thorough { 20 } else { 6 }),
+            GeneratedPartner::master(habits.clone(), me, Some(other), if is_thorough { 20 } else { 6 }),
             format!("{me} --neighbour {other}"),
         ),
     };
@@ -184,7 +189,7 @@ fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
         target += &format!(" --worker-port {}", second.port());
     }
     // The generated 2026/2 programs implement only part of the specification.
-    let cases = match (habits.generation == Generation::Of2026_2, is_worker, is_thorough) {
+    let cases = match (habits.generation == PartnerGeneration::Of2026_2, is_worker, is_thorough) {
         (true, true, true) => "R CT_01 CT_02 CT_03 CT_04 CT_08 CT_13",
         (true, false, true) => "R-ENVELOPE R-HEARTBEAT CT_01 CT_03 CT_08-LEND",
         (true, _, false) => "R-ENVELOPE CT_01",
@@ -206,7 +211,7 @@ fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
 }
 
 /// Evaluates the checker's report. Returns its correct and incorrect findings, each as a heading and a detail.
-fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str, String)> {
+fn judge(habits: &TeamHabits, is_worker: bool, report: &Value) -> Vec<(&'static str, String)> {
     let table = if is_worker { WORKER_FINDINGS } else { MASTER_FINDINGS };
     let rows: Vec<_> = table.iter().filter(|row| habits.has(row.0)).collect();
     let describes = |row: &ExpectedFinding, finding: &Value| row.2.split(' ').any(|key| finding["key"] == key);
@@ -276,7 +281,11 @@ fn generated_programs_get_the_right_verdicts() {
     let try_programs = || {
         for number in std::iter::repeat_with(|| next.fetch_add(1, SeqCst)).take_while(|it| it / 2 < end) {
             let seed = number / 2;
-            let mut habits = Habits::draw(seed).with_some(seed, Habit::PushesToEveryName..=Habit::LosesFirstOrder, 4);
+            let mut habits = TeamHabits::random(seed).with_random_habits(
+                seed,
+                Habit::PushesToEveryName..=Habit::LosesFirstCommand,
+                4,
+            );
             // Exclude quirks that depend on read boundaries, which are unpredictable on a busy machine.
             habits.list.retain(|it| asked.is_some() || ![Habit::OneReadOneMessage, Habit::FirstLineOnly].contains(it));
             let is_worker = number % 2 == 1;

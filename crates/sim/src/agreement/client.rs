@@ -9,213 +9,225 @@ use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
 use crate::Planted;
-use crate::client::{Asked, Client, Next, Request};
-use crate::context::Context;
-use crate::network::Host;
-use crate::plan::Program;
+use crate::client::{ClientAction, ClientRequest, SentRequest, SimClient};
+use crate::context::SimContext;
+use crate::network::HostId;
+use crate::plan::SimProgram;
 
-/// How long to wait for an answer, in addition to the wait that the request itself asks for. A member waits at most
-/// five seconds for a leader and its answer together.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for an answer, on top of the request's own wait time. A member spends at most five seconds finding
+/// a leader and waiting for its answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings that clients change. Their values are plain numbers, so each write can have a different one.
 const SETTINGS: [&str; 2] = ["capacity", "hold"];
 
-/// What a request is about.
+/// The operation that a request performs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum GroupOperation {
     /// Changes a setting.
     Set { name: &'static str, value: u64 },
-    /// Reads a setting. `local`: without asking the majority.
+    /// Reads a setting. If `local` is set, the read is not confirmed by a quorum.
     Get { name: &'static str, local: bool },
     /// Acquires or renews a lease.
     Hold { lease: String, holder: String },
-    /// A query, the release of a lease, or a command of an operator.
+    /// A query, a lease release, or an operator command.
     Other,
 }
 
-/// A lease that this client believes to hold.
-struct Holding {
+/// A lease that this client believes it holds.
+struct LeaseHolding {
     holder: String,
     fence: u64,
     held: HeldLease,
 }
 
-/// A simulated client.
+/// A simulated client of a consensus group.
 #[derive(Default)]
 pub(crate) struct GroupClient {
-    host: Host,
-    asked: u64,
-    holds: SortedMap<String, Holding>,
+    host: HostId,
+    request_count: u64,
+    held_leases: SortedMap<String, LeaseHolding>,
     /// The number in the holder's name. It changes after each release, because the old release may still be in
     /// transit.
-    lives: u64,
+    holder_generation: u64,
     /// Members at which this client must still set and read a setting, once the faults are over.
-    last: Option<VecDeque<Host>>,
-    /// Whether it has set the setting at the first of them.
-    set: bool,
-    /// The last error.
-    trouble: String,
+    members_to_verify: Option<VecDeque<HostId>>,
+    /// Whether the client has written the setting at the first member that is left to verify.
+    has_written: bool,
+    last_error: String,
 }
 
 impl GroupClient {
-    pub(crate) fn new(host: Host) -> GroupClient {
+    pub(crate) fn new(host: HostId) -> GroupClient {
         GroupClient { host, ..GroupClient::default() }
     }
 
-    fn set_setting(&self, name: &'static str) -> (Ask, Value) {
+    fn set_setting(&self, name: &'static str) -> (GroupOperation, Value) {
         // Every write of every client has a different value.
-        let value = self.asked * 100 + self.host as u64;
-        (Ask::Set { name, value }, json!({ "TASK": "SETTINGS", "NAME": name, "VALUE": value }))
+        let value = self.request_count * 100 + self.host as u64;
+        (GroupOperation::Set { name, value }, json!({ "TASK": "SETTINGS", "NAME": name, "VALUE": value }))
     }
 
-    fn choose(&mut self, context: &mut Context) -> (Ask, Value) {
-        if let Some(renewal) = self.renewal(context.now) {
+    fn random_request(&mut self, context: &mut SimContext) -> (GroupOperation, Value) {
+        if let Some(renewal) = self.due_renewal(context.now) {
             return renewal;
         }
-        let removes = context.plan.agreement.as_ref().is_some_and(|plan| plan.removes);
-        let dice = &mut context.dice;
-        let name = dice.one_of(&SETTINGS);
-        let member = format!("master-{}", dice.pick(context.plan.masters));
-        match dice.pick(20) {
+        let removes = context.plan.agreement.as_ref().is_some_and(|plan| plan.removes_members);
+        let rng = &mut context.rng;
+        let name = rng.one_of(&SETTINGS);
+        let member = format!("master-{}", rng.pick(context.plan.masters));
+        match rng.pick(20) {
             0..6 => self.set_setting(name),
             // Deliberate fault: treat a read from a local copy as a confirmed one.
-            6..12 if context.plan.planted == Planted::LocalReads => {
-                (Ask::Get { name, local: false }, read_setting(name, true).1)
+            6..12 if context.plan.injected == Planted::LocalReads => {
+                (GroupOperation::Get { name, local: false }, read_setting(name, true).1)
             }
-            6..12 => read_setting(name, dice.chance(15)),
-            12..17 => self.lease(context),
+            6..12 => read_setting(name, rng.chance(15)),
+            12..17 => self.lease_request(context),
             17 if removes => {
-                let force = dice.chance(50);
-                (Ask::Other, json!({ "TASK": "MEMBERS", "ACTION": "REMOVE", "SERVER_ID": member, "FORCE": force }))
+                let force = rng.chance(50);
+                (
+                    GroupOperation::Other,
+                    json!({ "TASK": "MEMBERS", "ACTION": "REMOVE", "SERVER_ID": member, "FORCE": force }),
+                )
             }
-            18 => (Ask::Other, json!({ "TASK": "MEMBERS", "ACTION": "LEAD", "SERVER_ID": member })),
-            _ => (Ask::Other, json!({ "TASK": dice.one_of(&["ELECT", "AGREE", "MEMBERS", "LEASE"]) })),
+            18 => (GroupOperation::Other, json!({ "TASK": "MEMBERS", "ACTION": "LEAD", "SERVER_ID": member })),
+            _ => (GroupOperation::Other, json!({ "TASK": rng.one_of(&["ELECT", "AGREE", "MEMBERS", "LEASE"]) })),
         }
     }
 
-    /// The renewal of a lease that is due. Lapsed leases are dropped.
-    fn renewal(&mut self, now: Time) -> Option<(Ask, Value)> {
-        self.holds.retain(|_, holding| !holding.held.is_lapsed(now));
-        let (lease, holding) = self.holds.iter().find(|(_, holding)| holding.held.renew_at() <= now)?;
-        Some((Ask::Hold { lease: lease.clone(), holder: holding.holder.clone() }, holding.request("RENEW", lease)))
+    /// Builds a request to renew a lease that is due, if there is one. Drops expired leases.
+    fn due_renewal(&mut self, now: Time) -> Option<(GroupOperation, Value)> {
+        self.held_leases.retain(|_, holding| !holding.held.is_lapsed(now));
+        let (lease, holding) = self.held_leases.iter().find(|(_, holding)| holding.held.renew_at() <= now)?;
+        Some((
+            GroupOperation::Hold { lease: lease.clone(), holder: holding.holder.clone() },
+            holding.request("RENEW", lease),
+        ))
     }
 
     /// Requests or releases a lease.
-    fn lease(&mut self, context: &mut Context) -> (Ask, Value) {
+    fn lease_request(&mut self, context: &mut SimContext) -> (GroupOperation, Value) {
         let plan = context.plan.agreement.as_ref().expect("clients of a group");
-        let dice = &mut context.dice;
-        let lease = format!("lease-{}", dice.pick(plan.leases));
-        if dice.chance(50)
-            && let Some(holding) = self.holds.remove(&lease)
+        let rng = &mut context.rng;
+        let lease = format!("lease-{}", rng.pick(plan.leases));
+        if rng.chance(50)
+            && let Some(holding) = self.held_leases.remove(&lease)
         {
-            self.lives += 1;
-            context.oracles.agreement.gives_up(&lease, &holding.holder);
-            return (Ask::Other, holding.request("RELEASE", &lease));
+            self.holder_generation += 1;
+            context.oracles.agreement.on_release(&lease, &holding.holder);
+            return (GroupOperation::Other, holding.request("RELEASE", &lease));
         }
-        let holder = match self.holds.get(&lease) {
+        let holder = match self.held_leases.get(&lease) {
             Some(holding) => holding.holder.clone(),
-            None => format!("holder-{}-{}", self.host, self.lives),
+            None => format!("holder-{}-{}", self.host, self.holder_generation),
         };
-        let ttl = dice.between(1000, plan.ttl);
-        let wait = dice.one_of(&[0, 0, 500, 4000]);
+        let ttl = rng.between(1000, plan.ttl);
+        let wait = rng.one_of(&[0, 0, 500, 4000]);
         let request = json!({
             "TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": &lease, "HOLDER": &holder, "TTL_MS": ttl, "WAIT_MS": wait,
         });
-        (Ask::Hold { lease, holder }, request)
+        (GroupOperation::Hold { lease, holder }, request)
     }
 
-    fn hold(&mut self, lease: &str, holder: &str, answer: &Value, sent: Time, now: Time) {
+    fn record_lease(&mut self, lease: &str, holder: &str, answer: &Value, sent: Time, now: Time) {
         let (Some(fence), Some(ttl)) = (answer["FENCE"].as_u64(), answer["TTL_MS"].as_u64()) else { return };
         let ttl = Duration::from_millis(ttl);
-        match self.holds.get_mut(lease).filter(|holding| holding.fence == fence) {
+        match self.held_leases.get_mut(lease).filter(|holding| holding.fence == fence) {
             Some(holding) => holding.held.renewed(sent, ttl, now),
             None => {
-                let holding = Holding { holder: holder.to_owned(), fence, held: HeldLease::new(sent, ttl) };
-                self.holds.insert(lease.to_owned(), holding);
+                let holding = LeaseHolding { holder: holder.to_owned(), fence, held: HeldLease::new(sent, ttl) };
+                self.held_leases.insert(lease.to_owned(), holding);
             }
         }
     }
 }
 
-impl Holding {
+impl LeaseHolding {
     fn request(&self, action: &str, lease: &str) -> Value {
         json!({ "TASK": "LEASE", "ACTION": action, "NAME": lease, "HOLDER": self.holder, "FENCE": self.fence })
     }
 }
 
-impl Client for GroupClient {
-    type About = Ask;
+impl SimClient for GroupClient {
+    type Operation = GroupOperation;
 
-    fn server(&mut self, connected: Option<Host>, context: &mut Context) -> Host {
-        match (&self.last, connected) {
+    fn choose_server(&mut self, connected: Option<HostId>, context: &mut SimContext) -> HostId {
+        match (&self.members_to_verify, connected) {
             (Some(last), _) if !last.is_empty() => last[0],
-            (_, Some(server)) if !context.dice.chance(5) => server,
-            _ => context.dice.pick(context.plan.masters),
+            (_, Some(server)) if !context.rng.chance(5) => server,
+            _ => context.rng.pick(context.plan.masters),
         }
     }
 
-    fn ask(&mut self, context: &mut Context) -> Option<Request<Ask>> {
-        self.asked += 1;
-        let (about, mut line) = match &self.last {
+    fn next_request(&mut self, context: &mut SimContext) -> Option<ClientRequest<GroupOperation>> {
+        self.request_count += 1;
+        let (operation, mut line) = match &self.members_to_verify {
             Some(last) if last.is_empty() => return None,
-            Some(_) if self.set => read_setting(SETTINGS[0], false),
+            Some(_) if self.has_written => read_setting(SETTINGS[0], false),
             Some(_) => self.set_setting(SETTINGS[0]),
-            None => self.choose(context),
+            None => self.random_request(context),
         };
-        line["ID"] = json!(self.asked.to_string());
+        line["ID"] = json!(self.request_count.to_string());
         let wait = Duration::from_millis(line["WAIT_MS"].as_u64().unwrap_or(0));
-        Some(Request { line, patience: PATIENCE + wait, about })
+        Some(ClientRequest { line, timeout: ANSWER_TIMEOUT + wait, operation })
     }
 
-    fn heard(&mut self, answer: &Value, asked: Option<&Asked<Ask>>, context: &mut Context) -> Result<Next, String> {
-        let Some(asked) = asked else { return Ok(Next::Wait) };
+    fn on_message(
+        &mut self,
+        answer: &Value,
+        pending: Option<&SentRequest<GroupOperation>>,
+        context: &mut SimContext,
+    ) -> Result<ClientAction, String> {
+        let Some(pending) = pending else { return Ok(ClientAction::Wait) };
         let ok = answer["RESPONSE"] == "OK";
-        match &asked.about {
-            Ask::Hold { lease, holder } if ok => self.hold(lease, holder, answer, asked.sent, context.now),
-            Ask::Hold { lease, .. } if answer["ERROR"] == "OVER" => {
-                self.holds.remove(lease);
+        match &pending.operation {
+            GroupOperation::Hold { lease, holder } if ok => {
+                self.record_lease(lease, holder, answer, pending.sent, context.now)
             }
-            Ask::Set { .. } if self.last.is_some() => self.set |= ok,
-            Ask::Get { .. } if ok && self.set => {
-                self.set = false;
-                self.last.as_mut().and_then(VecDeque::pop_front);
+            GroupOperation::Hold { lease, .. } if answer["ERROR"] == "OVER" => {
+                self.held_leases.remove(lease);
+            }
+            GroupOperation::Set { .. } if self.members_to_verify.is_some() => self.has_written |= ok,
+            GroupOperation::Get { .. } if ok && self.has_written => {
+                self.has_written = false;
+                self.members_to_verify.as_mut().and_then(VecDeque::pop_front);
             }
             _ => {}
         }
         if !ok {
-            self.trouble = answer.to_string();
+            self.last_error = answer.to_string();
             // NO_LEADER, NO_QUORUM, NO_GROUP, BUSY: retry soon, perhaps at another master.
-            return Ok(Next::Ask(context.soon(10, 500)));
+            return Ok(ClientAction::SendAt(context.random_time(10, 500)));
         }
-        context.oracles.agreement.answered(asked, answer, context.now, context.plan.planted)?;
-        let think = context.plan.agreement.as_ref().map_or(1, |plan| plan.think);
-        Ok(Next::Ask(context.soon(1, think)))
+        context.oracles.agreement.check_answer(pending, answer, context.now, context.plan.injected)?;
+        let think = context.plan.agreement.as_ref().map_or(1, |plan| plan.think_ms);
+        Ok(ClientAction::SendAt(context.random_time(1, think)))
     }
 
-    fn failed(&mut self, asked: Option<Asked<Ask>>) {
-        if let Some(Asked { about, server, .. }) = asked {
-            self.trouble = format!("no answer of master {server} to {about:?}");
+    fn on_failure(&mut self, pending: Option<SentRequest<GroupOperation>>) {
+        if let Some(SentRequest { operation, server, .. }) = pending {
+            self.last_error = format!("no answer of master {server} to {operation:?}");
         }
     }
 
-    /// This client sets and reads a setting once more at each of its members.
-    fn calm(&mut self, context: &mut Context) {
+    /// Schedules a final write and read of a setting at each member assigned to this client.
+    fn on_faults_stopped(&mut self, context: &mut SimContext) {
         let masters = context.plan.masters;
-        let clients = context.plan.programs.iter().filter(|program| matches!(program, Program::GroupClient)).count();
-        self.last = Some((0..masters).filter(|master| master % clients == self.host - masters).collect());
+        let clients = context.plan.programs.iter().filter(|program| matches!(program, SimProgram::GroupClient)).count();
+        self.members_to_verify = Some((0..masters).filter(|master| master % clients == self.host - masters).collect());
     }
 
-    fn missing(&self) -> Option<String> {
-        let left = self.last.as_ref().filter(|last| !last.is_empty())?;
-        Some(format!("members left {left:?}, last trouble: {}", self.trouble))
+    fn waiting_for(&self) -> Option<String> {
+        let left = self.members_to_verify.as_ref().filter(|last| !last.is_empty())?;
+        Some(format!("members left {left:?}, last trouble: {}", self.last_error))
     }
 }
 
-fn read_setting(name: &'static str, local: bool) -> (Ask, Value) {
+fn read_setting(name: &'static str, local: bool) -> (GroupOperation, Value) {
     let mut request = json!({ "TASK": "SETTINGS", "NAME": name });
     if local {
         request["LOCAL"] = json!(true);
     }
-    (Ask::Get { name, local }, request)
+    (GroupOperation::Get { name, local }, request)
 }

@@ -1,18 +1,18 @@
-//! Checks the invariants of a group, based on what clients, disks and members show. The first five hold within one
-//! group id.
+//! Checks the invariants of a consensus group by observing its clients, disks and members. The first five apply to each
+//! group id separately.
 //!
 //! 1. **One leader per term.**
 //! 2. **Equal ledgers.** At the same index, all members have the same ledger.
-//! 3. **Linearizable settings.** A read shows at least what an earlier successful write or read has shown, or
-//!    something newer. Each write takes effect once.
-//! 4. **Growing fences.** A grant belongs to one holder. A request that is sent after a grant was known gets no older
-//!    grant.
-//! 5. **Exclusive leases.** A holder that stops at 80 % of its term, counted from sending the request, has stopped
-//!    before the next grant, even if clocks are wrong by up to a tenth.
-//! 6. **One founding**, if all masters are expected, or as long as there are no faults. Peers that take no part in
-//!    elections neither cause a second one nor prevent the first, whatever their heartbeats claim.
-//! 7. **Fences grow across groups.** If a group is founded anew after a loss of state, its fences are larger than all
-//!    that clients received before.
+//! 3. **Linearizable settings.** A read never returns an older value than an earlier successful write or read. Each
+//!    write takes effect once.
+//! 4. **Increasing fencing tokens.** A grant belongs to one holder. A request that is sent after a grant was known gets
+//!    no older grant.
+//! 5. **Exclusive leases.** A holder that stops at 80 % of the TTL, measured from when it sent the request, stops
+//!    before the lease is granted again, even with a clock drift of 10 %.
+//! 6. **Only one group is founded**, provided that masters know the group size or no faults occur. Peers that take no
+//!    part in elections neither cause a second group nor prevent the first, whatever their heartbeats claim.
+//! 7. **Fencing tokens increase across groups.** If a group is founded again after a loss of state, its tokens are
+//!    larger than all that clients received before.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -24,21 +24,21 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, GroupRole, RaftId};
 use serde_json::Value;
 
-use super::OneFounding;
-use super::client::Ask;
-use crate::client::Asked;
-use crate::context::Check;
-use crate::host::Observation;
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
+use super::SingleFounding;
+use super::client::GroupOperation;
+use crate::client::SentRequest;
+use crate::context::InvariantResult;
+use crate::host::NodeObservation;
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
 use crate::{Planted, Tally};
 
-/// The known lower bounds of a growing number, and when each became known.
+/// Observed lower bounds of a monotonically increasing number, with the time of each observation.
 #[derive(Default)]
-struct Floor(Vec<(Time, u64)>);
+struct LowerBounds(Vec<(Time, u64)>);
 
-impl Floor {
-    fn learn(&mut self, number: u64, now: Time) {
+impl LowerBounds {
+    fn record(&mut self, number: u64, now: Time) {
         if self.0.last().is_none_or(|(_, last)| *last < number) {
             self.0.push((now, number));
         }
@@ -55,66 +55,68 @@ impl Floor {
     }
 }
 
-/// What is known about a setting of one group.
+/// The observed history of one setting in one group.
 #[derive(Default)]
-struct Register {
-    floor: Floor,
+struct SettingHistory {
+    lower_bounds: LowerBounds,
     /// The index at which each value was set.
     values: SortedMap<u64, u64>,
 }
 
-/// What is known about a lease of one group.
+/// The observed history of one lease in one group.
 #[derive(Default)]
-struct Grants {
+struct LeaseHistory {
     holders: SortedMap<u64, String>,
-    floor: Floor,
-    /// The holders that rely on the lease, the grant of each, and until when.
-    relied: Vec<(String, u64, Time)>,
+    lower_bounds: LowerBounds,
+    /// The clients that believe they hold the lease: holder name, fencing token and expiry time.
+    active_holders: Vec<(String, u64, Time)>,
 }
 
-/// What is known about one group.
+/// The observed history of one group.
 #[derive(Default)]
-struct Known {
-    /// When it was first seen.
+struct GroupHistory {
+    /// When the group was first seen.
     since: Time,
     leaders: SortedMap<u64, RaftId>,
     ledgers: SortedMap<u64, u64>,
-    registers: SortedMap<String, Register>,
-    leases: SortedMap<String, Grants>,
+    registers: SortedMap<String, SettingHistory>,
+    leases: SortedMap<String, LeaseHistory>,
 }
 
 /// The last observed state of one master.
 #[derive(Default)]
-struct Seen {
+struct ObservedMember {
     group: Option<GroupId>,
-    /// When it entered this group, or left its last one.
+    /// When the master joined this group, or left its previous one.
     since: Time,
     applied: u64,
 }
 
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
-pub(crate) struct Agreement {
-    groups: SortedMap<GroupId, Known>,
-    seen: SortedMap<Host, Seen>,
-    /// The fences that clients received for each lease, across all groups.
-    fences: SortedMap<String, Floor>,
-    /// Groups whose founding is durable on a disk, with their configured group. A founding that was interrupted by a
-    /// crash does not count.
+pub(crate) struct AgreementOracle {
+    groups: SortedMap<GroupId, GroupHistory>,
+    seen: SortedMap<HostId, ObservedMember>,
+    /// The fencing tokens that clients received for each lease, across all groups.
+    fences: SortedMap<String, LowerBounds>,
+    /// The groups whose founding has been persisted, each with the index of its configured group. A founding that was
+    /// interrupted by a crash does not count.
     founded: SortedSet<(usize, GroupId)>,
-    /// Successful writes of settings, and granted leases.
+    /// The number of successful setting writes and lease grants.
     agreed: u64,
 }
 
-impl Agreement {
+impl AgreementOracle {
     /// Checks the current state of a member.
-    fn look(&mut self, host: Host, view: &GroupView, node: CoreView<'_>, now: Time) -> Check {
+    fn check_member(&mut self, host: HostId, view: &GroupView, node: CoreView<'_>, now: Time) -> InvariantResult {
         let seen = self.seen.entry(host).or_default();
         if seen.group.as_ref() != Some(&view.group_id) {
-            *seen = Seen { group: Some(view.group_id.clone()), since: now, applied: 0 };
+            *seen = ObservedMember { group: Some(view.group_id.clone()), since: now, applied: 0 };
         }
-        let known =
-            self.groups.entry(view.group_id.clone()).or_insert_with(|| Known { since: now, ..Known::default() });
+        let known = self
+            .groups
+            .entry(view.group_id.clone())
+            .or_insert_with(|| GroupHistory { since: now, ..GroupHistory::default() });
         if view.role == GroupRole::Leader {
             let leader = *known.leaders.entry(view.term).or_insert(view.raft_id);
             if leader != view.raft_id {
@@ -132,44 +134,50 @@ impl Agreement {
         }
         let ledger: Value =
             serde_json::from_str(&text).map_err(|error| format!("a ledger is not valid JSON: {error}"))?;
-        known.has_applied(&ledger, now)
+        known.check_ledger(&ledger, now)
     }
 
     /// Checks how many groups were founded.
-    fn check_founding(&mut self, host: Host, see: &View<'_>) -> Check {
-        let Some(plan) = &see.plan.agreement else { return Ok(()) };
-        let stored = see.machines[host].disk.stored_group();
+    fn check_founding(&mut self, host: HostId, world: &WorldView<'_>) -> InvariantResult {
+        let Some(plan) = &world.plan.agreement else { return Ok(()) };
+        let stored = world.machines[host].disk.stored_group();
         let Some(membership) = stored.membership.as_ref().filter(|_| stored.snapshot.is_some()) else { return Ok(()) };
-        if !self.founded.insert((plan.of[host], membership.group_id.clone())) {
+        if !self.founded.insert((plan.group_of[host], membership.group_id.clone())) {
             return Ok(());
         }
-        let groups = self.founded.iter().filter(|(group, _)| *group == plan.of[host]).count();
-        let once = match plan.one_founding {
-            OneFounding::Always => true,
-            OneFounding::WithoutFaults => see.faults == 0,
-            OneFounding::Never => false,
+        let groups = self.founded.iter().filter(|(group, _)| *group == plan.group_of[host]).count();
+        let once = match plan.single_founding {
+            SingleFounding::Always => true,
+            SingleFounding::WithoutFaults => world.faults == 0,
+            SingleFounding::Never => false,
         };
         if once && groups > 1 {
-            return Err(format!("{groups} groups were founded, after {} faults: {plan:?}", see.faults));
+            return Err(format!("{groups} groups were founded, after {} faults: {plan:?}", world.faults));
         }
         Ok(())
     }
 
     /// Records that a holder releases a lease and no longer relies on it.
-    pub(super) fn gives_up(&mut self, lease: &str, holder: &str) {
+    pub(super) fn on_release(&mut self, lease: &str, holder: &str) {
         for known in self.groups.values_mut() {
-            known.leases.entry(lease.to_owned()).or_default().relied.retain(|(other, ..)| other != holder);
+            known.leases.entry(lease.to_owned()).or_default().active_holders.retain(|(other, ..)| other != holder);
         }
     }
 
     /// Checks a successful answer that a client received.
-    pub(super) fn answered(&mut self, asked: &Asked<Ask>, answer: &Value, now: Time, planted: Planted) -> Check {
-        let Asked { about, server, sent, .. } = asked;
+    pub(super) fn check_answer(
+        &mut self,
+        request: &SentRequest<GroupOperation>,
+        answer: &Value,
+        now: Time,
+        injected: Planted,
+    ) -> InvariantResult {
+        let SentRequest { operation, server, sent, .. } = request;
         // Skip answers of a master that has changed its group since the request: they may refer to either group.
         let Some(seen) = self.seen.get(server).filter(|seen| seen.since < *sent) else { return Ok(()) };
         let Some(known) = seen.group.as_ref().and_then(|group| self.groups.get_mut(group)) else { return Ok(()) };
-        self.agreed += u64::from(matches!(about, Ask::Set { .. }));
-        if let (Ask::Hold { lease, .. }, Some(fence)) = (about, answer["FENCE"].as_u64()) {
+        self.agreed += u64::from(matches!(operation, GroupOperation::Set { .. }));
+        if let (GroupOperation::Hold { lease, .. }, Some(fence)) = (operation, answer["FENCE"].as_u64()) {
             let fences = self.fences.entry(lease.clone()).or_default();
             let before = fences.before(known.since);
             if fence <= before {
@@ -178,43 +186,47 @@ impl Agreement {
                 ));
             }
             self.agreed += u64::from(fence > fences.last());
-            fences.learn(fence, now);
+            fences.record(fence, now);
         }
-        // HeldLease stops at four fifths of the given term.
-        let reckoned = |ttl: Duration| match planted {
+        // `HeldLease` expires at 80 % of the TTL that it is given.
+        let held_lease = |ttl: Duration| match injected {
             Planted::LateHolders => HeldLease::new(now, ttl / 4 * 5),
             _ => HeldLease::new(*sent, ttl),
         };
-        known.answered(about, *sent, answer, reckoned, now).map_err(|what| format!("master {server}: {what}"))
+        known.check_answer(operation, *sent, answer, held_lease, now).map_err(|what| format!("master {server}: {what}"))
     }
 }
 
-impl Oracle for Agreement {
-    fn ended(&mut self, host: Host, now: Time) {
-        self.seen.insert(host, Seen { since: now, ..Seen::default() });
+impl Oracle for AgreementOracle {
+    fn on_node_stopped(&mut self, host: HostId, now: Time) {
+        self.seen.insert(host, ObservedMember { since: now, ..ObservedMember::default() });
     }
 
-    fn acted(&mut self, host: Host, _: &[Observation], see: &View<'_>) -> Check {
-        let Some(node) = see.machines[host].node() else { return Ok(()) };
+    fn check_step(&mut self, host: HostId, _: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
+        let Some(node) = world.machines[host].node() else { return Ok(()) };
         match node.group_view() {
-            Some(view) => self.look(host, &view, node, see.now)?,
-            None if self.seen.get(&host).is_some_and(|seen| seen.group.is_some()) => self.ended(host, see.now),
+            Some(view) => self.check_member(host, &view, node, world.now)?,
+            None if self.seen.get(&host).is_some_and(|seen| seen.group.is_some()) => {
+                self.on_node_stopped(host, world.now)
+            }
             None => {}
         }
-        self.check_founding(host, see)
+        self.check_founding(host, world)
     }
 
-    /// After the faults, each group must have one leader that all members follow, and equally long ledgers.
-    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
+    /// Checks that, after the faults, all members of each group follow the same leader and have applied the same
+    /// entries.
+    fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let mut missing = Vec::new();
         let mut groups: SortedMap<GroupId, Vec<GroupView>> = SortedMap::new();
-        let masters = see.machines[..see.plan.masters].iter().enumerate().filter(|_| see.plan.agreement.is_some());
+        let masters =
+            world.machines[..world.plan.masters].iter().enumerate().filter(|_| world.plan.agreement.is_some());
         for (host, machine) in masters {
             let Some(node) = machine.node() else { continue };
             match node.group_view() {
                 Some(view) => groups.entry(view.group_id.clone()).or_default().push(view),
                 None => {
-                    let why = node.group_summary(machine.clock.at(see.now)).unwrap_or_default();
+                    let why = node.group_summary(machine.clock.at(world.now)).unwrap_or_default();
                     missing.push(format!("master {host} has no group: {why}"));
                 }
             }
@@ -229,96 +241,96 @@ impl Oracle for Agreement {
         Ok(missing)
     }
 
-    fn count(&self, tally: &mut Tally) {
-        tally.leaders = self.groups.values().map(|known| known.leaders.len() as u64).sum();
-        tally.agreed = self.agreed;
+    fn add_stats(&self, stats: &mut Tally) {
+        stats.leaders = self.groups.values().map(|known| known.leaders.len() as u64).sum();
+        stats.agreed = self.agreed;
     }
 }
 
-impl Known {
+impl GroupHistory {
     /// Checks a ledger that a member has applied.
-    fn has_applied(&mut self, ledger: &Value, now: Time) -> Check {
+    fn check_ledger(&mut self, ledger: &Value, now: Time) -> InvariantResult {
         for setting in ledger["SETTINGS"].as_array().into_iter().flatten() {
             let name = setting["NAME"].as_str().unwrap_or_default();
             let register = self.registers.entry(name.to_owned()).or_default();
             if let (Some(value), Some(index)) = (setting["VALUE"].as_u64(), setting["INDEX"].as_u64()) {
-                register.stands(name, value, index)?;
+                register.record_write(name, value, index)?;
             }
         }
         for lease in ledger["LEASES"].as_array().into_iter().flatten() {
             let name = lease["NAME"].as_str().unwrap_or_default();
             if let (Some(holder), Some(index)) = (lease["HOLDER"].as_str(), lease["FENCE"].as_u64()) {
-                // Convert the index to the fence that clients see.
+                // Convert the log index to the fencing token that clients see.
                 let fence = index + lease["AHEAD"].as_u64().unwrap_or(0);
-                self.leases.entry(name.to_owned()).or_default().granted(name, holder, fence, now)?;
+                self.leases.entry(name.to_owned()).or_default().record_grant(name, holder, fence, now)?;
             }
         }
         Ok(())
     }
 
-    fn answered(
+    fn check_answer(
         &mut self,
-        ask: &Ask,
+        operation: &GroupOperation,
         sent: Time,
         answer: &Value,
-        reckoned: impl Fn(Duration) -> HeldLease,
+        held_lease: impl Fn(Duration) -> HeldLease,
         now: Time,
-    ) -> Check {
-        match ask {
-            Ask::Set { name, value } => {
+    ) -> InvariantResult {
+        match operation {
+            GroupOperation::Set { name, value } => {
                 let index = answer["INDEX"].as_u64().ok_or("a set was answered without INDEX")?;
                 let register = self.registers.entry((*name).to_owned()).or_default();
-                let known = register.floor.before(sent);
+                let known = register.lower_bounds.before(sent);
                 if index <= known {
                     return Err(format!(
                         "{name} was set to {value} at index {index}, but index {known} was known before"
                     ));
                 }
                 // If a write was carried out twice in a row, the setting keeps the first index.
-                let stands = register.values.get(value).copied().unwrap_or(index).min(index);
-                register.floor.learn(stands, now);
+                let first_index = register.values.get(value).copied().unwrap_or(index).min(index);
+                register.lower_bounds.record(first_index, now);
             }
-            Ask::Get { name, local } => {
+            GroupOperation::Get { name, local } => {
                 let shown = &answer["SETTINGS"][0];
                 let value = shown["VALUE"].as_u64();
                 let index = shown["INDEX"].as_u64().unwrap_or(0);
                 let register = self.registers.entry((*name).to_owned()).or_default();
                 if let Some(value) = value {
-                    register.stands(name, value, index)?;
+                    register.record_write(name, value, index)?;
                 }
-                let known = register.floor.before(sent);
+                let known = register.lower_bounds.before(sent);
                 if !local && index < known {
                     return Err(format!(
                         "a read of {name} shows index {index}, but index {known} was known before: {answer}"
                     ));
                 }
                 if !local {
-                    register.floor.learn(index, now);
+                    register.lower_bounds.record(index, now);
                 }
             }
-            Ask::Hold { lease, holder } => {
+            GroupOperation::Hold { lease, holder } => {
                 let fence = answer["FENCE"].as_u64().ok_or("a lease without FENCE")?;
                 let ttl = answer["TTL_MS"].as_u64().ok_or("a lease without TTL_MS")?;
                 if answer["HOLDER"] != holder.as_str() {
                     return Err(format!("{holder} received the lease of another holder: {answer}"));
                 }
                 let grants = self.leases.entry(lease.clone()).or_default();
-                let known = grants.floor.before(sent);
+                let known = grants.lower_bounds.before(sent);
                 if fence < known {
                     return Err(format!("{holder} got grant {fence} of {lease}, but grant {known} was known before"));
                 }
-                grants.granted(lease, holder, fence, now)?;
-                grants.relies(lease, holder, fence, reckoned(Duration::from_millis(ttl)), now)?;
+                grants.record_grant(lease, holder, fence, now)?;
+                grants.record_holder(lease, holder, fence, held_lease(Duration::from_millis(ttl)), now)?;
             }
-            Ask::Other => {}
+            GroupOperation::Other => {}
         }
         Ok(())
     }
 }
 
-impl Register {
+impl SettingHistory {
     /// Records that a value was set at an index.
-    fn stands(&mut self, name: &str, value: u64, index: u64) -> Check {
+    fn record_write(&mut self, name: &str, value: u64, index: u64) -> InvariantResult {
         let first = *self.values.entry(value).or_insert(index);
         if first == index {
             return Ok(());
@@ -327,34 +339,34 @@ impl Register {
     }
 }
 
-impl Grants {
-    /// Records a grant that was shown by an answer or by a member's ledger.
-    fn granted(&mut self, lease: &str, holder: &str, fence: u64, now: Time) -> Check {
+impl LeaseHistory {
+    /// Records a lease grant that was observed in an answer or in a member's ledger.
+    fn record_grant(&mut self, lease: &str, holder: &str, fence: u64, now: Time) -> InvariantResult {
         let first = self.holders.entry(fence).or_insert_with(|| holder.to_owned());
         if first != holder {
             return Err(format!("grant {fence} of {lease} belongs to both {first} and {holder}"));
         }
-        self.relied.retain(|(.., until)| *until > now);
-        if let Some((other, before, until)) = self.relied.iter().find(|one| one.0 != holder && one.1 < fence) {
+        self.active_holders.retain(|(.., until)| *until > now);
+        if let Some((other, before, until)) = self.active_holders.iter().find(|one| one.0 != holder && one.1 < fence) {
             let left = until.since(now);
             return Err(format!(
                 "{holder} got grant {fence} of {lease}, but {other} relies on grant {before} for another {left:?}"
             ));
         }
-        self.floor.learn(fence, now);
+        self.lower_bounds.record(fence, now);
         Ok(())
     }
 
-    /// Records that a holder relies on a grant from now on.
-    fn relies(&mut self, lease: &str, holder: &str, fence: u64, held: HeldLease, now: Time) -> Check {
+    /// Records that a client now believes it holds the lease.
+    fn record_holder(&mut self, lease: &str, holder: &str, fence: u64, held: HeldLease, now: Time) -> InvariantResult {
         if held.is_lapsed(now) {
             return Ok(());
         }
-        let newest = self.floor.last();
+        let newest = self.lower_bounds.last();
         if newest > fence {
             return Err(format!("{holder} got grant {fence} of {lease}, but the newer grant {newest} exists"));
         }
-        self.relied.push((holder.to_owned(), fence, held.stop_at()));
+        self.active_holders.push((holder.to_owned(), fence, held.stop_at()));
         Ok(())
     }
 }

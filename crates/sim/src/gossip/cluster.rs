@@ -1,6 +1,6 @@
-//! A cluster of gossip machines on a simulated network. Nodes are known by their index.
+//! A cluster of gossip state machines on a simulated network. Nodes are identified by their index.
 //!
-//! Datagrams may be lost. On TCP a loss costs the time of a retransmission, and each request pays for a new connection.
+//! Datagrams may be lost. Over TCP, a lost packet adds a retransmission delay, and each request opens a new connection.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,57 +17,57 @@ use mutirao_wire::{Address, Body, Host, LoadReport, Message, ServerId, ServiceNa
 
 const FIRST_IP: u32 = Ipv4Addr::new(10, 0, 0, 1).to_bits();
 
-/// Segments without content that open and close a connection.
+/// The number of empty segments needed to open and close a TCP connection.
 const TCP_OVERHEAD: u64 = 7;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum GossipNodeState {
     Running,
-    /// It gets its input at this time.
+    /// The node is suspended, and receives its pending input at this time.
     SuspendedUntil(Time),
     /// The process has ended, so its machine refuses connections.
     Killed,
-    /// The machine answers nothing.
+    /// The machine is off the network, so requests time out.
     Unplugged,
 }
 
-pub(super) struct Node {
+pub(super) struct GossipNode {
     pub(super) gossip: Gossip,
-    pub(super) life: Life,
-    /// The time of its pending tick.
-    armed: Time,
+    pub(super) state: GossipNodeState,
+    /// The time of the node's pending tick.
+    next_tick: Time,
 }
 
-enum Event {
+enum GossipEvent {
     Tick,
     Datagram(Box<Packet>),
     Request { from: usize, request: Box<Request>, purpose: Purpose },
     Outcome { from: usize, purpose: Purpose, answer: Result<Box<Body>, Unanswered> },
 }
 
-/// What has happened, summed over all nodes.
+/// Counters summed over all nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct GossipCounts {
     pub(super) packets: u64,
-    /// Without the headers of IP, UDP and TCP.
+    /// Payload bytes, without IP, UDP and TCP headers.
     pub(super) bytes: u64,
-    /// Suspicions that were raised against a running node on the same side.
+    /// Suspicions raised against a running node on the same side of a partition.
     pub(super) false_suspicions: u64,
-    /// How often such a node was marked `TIMEOUT`.
+    /// How often a running, reachable node was marked `TIMEOUT`.
     pub(super) false_timeouts: u64,
 }
 
-pub(super) struct Cluster {
-    pub(super) nodes: Vec<Node>,
+pub(super) struct GossipCluster {
+    pub(super) nodes: Vec<GossipNode>,
     pub(super) now: Time,
     pub(super) loss_percent: u64,
     pub(super) has_udp: bool,
-    /// Nodes with a smaller index are cut off from the others.
+    /// The partition boundary: nodes with a smaller index cannot reach the others.
     pub(super) split: usize,
-    pub(super) counts: Counts,
+    pub(super) counts: GossipCounts,
     pub(super) rng: Rng,
-    /// By time, then input before ticks, then in the order of their creation.
-    events: BTreeMap<(Time, bool, u64), (usize, Event)>,
+    /// Pending events, ordered by time, then inputs before ticks, then by creation.
+    events: BTreeMap<(Time, bool, u64), (usize, GossipEvent)>,
     created: u64,
     scratch: Vec<u8>,
 }
@@ -81,16 +81,16 @@ fn index(address: &Address) -> usize {
     (ip.to_bits() - FIRST_IP) as usize
 }
 
-impl Cluster {
-    /// `size` nodes with the default settings that all know each other.
-    pub(super) fn formed(size: usize, seed: u64) -> Cluster {
-        let mut cluster = Cluster {
+impl GossipCluster {
+    /// Creates a converged cluster of `size` nodes with default settings.
+    pub(super) fn formed(size: usize, seed: u64) -> GossipCluster {
+        let mut cluster = GossipCluster {
             nodes: Vec::new(),
             now: Time::ZERO,
             loss_percent: 0,
             has_udp: true,
             split: 0,
-            counts: Counts::default(),
+            counts: GossipCounts::default(),
             rng: Rng::new(seed),
             events: BTreeMap::new(),
             created: 0,
@@ -103,8 +103,8 @@ impl Cluster {
         }
         for (at, id) in ids.iter().enumerate() {
             let gossip = Gossip::among(id, members.clone(), &Config::default(), cluster.rng.next(), Time::ZERO);
-            cluster.nodes.push(Node { gossip, life: Life::Running, armed: Time::FAR });
-            cluster.act(at, |_, _| ());
+            cluster.nodes.push(GossipNode { gossip, state: GossipNodeState::Running, next_tick: Time::FAR });
+            cluster.drive(at, |_, _| ());
         }
         cluster
     }
@@ -126,45 +126,45 @@ impl Cluster {
         }
     }
 
-    /// Starts the node `at` again, or a new one if that is the next index. It joins through `peer`.
+    /// Restarts the node at index `at`, or adds one if that is the next free index. The node joins through `peer`.
     pub(super) fn start(&mut self, at: usize, peer: usize) {
         let known = self.nodes.get(at).map(|node| node.gossip.own().server_id.clone());
         let id = known.unwrap_or_else(|| self.new_id());
         let gossip = Gossip::new(id, self.profile(at), &Config::default(), self.rng.next(), self.now);
-        let node = Node { gossip, life: Life::Running, armed: Time::FAR };
+        let node = GossipNode { gossip, state: GossipNodeState::Running, next_tick: Time::FAR };
         match self.nodes.get_mut(at) {
             Some(old) => *old = node,
             None => self.nodes.push(node),
         }
-        self.events.retain(|_, (to, event)| *to != at || !matches!(event, Event::Outcome { .. }));
-        self.act(at, |gossip, now| gossip.join(address(peer), now));
+        self.events.retain(|_, (to, event)| *to != at || !matches!(event, GossipEvent::Outcome { .. }));
+        self.drive(at, |gossip, now| gossip.join(address(peer), now));
     }
 
-    /// Gives a node an input, and carries out what follows.
-    pub(super) fn act<T>(&mut self, at: usize, input: impl FnOnce(&mut Gossip, Time) -> T) -> T {
+    /// Feeds an input to a node, and carries out the resulting actions.
+    pub(super) fn drive<T>(&mut self, at: usize, input: impl FnOnce(&mut Gossip, Time) -> T) -> T {
         let result = input(&mut self.nodes[at].gossip, self.now);
         while let Some(notice) = self.nodes[at].gossip.poll_notice() {
             match notice {
                 Notice::Send { to, packet } => self.send(at, index(&Address::of(to)), packet),
-                Notice::Ask { to, request, purpose } => self.ask(at, index(&to), request, purpose),
+                Notice::Ask { to, request, purpose } => self.send_request(at, index(&to), request, purpose),
                 Notice::Changed { before: Some(before), after } if before.state != after.state => {
-                    self.judge(at, &after)
+                    self.count_false_alarms(at, &after)
                 }
                 _ => {}
             }
         }
         let node = &mut self.nodes[at];
-        if let Some(due) = node.gossip.next_timer().filter(|due| *due < node.armed) {
-            node.armed = due;
-            self.plan(due.since(self.now), at, Event::Tick);
+        if let Some(due) = node.gossip.next_timer().filter(|due| *due < node.next_tick) {
+            node.next_tick = due;
+            self.schedule(due.since(self.now), at, GossipEvent::Tick);
         }
         result
     }
 
-    fn judge(&mut self, at: usize, member: &Member) {
+    fn count_false_alarms(&mut self, at: usize, member: &Member) {
         let about = index(&member.profile.address);
         let is_this_run = self.nodes[about].gossip.own().profile.run == member.profile.run;
-        if self.nodes[about].life == Life::Running && is_this_run && self.reaches(at, about) {
+        if self.nodes[about].state == GossipNodeState::Running && is_this_run && self.reaches(at, about) {
             let is_raiser =
                 member.suspicion.as_ref().is_some_and(|(by, _)| *by == self.nodes[at].gossip.own().server_id);
             self.counts.false_suspicions += u64::from(is_raiser && member.state.is_live());
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        (from < self.split) == (to < self.split) && self.nodes[to].life != Life::Unplugged
+        (from < self.split) == (to < self.split) && self.nodes[to].state != GossipNodeState::Unplugged
     }
 
     fn latency(&mut self) -> Duration {
@@ -188,7 +188,7 @@ impl Cluster {
         self.counts.bytes += self.scratch.len() as u64;
         if self.has_udp && self.reaches(from, to) && self.rng.below(100) >= self.loss_percent {
             let latency = self.latency();
-            self.plan(latency, to, Event::Datagram(Box::new(packet)));
+            self.schedule(latency, to, GossipEvent::Datagram(Box::new(packet)));
         }
     }
 
@@ -199,11 +199,11 @@ impl Cluster {
         self.counts.bytes += self.scratch.len() as u64;
     }
 
-    fn ask(&mut self, from: usize, to: usize, request: Request, purpose: Purpose) {
+    fn send_request(&mut self, from: usize, to: usize, request: Request, purpose: Purpose) {
         self.counts.packets += TCP_OVERHEAD;
         self.count_line(Body::Gossip(Box::new(request.clone())));
         let mut delay = Duration::ZERO;
-        // Two segments to connect, the request and the answer, each with its first retransmission timeout.
+        // The initial retransmission timeouts of the two handshake segments, the request and the answer.
         for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
             delay += self.latency();
             while delay < PATIENCE && self.rng.below(100) < self.loss_percent {
@@ -211,17 +211,17 @@ impl Cluster {
                 timeout *= 2;
             }
         }
-        let sleeps = matches!(self.nodes[to].life, Life::SuspendedUntil(end) if end > self.now + PATIENCE);
+        let sleeps = matches!(self.nodes[to].state, GossipNodeState::SuspendedUntil(end) if end > self.now + PATIENCE);
         if delay < PATIENCE && self.reaches(from, to) && !sleeps {
-            self.plan(delay, to, Event::Request { from, request: Box::new(request), purpose });
+            self.schedule(delay, to, GossipEvent::Request { from, request: Box::new(request), purpose });
         } else {
-            self.plan(PATIENCE, from, Event::Outcome { from: to, purpose, answer: Err(Unanswered::Failed) });
+            self.schedule(PATIENCE, from, GossipEvent::Outcome { from: to, purpose, answer: Err(Unanswered::Failed) });
         }
     }
 
-    fn plan(&mut self, delay: Duration, at: usize, event: Event) {
+    fn schedule(&mut self, delay: Duration, at: usize, event: GossipEvent) {
         self.created += 1;
-        self.events.insert((self.now + delay, matches!(event, Event::Tick), self.created), (at, event));
+        self.events.insert((self.now + delay, matches!(event, GossipEvent::Tick), self.created), (at, event));
     }
 
     pub(super) fn run(&mut self, time: Duration) {
@@ -234,43 +234,56 @@ impl Cluster {
         self.now = end;
     }
 
-    fn deliver(&mut self, at: usize, event: Event) {
-        match (self.nodes[at].life, event) {
-            (Life::SuspendedUntil(end), event) if self.now < end => self.plan(end.since(self.now), at, event),
-            (life @ (Life::Killed | Life::Unplugged), Event::Request { from, purpose, .. }) => {
-                let answer = Err(if life == Life::Killed { Unanswered::Refused } else { Unanswered::Failed });
-                self.plan(Duration::ZERO, from, Event::Outcome { from: at, purpose, answer });
+    fn deliver(&mut self, at: usize, event: GossipEvent) {
+        match (self.nodes[at].state, event) {
+            (GossipNodeState::SuspendedUntil(end), event) if self.now < end => {
+                self.schedule(end.since(self.now), at, event)
             }
-            (Life::Killed | Life::Unplugged, _) => {}
-            (_, Event::Tick) if self.now < self.nodes[at].armed => {}
-            (_, Event::Tick) => {
-                self.nodes[at].armed = Time::FAR;
-                self.act(at, Gossip::run_timers);
-                assert!(self.nodes[at].armed > self.now, "after a tick nothing is due");
+            (
+                state @ (GossipNodeState::Killed | GossipNodeState::Unplugged),
+                GossipEvent::Request { from, purpose, .. },
+            ) => {
+                let answer =
+                    Err(if state == GossipNodeState::Killed { Unanswered::Refused } else { Unanswered::Failed });
+                self.schedule(Duration::ZERO, from, GossipEvent::Outcome { from: at, purpose, answer });
             }
-            (_, Event::Datagram(packet)) => _ = self.act(at, |gossip, now| gossip.datagram(*packet, now)),
-            (_, Event::Request { from, request, purpose }) => {
-                let answer = self.act(at, |gossip, now| gossip.asked(*request, Address::clone, now));
+            (GossipNodeState::Killed | GossipNodeState::Unplugged, _) => {}
+            (_, GossipEvent::Tick) if self.now < self.nodes[at].next_tick => {}
+            (_, GossipEvent::Tick) => {
+                self.nodes[at].next_tick = Time::FAR;
+                self.drive(at, Gossip::run_timers);
+                assert!(self.nodes[at].next_tick > self.now, "after a tick nothing is due");
+            }
+            (_, GossipEvent::Datagram(packet)) => _ = self.drive(at, |gossip, now| gossip.datagram(*packet, now)),
+            (_, GossipEvent::Request { from, request, purpose }) => {
+                let answer = self.drive(at, |gossip, now| gossip.asked(*request, Address::clone, now));
                 self.count_line(answer.clone());
-                self.plan(Duration::ZERO, from, Event::Outcome { from: at, purpose, answer: Ok(Box::new(answer)) });
+                self.schedule(
+                    Duration::ZERO,
+                    from,
+                    GossipEvent::Outcome { from: at, purpose, answer: Ok(Box::new(answer)) },
+                );
             }
-            (_, Event::Outcome { from, purpose, answer }) => {
-                self.act(at, |gossip, now| gossip.answered(&address(from), purpose, answer.map(|it| *it), now));
+            (_, GossipEvent::Outcome { from, purpose, answer }) => {
+                self.drive(at, |gossip, now| gossip.answered(&address(from), purpose, answer.map(|it| *it), now));
             }
         }
     }
 
-    /// Runs until all running nodes have exactly each other as live members, with the same profiles. Returns how long
-    /// that took, or `None` after a minute.
+    /// Runs until all running nodes agree on the live members and their profiles. Returns the time taken, or `None` if
+    /// they still disagree after a minute.
     pub(super) fn converge(&mut self) -> Option<Duration> {
-        let begun = self.now;
-        while self.now.since(begun) < Duration::from_secs(60) {
-            let running = self.nodes.iter().filter(|node| !matches!(node.life, Life::Killed | Life::Unplugged));
+        let started = self.now;
+        while self.now.since(started) < Duration::from_secs(60) {
+            let running = self
+                .nodes
+                .iter()
+                .filter(|node| !matches!(node.state, GossipNodeState::Killed | GossipNodeState::Unplugged));
             let tables: Vec<&Members> = running.map(|node| node.gossip.members()).collect();
             if tables.iter().all(|table| table.live() == tables.len() && table.digest() == tables[0].digest()) {
-                return Some(self.now.since(begun));
+                return Some(self.now.since(started));
             }
-            self.run((self.now.since(begun) / 100).max(Duration::from_millis(1)));
+            self.run((self.now.since(started) / 100).max(Duration::from_millis(1)));
         }
         None
     }

@@ -1,11 +1,11 @@
-//! Draws the measurements of gossip in clusters of several sizes.
+//! Plots gossip measurements against cluster size.
 
-use super::Scale;
+use super::GossipMeasurement;
 use crate::plot::{self, Chart};
 
-type Line = (&'static str, fn(&Scale) -> f64);
+type GossipSeries = (&'static str, fn(&GossipMeasurement) -> f64);
 
-const CHARTS: [(&str, &[Line]); 3] = [
+const CHARTS: [(&str, &[GossipSeries]); 3] = [
     (
         "Seconds until all nodes know",
         &[
@@ -19,9 +19,9 @@ const CHARTS: [(&str, &[Line]); 3] = [
     ("Bytes per node and second", &[("idle", |it| it.idle.bytes), ("during changes", |it| it.busy.bytes)]),
 ];
 
-/// Three charts over the number of nodes, as SVG. `sizes` are in ascending order.
-pub fn plot(sizes: &[Scale]) -> String {
-    let line = |(name, value): &Line| (*name, sizes.iter().map(value).collect());
+/// Renders three SVG charts, with the number of nodes on the x-axis. `sizes` must be in ascending order.
+pub fn plot(sizes: &[GossipMeasurement]) -> String {
+    let line = |(name, value): &GossipSeries| (*name, sizes.iter().map(value).collect());
     let charts =
         CHARTS.map(|(title, lines)| Chart { title, range: (0.0, 4.0), lines: lines.iter().map(line).collect() });
     let nodes: Vec<usize> = sizes.iter().map(|size| size.nodes).collect();

@@ -1,4 +1,4 @@
-//! Jobs: masters with workers and clients. Every accepted job must end properly.
+//! Job simulations: masters with workers and clients. Every accepted job must finish correctly.
 //!
 //! ```text
 //!   client ── SUBMIT, RESULT, CANCEL, BURY, KICK ──> master ── JOB, STOP ──> worker ── start, stop ──> executor
@@ -6,10 +6,10 @@
 //!     └──────────────────────> oracle <────────────────┴───────────────────────┴────────────────────────────┘
 //! ```
 //!
-//! There are two kinds of worlds. Farms have all kinds of faults. In the others, a master and two workers are only cut
-//! off from each other, and the jobs outlast the timeout. Invariant: a cut that is shorter than the timeout starts no
-//! job twice and costs no attempt, whatever the interval and the timeout are, even if connections break or die silently
-//! during the cut. Half of the cuts are nearly as long as the timeout.
+//! There are two scenarios. Farm worlds inject all kinds of faults. Cut worlds only partition a master from its two
+//! workers, whose jobs run longer than the peer timeout. Their invariant: a partition shorter than the timeout neither
+//! starts a job twice nor uses up an attempt, for any interval and timeout, even if connections break or die silently
+//! meanwhile. Half of the partitions last almost as long as the timeout.
 
 mod attempts;
 mod client;
@@ -19,140 +19,145 @@ use std::time::Duration;
 
 pub(super) use attempts::started_twice;
 pub(super) use client::JobClient;
-pub(super) use oracle::Jobs;
+pub(super) use oracle::JobsOracle;
 
 use super::Planted;
-use super::dice::Dice;
-use super::plan::{FaultPlan, Plan, Program, masters};
+use super::plan::{FaultPlan, Plan, SimProgram, masters};
+use super::rng::SimRng;
 
-/// Shortest safety phase. It must be long enough for backoffs and timeouts of several seconds.
-const SAFETY_LEAST: Duration = Duration::from_secs(30);
+/// The minimum length of the safety phase. It must cover backoffs and timeouts of several seconds.
+const MIN_SAFETY_PHASE: Duration = Duration::from_secs(30);
 
-/// Shortest mean time between faults. With more faults, nothing would work in between.
-const FAULTS_LEAST: Duration = Duration::from_millis(700);
+/// The minimum mean time between faults. With more frequent faults, the cluster would make no progress.
+const MIN_FAULT_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Number of times that workers are cut off in worlds with short cuts.
+/// The number of brief network partitions in each `Kind::Cuts` simulation.
 const CUTS: u64 = 25;
 
-/// The jobs of a world.
+/// The job parameters of a simulation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct JobPlan {
     /// Jobs per client.
     pub(super) count: usize,
-    /// Whether clients cancel, bury and kick jobs.
-    pub(super) meddle: bool,
+    /// Whether clients cancel, bury and retry jobs.
+    pub(super) controls_jobs: bool,
     /// Shortest duration of an attempt.
-    pub(super) run_least: Duration,
+    pub(super) min_run: Duration,
     /// Longest duration of an attempt.
-    pub(super) run_most: Duration,
-    /// Attempts that take only a fiftieth of that, in percent.
-    pub(super) short: u64,
-    /// Jobs that must stay on the workers of their master, in percent.
-    pub(super) local: u64,
-    /// The services from which that of each job is drawn. If there are none, it is the usual one.
+    pub(super) max_run: Duration,
+    /// The percentage of attempts that take only a fiftieth of the normal duration.
+    pub(super) short_percent: u64,
+    /// The percentage of jobs that may only run on their own master's workers.
+    pub(super) local_percent: u64,
+    /// The services from which each job's service is chosen. If empty, the default service is used.
     pub(super) services: Vec<&'static str>,
-    /// Times since the start, until about one of which each job is delayed.
+    /// Burst times, measured from the start. Each job is delayed until roughly one of them.
     pub(super) bursts: Vec<Duration>,
-    /// Failing attempts, in percent.
-    pub(super) failing: u64,
+    /// The percentage of attempts that fail.
+    pub(super) failure_percent: u64,
     /// The TIMEOUT_MS of the jobs.
     pub(super) timeout: Duration,
-    /// Pause after the first failed attempt.
-    pub(super) retry_pause: Duration,
-    /// How long a worker that is told to stop continues with its jobs.
+    /// The retry delay after the first failed attempt.
+    pub(super) retry_delay: Duration,
+    /// How long a stopping worker may keep running its jobs.
     pub(super) grace: Duration,
 }
 
-/// Draws a farm with all kinds of faults.
+/// Generates a random farm plan with all kinds of faults.
 pub(super) fn farm(seed: u64) -> Plan {
     let plan = Plan::draw(seed);
-    let mut dice = Dice::new(seed ^ 0xfa12_4a12_fa12_4a12);
-    let count = 1 + dice.pick(2);
+    let mut rng = SimRng::new(seed ^ 0xfa12_4a12_fa12_4a12);
+    let count = 1 + rng.pick(2);
     let mut programs = masters(count, 0);
-    let discovering = dice.one_of(&[0, 0, 30]);
-    for nth in 0..count.max(1 + dice.pick(5)) {
+    let discovering = rng.one_of(&[0, 0, 30]);
+    for nth in 0..count.max(1 + rng.pick(5)) {
         let home = nth % count;
-        let masters = if dice.chance(discovering) {
+        let masters = if rng.chance(discovering) {
             Vec::new()
-        } else if dice.chance(50) {
+        } else if rng.chance(50) {
             (0..count).map(|other| (home + other) % count).collect()
         } else {
             vec![home]
         };
-        programs.push(Program::Worker { home, masters, slots: 1 + dice.pick(4) as u32, relief: false });
+        programs.push(SimProgram::Worker { home, masters, slots: 1 + rng.pick(4) as u32, relief: false });
     }
-    programs.extend((0..dice.pick(3)).map(|nth| Program::ForeignWorker { home: nth % count }));
-    programs.extend((0..1 + dice.pick(3)).map(|nth| Program::JobClient { home: nth % count }));
+    programs.extend((0..rng.pick(3)).map(|nth| SimProgram::ThirdPartyWorker { home: nth % count }));
+    programs.extend((0..1 + rng.pick(3)).map(|nth| SimProgram::JobClient { home: nth % count }));
     Plan {
         programs,
         masters: count,
-        safety: plan.safety.clamp(SAFETY_LEAST, SAFETY_LEAST * 4),
-        fault_every: plan.fault_every.max(FAULTS_LEAST),
-        // Other masters still have some of the workers after the faults. They must send them home.
-        anew: count > 1,
-        jobs: draw_jobs(plan.timeout, &mut dice),
+        safety: plan.safety.clamp(MIN_SAFETY_PHASE, MIN_SAFETY_PHASE * 4),
+        fault_every: plan.fault_every.max(MIN_FAULT_INTERVAL),
+        // After the faults, some workers are still connected to other masters, and have to be returned to their home
+        // master.
+        restarts_workers: count > 1,
+        jobs: random_jobs(plan.timeout, &mut rng),
         ..plan
     }
 }
 
-/// Draws jobs, some of which are longer than the timeout of the connections.
-pub(super) fn draw_jobs(timeout: Duration, dice: &mut Dice) -> JobPlan {
+/// Generates random job parameters. Some jobs run longer than the connection timeout.
+pub(super) fn random_jobs(timeout: Duration, rng: &mut SimRng) -> JobPlan {
     let ms = Duration::from_millis;
-    let run_most = dice.duration(ms(5), timeout * 3);
+    let max_run = rng.duration(ms(5), timeout * 3);
     JobPlan {
-        count: 1 + dice.pick(12),
-        meddle: dice.chance(60),
-        run_least: ms(0),
-        run_most,
-        failing: dice.one_of(&[0, 20, 60]),
-        timeout: dice.duration(run_most / 2, run_most * 4).max(ms(10)),
-        retry_pause: dice.duration(ms(0), ms(1000)),
-        grace: dice.duration(ms(0), timeout * 2),
+        count: 1 + rng.pick(12),
+        controls_jobs: rng.chance(60),
+        min_run: ms(0),
+        max_run,
+        failure_percent: rng.one_of(&[0, 20, 60]),
+        timeout: rng.duration(max_run / 2, max_run * 4).max(ms(10)),
+        retry_delay: rng.duration(ms(0), ms(1000)),
+        grace: rng.duration(ms(0), timeout * 2),
         ..JobPlan::default()
     }
 }
 
-/// Draws a master and two workers with short network cuts between them.
-pub(super) fn cuts(seed: u64, planted: Planted) -> Plan {
-    let mut dice = Dice::new(seed ^ 0xc075_c075_c075_c075);
+/// Generates a plan with one master, two workers, and brief network partitions between them.
+pub(super) fn cuts(seed: u64, injected: Planted) -> Plan {
+    let mut rng = SimRng::new(seed ^ 0xc075_c075_c075_c075);
     let ms = Duration::from_millis;
-    // The default settings, similar ones, and sometimes a timeout that is shorter than an answer may take.
-    let (timeout, interval) = match dice.pick(4) {
+    // Use the default timing, similar values, or occasionally a timeout shorter than the worst-case response time.
+    let (timeout, interval) = match rng.pick(4) {
         0 => (ms(6000), ms(2000)),
-        1 => (dice.duration(ms(200), ms(3000)), ms(100)),
+        1 => (rng.duration(ms(200), ms(3000)), ms(100)),
         _ => {
-            let timeout = dice.duration(ms(3000), ms(20_000));
-            (timeout, timeout * dice.between(5, 95) as u32 / 100)
+            let timeout = rng.duration(ms(3000), ms(20_000));
+            (timeout, timeout * rng.between(5, 95) as u32 / 100)
         }
     };
-    let delay_min = dice.duration(ms(0), ms(25));
-    let longest = match planted {
+    let delay_min = rng.duration(ms(0), ms(25));
+    let longest = match injected {
         Planted::LongCuts => timeout * 2 + ms(5000),
         _ => timeout - Duration::from_micros(1),
     };
-    // Long enough that a side which noticed the last cut late has recovered.
+    // Leave enough time for a node to recover, even if it detected the previous partition late.
     let pause = timeout + interval + ms(3000);
-    let slots = [1 + dice.pick(2), 1 + dice.pick(2)];
-    let worker = |slots| Program::Worker { home: 0, masters: vec![0], slots: slots as u32, relief: false };
+    let slots = [1 + rng.pick(2), 1 + rng.pick(2)];
+    let worker = |slots| SimProgram::Worker { home: 0, masters: vec![0], slots: slots as u32, relief: false };
     Plan {
         interval,
         timeout,
         delay_min,
-        delay_max: delay_min + dice.duration(ms(0), ms(100)),
+        delay_max: delay_min + rng.duration(ms(0), ms(100)),
         skew: 0,
         loss: 0,
         doubled: 0,
-        programs: masters(1, 0).into_iter().chain(slots.map(worker)).chain([Program::JobClient { home: 0 }]).collect(),
+        programs: masters(1, 0)
+            .into_iter()
+            .chain(slots.map(worker))
+            .chain([SimProgram::JobClient { home: 0 }])
+            .collect(),
         masters: 1,
         faults: FaultPlan::Cuts { times: CUTS, longest, pause },
         first_fault: pause * 2,
-        sync: ms(10),
+        sync_time: ms(10),
         jobs: JobPlan {
-            // Enough jobs to have some running at all times. A cut and a pause take about two timeouts and some
-            // seconds, and so does a job.
+            // Submit enough jobs to keep some running throughout. A job takes about as long as one partition plus its
+            // recovery period: two timeouts and a few seconds.
             count: slots.iter().sum::<usize>() * CUTS as usize,
-            run_least: timeout / 2,
-            run_most: timeout * 3 + ms(6000),
+            min_run: timeout / 2,
+            max_run: timeout * 3 + ms(6000),
             timeout: timeout * 100 + ms(100_000),
             grace: timeout,
             ..JobPlan::default()

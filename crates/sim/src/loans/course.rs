@@ -1,10 +1,10 @@
-//! Loans of generation 2026/2. All masters speak it with each other, and every second worker with its owner. Besides
-//! the usual faults, its messages are lost and repeated. Besides the usual laws, these hold:
+//! Loans in protocol generation 2026/2. All masters use it with each other, and every second worker uses it with its
+//! home master. On top of the usual faults, its messages are dropped and duplicated. These additional invariants hold:
 //!
-//! 1. **Epochs rise once** for each committed loan, and once for each return.
-//! 2. **A commit is durable** before anybody is told of it, and before the borrower gives the worker a task.
+//! 1. **A worker's epoch increases by one** with each committed loan and with each return.
+//! 2. **A commit is durable** before it is announced, and before the borrower gives the worker a task.
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
-//! 4. **Every loan ends**, in the books of both masters.
+//! 4. **Every loan ends**, in the loan tables of both masters.
 
 use mutirao_loans::course::Settings;
 use mutirao_sorted::SortedMap;
@@ -13,23 +13,24 @@ use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
 use mutirao_wire::{Address, Body};
 use uuid::Uuid;
 
-use crate::context::Check;
-use crate::host::{Observation, address};
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
-use crate::plan::{Plan, Program};
+use crate::context::InvariantResult;
+use crate::host::{NodeObservation, address};
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
+use crate::plan::{Plan, SimProgram};
 
-/// Turns a world of loans into one of this generation.
+/// Converts a loan plan to use protocol generation 2026/2.
 pub(super) fn convert(mut plan: Plan) -> Plan {
-    plan.programs.retain(|program| !matches!(program, Program::ForeignMaster(_) | Program::ForeignWorker { .. }));
+    plan.programs
+        .retain(|program| !matches!(program, SimProgram::ThirdPartyMaster(_) | SimProgram::ThirdPartyWorker { .. }));
     for program in &mut plan.programs {
         match program {
-            Program::Master { peers } => peers.retain(|peer| *peer < plan.masters),
-            Program::Worker { masters, .. } => masters.truncate(1),
+            SimProgram::Master { peers } => peers.retain(|peer| *peer < plan.masters),
+            SimProgram::Worker { masters, .. } => masters.truncate(1),
             _ => {}
         }
     }
-    // The protocol has fixed times, so those of the nodes are their defaults.
+    // The protocol has fixed timeouts, so the nodes keep their default interval and timeout.
     let Config { interval, timeout, .. } = Config::default();
     if let Some(loans) = &mut plan.loans {
         loans.forget_owner += timeout;
@@ -37,34 +38,35 @@ pub(super) fn convert(mut plan: Plan) -> Plan {
     Plan { interval, timeout, agreement: None, is_course: true, recovery: std::time::Duration::from_secs(900), ..plan }
 }
 
-pub(crate) fn settings(host: Host, plan: &Plan) -> Settings {
-    let speakers = (0..plan.masters).filter(|_| host < plan.masters || host % 2 == 1);
-    Settings { speakers: speakers.map(|master| Address::of(address(master))).collect(), ..Settings::default() }
+pub(crate) fn settings(host: HostId, plan: &Plan) -> Settings {
+    let masters = (0..plan.masters).filter(|_| host < plan.masters || host % 2 == 1);
+    Settings { speakers: masters.map(|master| Address::of(address(master))).collect(), ..Settings::default() }
 }
 
-/// The parameters of the job with this key, so that its result shows which job it belongs to.
+/// Derives a job's parameters from its key, so that the result identifies the job.
 pub(crate) fn range_of(key: &str) -> Range {
     Range { start: 1, end: 1 + u64::from(crc32fast::hash(key.as_bytes())) % 10_000_000 }
 }
 
 #[derive(Default)]
-pub(crate) struct Course {
+pub(crate) struct CourseLoanOracle {
     /// The loan of each worker in each epoch.
     commits: SortedMap<(Uuid, u64), Uuid>,
-    /// The first message with each sender, start count, `request_id` and type.
-    sent: SortedMap<(Host, u64, Uuid, &'static str), String>,
+    /// The first message sent for each combination of sender, incarnation, `request_id` and type.
+    sent: SortedMap<(HostId, u64, Uuid, &'static str), String>,
 }
 
-impl Course {
-    fn check_sent(&mut self, host: Host, envelope: &Envelope, see: &View<'_>) -> Check {
+impl CourseLoanOracle {
+    fn check_sent(&mut self, host: HostId, envelope: &Envelope, world: &WorldView<'_>) -> InvariantResult {
         let payload = &envelope.payload;
         let line = envelope.line();
-        let life = if matches!(payload, Payload::Offer { .. } | Payload::Committed { .. }) {
+        let incarnation = if matches!(payload, Payload::Offer { .. } | Payload::Committed { .. }) {
             0
         } else {
-            see.machines[host].life
+            world.machines[host].incarnation
         };
-        let first = self.sent.entry((host, life, envelope.request_id, payload.kind())).or_insert_with(|| line.clone());
+        let first =
+            self.sent.entry((host, incarnation, envelope.request_id, payload.kind())).or_insert_with(|| line.clone());
         if *first != line {
             return Err(format!("host {host} repeats {first} as {line}"));
         }
@@ -73,7 +75,7 @@ impl Course {
             Payload::Assignment(Assignment { loan_id: Some(loan_id), .. }) => *loan_id,
             _ => return Ok(()),
         };
-        let stored = see.machines.iter().find_map(|machine| machine.book.lent(loan_id));
+        let stored = world.machines.iter().find_map(|machine| machine.course_state.lent(loan_id));
         match stored.map(|record| record.state) {
             Some(LoanState::Committed | LoanState::Closed) => Ok(()),
             state => Err(format!("host {host} sends {line}, but the stored state of the loan is {state:?}")),
@@ -81,9 +83,9 @@ impl Course {
     }
 }
 
-impl Oracle for Course {
-    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        let lent = see.machines[host].book.lent.iter();
+impl Oracle for CourseLoanOracle {
+    fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
+        let lent = world.machines[host].course_state.lent.iter();
         for loan in lent.filter(|it| matches!(it.state, LoanState::Committed | LoanState::Closed)).map(|it| &it.loan) {
             let worker = loan.worker.node_id;
             let epoch = loan.assignment_epoch;
@@ -93,13 +95,16 @@ impl Oracle for Course {
             }
         }
         observations.iter().try_for_each(|observation| match observation {
-            Observation::Sent { body: Body::Course(envelope), .. } => self.check_sent(host, envelope, see),
+            NodeObservation::Sent { body: Body::Course(envelope), .. } => self.check_sent(host, envelope, world),
             _ => Ok(()),
         })
     }
 
-    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
-        let records = see.machines.iter().flat_map(|machine| machine.book.lent.iter().chain(&machine.book.borrowed));
+    fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
+        let records = world
+            .machines
+            .iter()
+            .flat_map(|machine| machine.course_state.lent.iter().chain(&machine.course_state.borrowed));
         Ok(records
             .filter(|it| it.state.is_open())
             .map(|it| format!("loan {} is {:?}", it.loan.loan_id, it.state))

@@ -1,7 +1,7 @@
-//! Checks fairness: borrowers that are saturated for long share the workers of an owner.
+//! Checks fairness: borrowers that stay saturated for a long time share a lender's workers.
 //!
-//! Only the time in which all of them are saturated is counted. Over [`ROUNDS`] turns of each borrower, none gets
-//! less than a quarter of the worker time of another.
+//! Only the time during which all borrowers are saturated is counted. Over [`ROUNDS`] turns per borrower, each must get
+//! at least a quarter of the worker time of any other.
 
 use std::time::Duration;
 
@@ -9,62 +9,62 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Time, micros};
 
 use crate::Tally;
-use crate::context::Check;
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
+use crate::context::InvariantResult;
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
 
-/// Turns of each borrower before the result is checked.
+/// The number of turns per borrower needed before fairness is checked.
 const ROUNDS: u32 = 3;
 
-/// Additional time per turn, a generous estimate: three of the longest pauses between two requests, during which a
-/// free worker waits for the next borrower.
-const PAUSE: Duration = Duration::from_secs(30);
+/// A generous allowance per turn for a free worker waiting for the next borrower: three times the maximum delay between
+/// borrow requests.
+const TURN_MARGIN: Duration = Duration::from_secs(30);
 
 /// The highest allowed ratio between the worker times of two borrowers.
-const FACTOR: u64 = 4;
+const MAX_RATIO: u64 = 4;
 
-/// The worker time of each borrower.
+/// Accumulates the worker time of each borrower, and checks that the shares are fair.
 #[derive(Default)]
-pub(crate) struct Fairness {
+pub(crate) struct FairnessOracle {
     /// How long a loan lasts before the next borrower gets the worker.
     turn: Duration,
     last: Time,
     /// Since when all borrowers have been saturated.
     since: Option<Time>,
-    /// The counted time: all were saturated, and the first turns are over.
-    hungry: Duration,
+    /// The time measured so far, during which all borrowers were saturated. It excludes the first turns.
+    measured: Duration,
     /// The worker time of each borrower, in microseconds.
-    had: SortedMap<Host, u64>,
+    worker_time: SortedMap<HostId, u64>,
 }
 
-impl Oracle for Fairness {
-    /// Takes samples until the end of the first phase, and then checks the result.
-    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
-        if see.calm.is_some() {
+impl Oracle for FairnessOracle {
+    /// Takes samples during the safety phase, and checks the shares afterwards.
+    fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
+        if world.faults_stopped_at.is_some() {
             return self.check().map(|()| Vec::new());
         }
-        let borrower = |host: Host| {
-            let Some(node) = see.machines[host].node() else { return (host, false, 0) };
+        let borrower = |host: HostId| {
+            let Some(node) = world.machines[host].node() else { return (host, false, 0) };
             (host, node.load().load.saturated, node.loan_counts().1)
         };
-        let all: Vec<(Host, bool, u64)> = (1..see.plan.masters).map(borrower).collect();
-        self.sample(see.now, &all);
+        let all: Vec<(HostId, bool, u64)> = (1..world.plan.masters).map(borrower).collect();
+        self.sample(world.now, &all);
         Ok(Vec::new())
     }
 
-    fn count(&self, tally: &mut Tally) {
-        tally.feasts = u64::from(self.is_told());
+    fn add_stats(&self, stats: &mut Tally) {
+        stats.feasts = u64::from(self.has_enough_data());
     }
 }
 
-impl Fairness {
-    /// `lease`: the lease of the loans.
-    pub(crate) fn new(lease: Duration) -> Fairness {
-        Fairness { turn: (lease * 2).max(Duration::from_secs(10)), ..Fairness::default() }
+impl FairnessOracle {
+    /// Creates the oracle for loans with this lease duration.
+    pub(crate) fn new(lease: Duration) -> FairnessOracle {
+        FairnessOracle { turn: (lease * 2).max(Duration::from_secs(10)), ..FairnessOracle::default() }
     }
 
-    /// Records a sample: for each borrower, whether it is saturated, and how many workers of the owner it has.
-    fn sample(&mut self, now: Time, borrowers: &[(Host, bool, u64)]) {
+    /// Records a sample: for each borrower, whether it is saturated and how many workers it has borrowed.
+    fn sample(&mut self, now: Time, borrowers: &[(HostId, bool, u64)]) {
         let passed = now.since(self.last);
         self.last = now;
         if !borrowers.iter().all(|(_, saturated, _)| *saturated) {
@@ -72,29 +72,32 @@ impl Fairness {
             return;
         }
         let since = *self.since.get_or_insert(now);
-        // Skip the first turns: the first borrower may use its turn, and the others may have to ask twice.
+        // Skip the warm-up period, in which the first borrower may hold the workers for a full turn and the others may
+        // have to ask twice.
         if now.since(since) < self.turn * 2 + Duration::from_secs(60) {
             return;
         }
-        self.hungry += passed;
+        self.measured += passed;
         for (host, _, workers) in borrowers {
-            *self.had.entry(*host).or_default() += workers * micros(passed);
+            *self.worker_time.entry(*host).or_default() += workers * micros(passed);
         }
     }
 
-    /// Whether enough time was counted for a check.
-    fn is_told(&self) -> bool {
-        let borrowers = u32::try_from(self.had.len()).unwrap_or(u32::MAX);
-        !self.had.is_empty() && self.hungry >= (self.turn + PAUSE) * borrowers * ROUNDS
+    /// Whether the measurement has run long enough to judge fairness.
+    fn has_enough_data(&self) -> bool {
+        let borrowers = u32::try_from(self.worker_time.len()).unwrap_or(u32::MAX);
+        !self.worker_time.is_empty() && self.measured >= (self.turn + TURN_MARGIN) * borrowers * ROUNDS
     }
 
-    /// Checks that no borrower got too little.
-    fn check(&self) -> Check {
-        let (Some(least), Some(most)) = (self.had.values().min(), self.had.values().max()) else { return Ok(()) };
-        if self.is_told() && *most > least * FACTOR {
+    /// Checks that no borrower's share of worker time is unfairly small.
+    fn check(&self) -> InvariantResult {
+        let (Some(least), Some(most)) = (self.worker_time.values().min(), self.worker_time.values().max()) else {
+            return Ok(());
+        };
+        if self.has_enough_data() && *most > least * MAX_RATIO {
             return Err(format!(
                 "unfair shares: while all borrowers were saturated for {:?}, their worker times were {:?} us",
-                self.hungry, self.had
+                self.measured, self.worker_time
             ));
         }
         Ok(())
@@ -108,18 +111,18 @@ mod tests {
     #[test]
     fn none_has_less_than_a_quarter_of_what_another_has() {
         let measured = |mine: u64, yours: u64| {
-            let mut fairness = Fairness::new(Duration::from_secs(5));
+            let mut fairness = FairnessOracle::new(Duration::from_secs(5));
             for second in 0..400 {
                 let now = Time::ZERO + Duration::from_secs(second);
                 fairness.sample(now, &[(1, true, mine), (2, true, yours)]);
             }
-            assert!(fairness.is_told());
+            assert!(fairness.has_enough_data());
             fairness.check()
         };
         assert!(measured(4, 1).is_ok() && measured(1, 4).is_ok());
         assert!(measured(5, 1).is_err() && measured(1, 0).is_err());
-        let mut fairness = Fairness::new(Duration::from_secs(5));
+        let mut fairness = FairnessOracle::new(Duration::from_secs(5));
         fairness.sample(Time::ZERO + Duration::from_secs(300), &[(1, true, 3), (2, false, 0)]);
-        assert!(!fairness.is_told() && fairness.check().is_ok(), "one of them is not hungry");
+        assert!(!fairness.has_enough_data() && fairness.check().is_ok(), "one of them is not hungry");
     }
 }

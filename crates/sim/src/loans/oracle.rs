@@ -1,5 +1,5 @@
-//! Checks loans, based on what workers, masters and ledgers show. In the end all records must agree, and every worker
-//! must be where it belongs.
+//! Checks the invariants of loans by observing workers, masters and ledgers. Eventually all records must agree, and
+//! every worker must be back at its home master.
 
 use std::time::Duration;
 
@@ -8,135 +8,135 @@ use mutirao_state_machine::Run;
 use mutirao_wire::{Attempt, Body, Epoch, Event, EventKind, ServerId};
 use serde_json::Value;
 
-use super::disputes::{Disputes, Statement, adopted, disputed};
-use super::worker_orders::WorkerOrders;
+use super::consistency::{LoanInconsistencies, MasterLoanRecords, adopter_of, find_inconsistencies};
+use super::worker_epochs::WorkerEpochChecker;
 use crate::Tally;
-use crate::context::Check;
-use crate::host::Observation;
+use crate::context::InvariantResult;
+use crate::host::NodeObservation;
 use crate::machine::master_of;
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
-use crate::plan::Program;
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
+use crate::plan::SimProgram;
 
-/// Time after which records of a loan must agree, plus two leases and ten timeouts. Owners compare the ledger with
+/// The records of a loan must agree after this time plus two leases and ten timeouts. Lenders compare the ledger with
 /// their own records once a minute.
-const SETTLED: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIME: Duration = Duration::from_secs(120);
 
 /// Collects all observations and checks the invariants.
 #[derive(Default)]
-pub(crate) struct Loans {
-    orders: WorkerOrders,
-    disputes: Disputes,
+pub(crate) struct LoansOracle {
+    epochs_check: WorkerEpochChecker,
+    inconsistencies: LoanInconsistencies,
     lent: u64,
-    strange: u64,
-    /// Reported adoptions, by their description.
+    third_party_loans: u64,
+    /// The descriptions of the worker adoption events seen so far.
     adoptions: SortedSet<String>,
-    /// The worker that each owner has lent in each epoch.
-    epochs: SortedMap<(Host, Epoch), ServerId>,
-    /// The master that has given each attempt to each worker. On a lent slot that is the lender.
-    givers: SortedMap<(Attempt, Host), Host>,
+    /// The worker that each lender has lent in each epoch.
+    epochs: SortedMap<(HostId, Epoch), ServerId>,
+    /// The master that assigned each attempt to each worker. For a lent slot, this is the lender.
+    assigned_by: SortedMap<(Attempt, HostId), HostId>,
 }
 
-impl Loans {
-    fn event(&mut self, event: &Event) {
+impl LoansOracle {
+    fn record_event(&mut self, event: &Event) {
         self.lent += u64::from(event.kind == EventKind::WorkerLent);
-        let is_foreign = event.server_id.as_ref().is_some_and(|worker| worker.as_str().starts_with("FOREIGN_"));
-        self.strange += u64::from(event.kind == EventKind::WorkerBorrowed && is_foreign);
+        let is_third_party = event.server_id.as_ref().is_some_and(|worker| worker.as_str().starts_with("FOREIGN_"));
+        self.third_party_loans += u64::from(event.kind == EventKind::WorkerBorrowed && is_third_party);
         if event.kind == EventKind::WorkerAdopted {
             self.adoptions.insert(event.detail.clone());
         }
     }
 }
 
-impl Oracle for Loans {
-    /// Invariant: an owner lends only one worker in an epoch, even after a restart.
-    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        let machine = &see.machines[host];
+impl Oracle for LoansOracle {
+    /// Invariant: a lender lends only one worker per epoch, even across restarts.
+    fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
+        let machine = &world.machines[host];
         for observation in observations {
-            if let Observation::Received { from, body: Body::Job(order), .. } = observation {
-                self.givers.insert((order.attempt.clone(), host), *from);
+            if let NodeObservation::Received { from, body: Body::Job(order), .. } = observation {
+                self.assigned_by.insert((order.attempt.clone(), host), *from);
             }
-            let Observation::Event(event) = observation else { continue };
-            self.event(event);
+            let NodeObservation::Event(event) = observation else { continue };
+            self.record_event(event);
             let lender = machine.node().filter(|_| event.kind == EventKind::WorkerLent);
-            for loan in lender.into_iter().flat_map(|node| node.loan_views(machine.clock.at(see.now))) {
+            for loan in lender.into_iter().flat_map(|node| node.loan_views(machine.clock.at(world.now))) {
                 let Some(epoch) = loan.epoch.filter(|_| loan.out) else { continue };
                 let is_new =
                     event.server_id.as_ref() == Some(&loan.worker) && loan.status != mutirao_wire::LoanState::Ended;
-                self.strange += u64::from(is_new && loan.peer.starts_with("stranger-"));
+                self.third_party_loans += u64::from(is_new && loan.peer.starts_with("stranger-"));
                 let first = self.epochs.entry((host, epoch)).or_insert_with(|| loan.worker.clone());
                 if *first != loan.worker {
                     return Err(format!("{} works in epoch {epoch} of master {host}, as {first} before", loan.worker));
                 }
             }
         }
-        let bond = machine.node().and_then(|node| node.assignment_view());
-        bond.map_or(Ok(()), |bond| self.orders.look(host, machine.life, &bond))
+        let assignment = machine.node().and_then(|node| node.assignment_view());
+        assignment.map_or(Ok(()), |assignment| self.epochs_check.check_epoch(host, machine.incarnation, &assignment))
     }
 
-    fn starts(&mut self, worker: Host, run: &Run, see: &View<'_>) -> Check {
-        let machine = &see.machines[worker];
-        let bond = machine.node().and_then(|node| node.assignment_view());
-        let giver = |attempt: &Attempt| self.givers.get(&(attempt.clone(), worker)).copied();
-        let master = run.attempt.as_ref().and_then(giver);
-        let (Some(bond), Some(master)) = (bond, master) else { return Ok(()) };
-        let mut beside = machine.executor.unstopped().flatten().filter_map(giver);
+    fn check_run_start(&mut self, worker: HostId, run: &Run, world: &WorldView<'_>) -> InvariantResult {
+        let machine = &world.machines[worker];
+        let assignment = machine.node().and_then(|node| node.assignment_view());
+        let assigner = |attempt: &Attempt| self.assigned_by.get(&(attempt.clone(), worker)).copied();
+        let master = run.attempt.as_ref().and_then(assigner);
+        let (Some(assignment), Some(master)) = (assignment, master) else { return Ok(()) };
+        let mut beside = machine.executor.active_attempts().flatten().filter_map(assigner);
         if let Some(other) = beside.find(|other| *other != master) {
             return Err(format!("worker {worker} starts a job of master {master} while it runs one of master {other}"));
         }
-        self.orders.starts(worker, machine.life, master, &bond)
+        self.epochs_check.check_start(worker, machine.incarnation, master, &assignment)
     }
 
-    /// Lists what is not settled yet after the faults, among loans, orders and ledgers.
-    fn survey(&mut self, see: &View<'_>) -> Result<Vec<String>, String> {
-        let (Some(lend), Some(_)) = (&see.plan.loans, see.calm) else { return Ok(Vec::new()) };
-        // A worker that was restarted elsewhere stays recorded as lent to a foreign master, until it could not be
-        // there any more.
-        let foreign = see.plan.programs.iter().any(|program| matches!(program, Program::ForeignMaster(_)));
-        let strange = if foreign { SETTLED * 6 } else { Duration::ZERO };
-        let most = lend.config.lease * 2 + see.plan.timeout * 10 + SETTLED + strange;
+    /// Lists the loans, worker assignments and ledgers that have not settled yet after the faults.
+    fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
+        let (Some(lend), Some(_)) = (&world.plan.loans, world.faults_stopped_at) else { return Ok(Vec::new()) };
+        // A worker that was restarted elsewhere stays recorded as lent to a third-party master until it can no longer
+        // be there.
+        let third_party = world.plan.programs.iter().any(|program| matches!(program, SimProgram::ThirdPartyMaster(_)));
+        let extra = if third_party { CONVERGENCE_TIME * 6 } else { Duration::ZERO };
+        let max_age = lend.config.lease * 2 + world.plan.timeout * 10 + CONVERGENCE_TIME + extra;
         let mut missing = Vec::new();
         let mut masters = Vec::new();
         let mut workers = SortedMap::new();
-        for (host, machine) in see.machines.iter().enumerate() {
+        for (host, machine) in world.machines.iter().enumerate() {
             let Some(node) = machine.node() else { continue };
-            if let Some(bond) = node.assignment_view() {
+            if let Some(assignment) = node.assignment_view() {
                 missing.extend(node.away_from_home().map(|why| format!("worker {host} is not at home: {why}")));
-                workers.insert(host, bond);
+                workers.insert(host, assignment);
                 continue;
             }
             let (lent, borrowed) = node.loan_counts();
             if lent + borrowed > 0 {
                 missing.push(format!("master {host} still has {lent} workers lent and {borrowed} borrowed"));
             }
-            let spoken_for: Vec<&ServerId> = node.spoken_for().collect();
-            if lent == 0 && !spoken_for.is_empty() {
-                missing.push(format!("master {host} gives no jobs to {spoken_for:?}, although it lends none of them"));
+            let reserved: Vec<&ServerId> = node.spoken_for().collect();
+            if lent == 0 && !reserved.is_empty() {
+                missing.push(format!("master {host} gives no jobs to {reserved:?}, although it lends none of them"));
             }
             let ledger: Option<Value> = node.ledger_text().and_then(|text| serde_json::from_str(&text).ok());
             let open = ledger.as_ref().and_then(|ledger| ledger["LOANS"].as_array()).map_or(0, Vec::len);
             if open > 0 {
                 missing.push(format!("the ledger of master {host} has {open} open loans"));
             }
-            masters.push(Statement { host, loans: node.loan_views(machine.clock.at(see.now)), ledger });
+            masters.push(MasterLoanRecords { host, loans: node.loan_views(machine.clock.at(world.now)), ledger });
         }
         // Invariant: if the ledger of the owner's group says that a worker was adopted, it belongs to the adopter.
-        for (worker, bond) in &workers {
-            let Some(owner) = &bond.owner else { continue };
+        for (worker, assignment) in &workers {
+            let Some(owner) = &assignment.owner else { continue };
             let of_owner = masters.iter().find(|one| Some(one.host) == master_of(owner.as_str()));
-            let lawful = of_owner.and_then(|one| adopted(one.ledger.as_ref()?, *worker));
-            if let Some(lawful) = lawful.filter(|lawful| lawful != owner.as_str()) {
-                missing.push(format!("worker {worker} belongs to {owner}, but was adopted by {lawful}"));
+            let expected = of_owner.and_then(|one| adopter_of(one.ledger.as_ref()?, *worker));
+            if let Some(expected) = expected.filter(|expected| expected != owner.as_str()) {
+                missing.push(format!("worker {worker} belongs to {owner}, but was adopted by {expected}"));
             }
         }
-        self.disputes.look(see.now, disputed(&masters, &workers), most)?;
-        missing.extend(self.disputes.first());
+        self.inconsistencies.check(world.now, find_inconsistencies(&masters, &workers), max_age)?;
+        missing.extend(self.inconsistencies.first());
         Ok(missing)
     }
 
-    fn count(&self, tally: &mut Tally) {
-        tally.loans = self.lent;
-        tally.strange = self.strange;
-        tally.adopted = self.adoptions.len() as u64;
+    fn add_stats(&self, stats: &mut Tally) {
+        stats.loans = self.lent;
+        stats.strange = self.third_party_loans;
+        stats.adopted = self.adoptions.len() as u64;
     }
 }

@@ -1,8 +1,8 @@
 //! Measures how well many masters share their slots: `node tool simulate --lending`.
 //!
-//! The masters and workers are whole nodes with the default settings, in a world without faults. They get a
-//! [`Workload`], and are compared with an *ideal pool*: one queue for all slots, in which nothing but the jobs takes
-//! time. A message takes 0.2 to 1 ms, and a write up to 2 ms. Processors and bandwidth have no limit.
+//! The masters and workers are complete nodes with default settings, and no faults are injected. Jobs arrive according
+//! to an [`ArrivalPattern`], and the result is compared with an *ideal pool*: a single queue for all slots, with no
+//! overhead. A message takes 0.2 to 1 ms, and a write up to 2 ms. CPU and bandwidth are unlimited.
 
 mod submitter;
 #[cfg(test)]
@@ -17,69 +17,68 @@ use mutirao_wire::Body;
 use mutirao_wire::gossip::State;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
-pub(super) use submitter::Submitter;
-pub(super) use workload::Job;
-pub use workload::Workload;
+pub(super) use submitter::WorkloadSubmitter;
+pub use workload::ArrivalPattern;
+pub(super) use workload::WorkloadJob;
 
 use super::Kind;
-use super::dice::Dice;
-use super::host::Observation;
+use super::host::NodeObservation;
 use super::jobs::JobPlan;
 use super::loans::LoanPlan;
-use super::network::Host;
-use super::plan::{FaultPlan, Plan, Program};
+use super::network::HostId;
+use super::plan::{FaultPlan, Plan, SimProgram};
 use super::plot::{self, Chart};
+use super::rng::SimRng;
 use super::slots::SlotPlan;
 use super::world::World;
 
-/// When the cluster has formed and the first job may come.
-pub(super) const BEGIN: Time = Time::from_micros(20_000_000);
+/// When the workload starts. The cluster has formed by then.
+pub(super) const WORKLOAD_START: Time = Time::from_micros(20_000_000);
 
-/// All jobs must have ended this long after that.
-const LONGEST: Duration = Duration::from_secs(600);
+/// All jobs must finish within this time after the workload begins.
+const MAX_RUN_TIME: Duration = Duration::from_secs(600);
 
-/// Messages are counted for this long after the last job, so that the confirmations of results are among them.
-const AFTERMATH: Duration = Duration::from_secs(5);
+/// Messages are counted for this long after the last job finishes, to include the acknowledgements of results.
+const TRAILING_TIME: Duration = Duration::from_secs(5);
 
 /// The size of a cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
-    /// 1 to 1000.
+pub struct ClusterSize {
+    /// The number of masters, 1 to 1000.
     pub masters: usize,
-    /// Workers of each master, 1 to 50.
+    /// Workers per master, 1 to 50.
     pub workers: usize,
-    /// Slots of each worker, at least 1.
+    /// Slots per worker, at least 1.
     pub slots: u32,
 }
 
-impl Size {
-    /// The slots of the whole cluster.
-    pub fn all_slots(self) -> usize {
+impl ClusterSize {
+    pub fn total_slots(self) -> usize {
         self.masters * self.workers * self.slots as usize
     }
 }
 
-/// How a cluster has done a workload.
+/// How well a cluster performed on a workload.
 #[derive(Clone, Copy, Debug)]
-pub struct Figures {
+pub struct LendingMeasurement {
     pub jobs: usize,
     /// The time until the last result, divided by that of the ideal pool.
     pub last_ratio: f64,
     /// The mean time from the submission of a job to its result, divided by that of the ideal pool.
     pub mean_ratio: f64,
-    /// Messages between masters about slots and loans. Heartbeats and gossip are not among them.
+    /// Slot and loan messages between masters, per job. Heartbeats and gossip are not counted.
     pub messages_per_job: f64,
 }
 
-/// The ends of jobs, as times since [`BEGIN`].
+/// The completion times of jobs, measured from [`WORKLOAD_START`].
 #[derive(Default)]
-struct Ends {
+struct CompletionTimes {
     count: usize,
     sum: Duration,
     last: Duration,
 }
 
-impl Ends {
+impl CompletionTimes {
     fn add(&mut self, end: Duration) {
         self.count += 1;
         self.sum += end;
@@ -87,59 +86,59 @@ impl Ends {
     }
 }
 
-/// The id of a master. Its first eight characters, with which the ids of its jobs begin, differ from all others.
-pub(super) fn master_id(host: Host) -> String {
+/// The id of a master. Its first eight characters are unique, because job ids use them as a prefix.
+pub(super) fn master_id(host: HostId) -> String {
     format!("lab-{host:04}")
 }
 
-pub(super) fn plan(size: Size, jobs: Arc<[Job]>, seed: u64) -> Plan {
-    // Each calls the first, and knows the others by gossip.
-    let mut programs = vec![Program::Master { peers: Vec::new() }];
-    programs.resize(size.masters, Program::Master { peers: vec![0] });
+pub(super) fn plan(size: ClusterSize, jobs: Arc<[WorkloadJob]>, seed: u64) -> Plan {
+    // Each master connects to the first one, and learns of the others by gossip.
+    let mut programs = vec![SimProgram::Master { peers: Vec::new() }];
+    programs.resize(size.masters, SimProgram::Master { peers: vec![0] });
     for home in 0..size.masters {
-        let worker = Program::Worker { home, masters: vec![home], slots: size.slots, relief: false };
+        let worker = SimProgram::Worker { home, masters: vec![home], slots: size.slots, relief: false };
         programs.extend(vec![worker; size.workers]);
     }
     let count = jobs.len();
-    programs.push(Program::Submitter(jobs));
+    programs.push(SimProgram::Submitter(jobs));
     let Config { interval, timeout, .. } = Config::default();
     Plan {
         kind: Kind::Loans,
-        is_measured: true,
-        slots: SlotPlan::everybody(&programs),
+        is_benchmark: true,
+        slots: SlotPlan::all_lending(&programs),
         programs,
         masters: size.masters,
         interval,
         timeout,
         delay_min: Duration::from_micros(200),
         delay_max: Duration::from_millis(1),
-        sync: Duration::from_millis(2),
+        sync_time: Duration::from_millis(2),
         skew: 0,
         loss: 0,
         doubled: 0,
         has_udp: true,
         faults: FaultPlan::Nothing,
-        safety: LONGEST * 2,
+        safety: MAX_RUN_TIME * 2,
         jobs: JobPlan { count, ..JobPlan::default() },
         loans: Some(LoanPlan::with_timeout(timeout)),
         ..Plan::draw(seed)
     }
 }
 
-/// Whether a master gets the result of its own job.
-fn is_result(master: Host, observation: &Observation) -> bool {
+/// Whether the observation shows `master` receiving the result of one of its own jobs.
+fn is_result(master: HostId, observation: &NodeObservation) -> bool {
     match observation {
-        Observation::Received { body: Body::WorkerStatus(status), .. } => {
+        NodeObservation::Received { body: Body::WorkerStatus(status), .. } => {
             status.ok && status.attempt.as_ref().is_some_and(|it| it.job_id.as_str().starts_with(&master_id(master)))
         }
         _ => matches!(observation.slots_received(), Some((_, SlotMessage::Ended(ended))) if ended.result.is_some()),
     }
 }
 
-/// Whether a message about slots or loans is sent to one of this many masters.
-fn is_about_lending(observation: &Observation, masters: usize) -> bool {
+/// Whether the observation is a slot or loan message sent to a master. `masters` is the number of masters.
+fn is_about_lending(observation: &NodeObservation, masters: usize) -> bool {
     use Body::{LoanAnswer, LoanRequest, Release, ReleaseAnswer, Returned, Slots};
-    let Observation::Sent { to, body, .. } = observation else { return false };
+    let NodeObservation::Sent { to, body, .. } = observation else { return false };
     *to < masters
         && matches!(body, Slots(_) | LoanRequest(_) | LoanAnswer(_) | Release(_) | ReleaseAnswer(_) | Returned(_))
 }
@@ -147,30 +146,30 @@ fn is_about_lending(observation: &Observation, masters: usize) -> bool {
 /// Runs a workload. The same seed gives the same figures.
 ///
 /// # Errors
-/// If the cluster does not form, or its jobs do not end.
-pub fn measure(size: Size, workload: Workload, seed: u64) -> Result<Figures, String> {
-    let jobs: Arc<[Job]> = workload.jobs(size, &mut Dice::new(seed)).into();
+/// Fails if the cluster does not form, or its jobs do not finish in time.
+pub fn measure(size: ClusterSize, workload: ArrivalPattern, seed: u64) -> Result<LendingMeasurement, String> {
+    let jobs: Arc<[WorkloadJob]> = workload.jobs(size, &mut SimRng::new(seed)).into();
     let mut world = World::new(plan(size, jobs.clone(), seed));
     world.begin();
-    while world.context.now < BEGIN - submitter::DIALS_EARLIER {
+    while world.context.now < WORKLOAD_START - submitter::CONNECT_LEAD_TIME {
         world.step()?;
     }
     let knows_all =
-        |host: Host| world.machines[host].node().is_some_and(|it| it.count_members(State::Alive) == size.masters);
+        |host: HostId| world.machines[host].node().is_some_and(|it| it.count_members(State::Alive) == size.masters);
     if let Some(host) = (0..size.masters).find(|host| !knows_all(*host)) {
         return Err(format!("master {host} does not know all others when the jobs begin"));
     }
 
-    let mut ends = Ends::default();
+    let mut ends = CompletionTimes::default();
     let mut messages = 0_u32;
-    world.watched = Some(Vec::new());
-    while ends.count < jobs.len() || world.context.now < BEGIN + ends.last + AFTERMATH {
+    world.observed = Some(Vec::new());
+    while ends.count < jobs.len() || world.context.now < WORKLOAD_START + ends.last + TRAILING_TIME {
         world.step()?;
-        let elapsed = world.context.now.since(BEGIN);
-        if elapsed > LONGEST {
-            return Err(format!("only {} of {} jobs have ended after {LONGEST:?}", ends.count, jobs.len()));
+        let elapsed = world.context.now.since(WORKLOAD_START);
+        if elapsed > MAX_RUN_TIME {
+            return Err(format!("only {} of {} jobs have ended after {MAX_RUN_TIME:?}", ends.count, jobs.len()));
         }
-        let seen = world.watched.iter_mut().flat_map(|watched| watched.drain(..));
+        let seen = world.observed.iter_mut().flat_map(|watched| watched.drain(..));
         for (host, observation) in seen.filter(|(host, _)| *host < size.masters) {
             messages += u32::from(is_about_lending(&observation, size.masters));
             if is_result(host, &observation) {
@@ -179,10 +178,10 @@ pub fn measure(size: Size, workload: Workload, seed: u64) -> Result<Figures, Str
         }
     }
 
-    let ideal = workload::in_one_pool(&jobs, size.all_slots());
-    let submissions: Duration = jobs.iter().map(|job| job.comes).sum();
-    let first = jobs.first().map_or(Duration::ZERO, |job| job.comes);
-    Ok(Figures {
+    let ideal = workload::ideal_completion_times(&jobs, size.total_slots());
+    let submissions: Duration = jobs.iter().map(|job| job.submitted_at).sum();
+    let first = jobs.first().map_or(Duration::ZERO, |job| job.submitted_at);
+    Ok(LendingMeasurement {
         jobs: jobs.len(),
         last_ratio: (ends.last - first).div_duration_f64(ideal.last - first),
         mean_ratio: (ends.sum - submissions).div_duration_f64(ideal.sum - submissions),
@@ -190,12 +189,12 @@ pub fn measure(size: Size, workload: Workload, seed: u64) -> Result<Figures, Str
     })
 }
 
-/// Three charts over the number of masters, as SVG. Each row has that number and the figures of [`Workload::ALL`], and
-/// the rows are in ascending order.
-pub fn plot(rows: &[(usize, Vec<Figures>)]) -> String {
-    let chart = |title, range, value: fn(&Figures) -> f64| {
+/// Renders three SVG charts against the number of masters. Each row holds that number and one measurement per entry of
+/// [`ArrivalPattern::ALL`]. Rows must be in ascending order.
+pub fn plot(rows: &[(usize, Vec<LendingMeasurement>)]) -> String {
+    let chart = |title, range, value: fn(&LendingMeasurement) -> f64| {
         let values = |nth: usize| rows.iter().map(|(_, figures)| value(&figures[nth])).collect();
-        let lines = Workload::ALL.into_iter().enumerate().map(|(nth, workload)| (workload.name(), values(nth)));
+        let lines = ArrivalPattern::ALL.into_iter().enumerate().map(|(nth, workload)| (workload.name(), values(nth)));
         Chart { title, range, lines: lines.collect() }
     };
     let charts = [

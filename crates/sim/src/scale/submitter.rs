@@ -1,4 +1,4 @@
-//! A client that submits each job of a workload at its time, without waiting for answers.
+//! A simulated client that submits each job of a workload at its scheduled time, without waiting for answers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,61 +7,62 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Time, micros};
 use serde_json::json;
 
-use super::{BEGIN, Job};
-use crate::actor::Actor;
-use crate::context::{Check, Context};
-use crate::network::{Arrival, Conn, Host};
+use super::{WORKLOAD_START, WorkloadJob};
+use crate::actor::SimActor;
+use crate::context::{InvariantResult, SimContext};
+use crate::network::{HostId, NetworkEvent, SimConnId};
 
-/// It connects to all masters this long before the first job.
-pub(super) const DIALS_EARLIER: Duration = Duration::from_millis(100);
+/// The client connects to all masters this long before the first job.
+pub(super) const CONNECT_LEAD_TIME: Duration = Duration::from_millis(100);
 
-pub(crate) struct Submitter {
-    host: Host,
-    jobs: Arc<[Job]>,
-    /// How many of them are sent.
+pub(crate) struct WorkloadSubmitter {
+    host: HostId,
+    jobs: Arc<[WorkloadJob]>,
+    /// The number of jobs sent so far.
     sent: usize,
     /// The connection to each master.
-    conns: Vec<Conn>,
+    conns: Vec<SimConnId>,
 }
 
-impl Submitter {
-    /// `jobs` are in the order in which they come.
-    pub(crate) fn new(host: Host, jobs: Arc<[Job]>) -> Submitter {
-        Submitter { host, jobs, sent: 0, conns: Vec::new() }
+impl WorkloadSubmitter {
+    /// Creates the client. `jobs` must be sorted by submission time.
+    pub(crate) fn new(host: HostId, jobs: Arc<[WorkloadJob]>) -> WorkloadSubmitter {
+        WorkloadSubmitter { host, jobs, sent: 0, conns: Vec::new() }
     }
 }
 
-impl Actor for Submitter {
+impl SimActor for WorkloadSubmitter {
     fn deadline(&self) -> Option<Time> {
         match self.conns.is_empty() {
-            true => Some(BEGIN - DIALS_EARLIER),
-            false => Some(BEGIN + self.jobs.get(self.sent)?.comes),
+            true => Some(WORKLOAD_START - CONNECT_LEAD_TIME),
+            false => Some(WORKLOAD_START + self.jobs.get(self.sent)?.submitted_at),
         }
     }
 
-    fn tick(&mut self, context: &mut Context) -> Check {
+    fn tick(&mut self, context: &mut SimContext) -> InvariantResult {
         if self.deadline().is_none_or(|due| context.now < due) {
             return Ok(());
         }
         if self.conns.is_empty() {
-            self.conns = (0..context.plan.masters).map(|to| context.call(self.host, to, DIALS_EARLIER)).collect();
+            self.conns =
+                (0..context.plan.masters).map(|to| context.connect(self.host, to, CONNECT_LEAD_TIME)).collect();
             return Ok(());
         }
-        let mut lines: SortedMap<Host, String> = SortedMap::new();
-        while let Some(job) = self.jobs.get(self.sent).filter(|job| BEGIN + job.comes <= context.now) {
-            let line = json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "MICROS": micros(job.takes) } });
+        let mut lines: SortedMap<HostId, String> = SortedMap::new();
+        while let Some(job) = self.jobs.get(self.sent).filter(|job| WORKLOAD_START + job.submitted_at <= context.now) {
+            let line = json!({ "TASK": "SUBMIT", "SERVICE": "work", "PARAMS": { "MICROS": micros(job.duration) } });
             lines.entry(job.master).or_default().push_str(&format!("{line}\n"));
             self.sent += 1;
         }
         lines.into_iter().try_for_each(|(master, text)| context.send(self.host, self.conns[master], text.into_bytes()))
     }
 
-    fn arrival(&mut self, arrival: Arrival, _: &mut Context) -> Check {
+    fn on_arrival(&mut self, arrival: NetworkEvent, _: &mut SimContext) -> InvariantResult {
         match arrival {
-            Arrival::Refused { reason, .. } => Err(format!("a master cannot be reached: {reason}")),
+            NetworkEvent::Refused { reason, .. } => Err(format!("a master cannot be reached: {reason}")),
             _ => Ok(()),
         }
     }
 
-    fn calm(&mut self, _: &mut Context) {}
+    fn on_faults_stopped(&mut self, _: &mut SimContext) {}
 }

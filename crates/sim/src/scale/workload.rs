@@ -1,4 +1,4 @@
-//! The jobs of a measurement, and how an ideal pool would do them.
+//! The workloads for measuring lending, and how an ideal pool would run them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,105 +6,109 @@ use std::time::Duration;
 
 use mutirao_sorted::Order;
 
-use super::{Ends, Size};
-use crate::dice::Dice;
-use crate::network::Host;
+use super::{ClusterSize, CompletionTimes};
+use crate::network::HostId;
+use crate::rng::SimRng;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// For how long jobs arrive steadily, and which share of the slots they need.
-const STEADY_FOR: Duration = Duration::from_secs(12);
+/// The duration of the steady workload, and the fraction of the slots that it uses.
+const STEADY_DURATION: Duration = Duration::from_secs(12);
 const STEADY_LOAD: f64 = 0.95;
 
-/// The mean durations of such jobs in milliseconds, all equally likely.
-const MIXED: [u64; 10] = [200, 200, 200, 200, 200, 2000, 2000, 2000, 2000, 5000];
+/// The mean durations of jobs in the steady workload, in milliseconds. All entries are equally likely.
+const STEADY_MEANS_MS: [u64; 10] = [200, 200, 200, 200, 200, 2000, 2000, 2000, 2000, 5000];
 
-/// A job.
+/// A job of a workload.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Job {
-    pub(super) master: Host,
-    /// When it is submitted, since the workload began.
-    pub(super) comes: Duration,
-    pub(super) takes: Duration,
+pub(crate) struct WorkloadJob {
+    pub(super) master: HostId,
+    /// When the job is submitted, measured from the start of the workload.
+    pub(super) submitted_at: Duration,
+    pub(super) duration: Duration,
 }
 
-/// Where and when jobs arrive. Their number grows with the cluster.
+/// Where and when jobs are submitted. The number of jobs scales with the cluster size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Workload {
+pub enum ArrivalPattern {
     /// One master gets five jobs for each slot of the cluster, all at once. They take 0.5 to 1.5 s.
     OneMaster,
-    /// Three times, 3 s apart, a random tenth of the masters gets two such jobs for each slot of the cluster. Each of
-    /// them gets its part at once, at a random time within a second.
+    /// Three waves, 3 s apart. In each, a random tenth of the masters receives a total of two jobs of 0.5 to 1.5 s per
+    /// slot in the cluster. Each master gets its share all at once, at a random time within one second.
     Bursts,
     /// For 12 s, jobs of 0.1 to 7.5 s arrive at random times at all masters, and need 95 % of the slots.
     Steady,
 }
 
-impl Workload {
+impl ArrivalPattern {
     /// All workloads, in the order of this enum.
-    pub const ALL: [Workload; 3] = [Workload::OneMaster, Workload::Bursts, Workload::Steady];
+    pub const ALL: [ArrivalPattern; 3] = [ArrivalPattern::OneMaster, ArrivalPattern::Bursts, ArrivalPattern::Steady];
 
-    /// The name for people.
+    /// The display name.
     pub const fn name(self) -> &'static str {
         match self {
-            Workload::OneMaster => "one master",
-            Workload::Bursts => "bursts",
-            Workload::Steady => "steady",
+            ArrivalPattern::OneMaster => "one master",
+            ArrivalPattern::Bursts => "bursts",
+            ArrivalPattern::Steady => "steady",
         }
     }
 
-    /// The jobs, in the order in which they come.
-    pub(super) fn jobs(self, size: Size, dice: &mut Dice) -> Vec<Job> {
+    /// Generates the jobs, sorted by submission time.
+    pub(super) fn jobs(self, size: ClusterSize, rng: &mut SimRng) -> Vec<WorkloadJob> {
         let mut jobs = match self {
-            Workload::OneMaster => burst(size.masters - 1, Duration::ZERO, 5 * size.all_slots(), dice),
-            Workload::Bursts => (0..3).flat_map(|wave| bursts(size, SECOND * 3 * wave, dice)).collect(),
-            Workload::Steady => steady(size, dice),
+            ArrivalPattern::OneMaster => burst(size.masters - 1, Duration::ZERO, 5 * size.total_slots(), rng),
+            ArrivalPattern::Bursts => (0..3).flat_map(|wave| bursts(size, SECOND * 3 * wave, rng)).collect(),
+            ArrivalPattern::Steady => steady(size, rng),
         };
-        jobs.order_by_key(|job| job.comes);
+        jobs.order_by_key(|job| job.submitted_at);
         jobs
     }
 }
 
-/// Half to one and a half of this time.
-fn about(mean: Duration, dice: &mut Dice) -> Duration {
-    dice.duration(mean / 2, mean * 3 / 2)
+/// A random duration between 0.5 and 1.5 times `mean`.
+fn jittered(mean: Duration, rng: &mut SimRng) -> Duration {
+    rng.duration(mean / 2, mean * 3 / 2)
 }
 
-fn burst(master: Host, comes: Duration, count: usize, dice: &mut Dice) -> Vec<Job> {
-    (0..count).map(|_| Job { master, comes, takes: about(SECOND, dice) }).collect()
+fn burst(master: HostId, submitted_at: Duration, count: usize, rng: &mut SimRng) -> Vec<WorkloadJob> {
+    (0..count).map(|_| WorkloadJob { master, submitted_at, duration: jittered(SECOND, rng) }).collect()
 }
 
-/// Bursts at a tenth of the masters.
-fn bursts(size: Size, from: Duration, dice: &mut Dice) -> Vec<Job> {
+/// Generates one wave of bursts, spread over a random tenth of the masters.
+fn bursts(size: ClusterSize, from: Duration, rng: &mut SimRng) -> Vec<WorkloadJob> {
     let busy = size.masters.div_ceil(10);
-    let mut others: Vec<Host> = (0..size.masters).collect();
+    let mut others: Vec<HostId> = (0..size.masters).collect();
     let mut jobs = Vec::new();
     for _ in 0..busy {
-        let master = others.swap_remove(dice.pick(others.len()));
-        let comes = dice.duration(from, from + SECOND);
-        jobs.extend(burst(master, comes, 2 * size.all_slots() / busy, dice));
+        let master = others.swap_remove(rng.pick(others.len()));
+        let submitted_at = rng.duration(from, from + SECOND);
+        jobs.extend(burst(master, submitted_at, 2 * size.total_slots() / busy, rng));
     }
     jobs
 }
 
-fn steady(size: Size, dice: &mut Dice) -> Vec<Job> {
+fn steady(size: ClusterSize, rng: &mut SimRng) -> Vec<WorkloadJob> {
     let mut jobs = Vec::new();
-    let mut work_left = STEADY_FOR.mul_f64(STEADY_LOAD * size.all_slots() as f64);
+    let mut work_left = STEADY_DURATION.mul_f64(STEADY_LOAD * size.total_slots() as f64);
     while !work_left.is_zero() {
-        let takes = about(Duration::from_millis(dice.one_of(&MIXED)), dice);
-        jobs.push(Job { master: dice.pick(size.masters), comes: dice.duration(Duration::ZERO, STEADY_FOR), takes });
-        work_left = work_left.saturating_sub(takes);
+        let duration = jittered(Duration::from_millis(rng.one_of(&STEADY_MEANS_MS)), rng);
+        jobs.push(WorkloadJob {
+            master: rng.pick(size.masters),
+            submitted_at: rng.duration(Duration::ZERO, STEADY_DURATION),
+            duration,
+        });
+        work_left = work_left.saturating_sub(duration);
     }
     jobs
 }
 
-/// The ends of these jobs if each in turn gets the first of all slots that is free.
-pub(super) fn in_one_pool(jobs: &[Job], slots: usize) -> Ends {
+/// The completion times of these jobs if each in turn gets the first free slot of the whole cluster.
+pub(super) fn ideal_completion_times(jobs: &[WorkloadJob], slots: usize) -> CompletionTimes {
     let mut free_at = BinaryHeap::from(vec![Reverse(Duration::ZERO); slots]);
-    let mut ends = Ends::default();
+    let mut ends = CompletionTimes::default();
     for job in jobs {
         let Some(mut first) = free_at.peek_mut() else { break };
-        first.0 = first.0.max(job.comes) + job.takes;
+        first.0 = first.0.max(job.submitted_at) + job.duration;
         ends.add(first.0);
     }
     ends

@@ -1,8 +1,8 @@
-//! Checks that a slot works for one master at a time, based on the messages of lenders.
+//! Observes the messages of lenders to check that each slot serves only one master at a time.
 //!
-//! 1. **A slot is offered to one master.** The jobs of a worker and the offers that are in force never exceed its
-//!    slots.
-//! 2. **An offer is used once, by the master that got it.** Only then does the job of another master reach a worker.
+//! 1. **A slot is offered to only one master.** A worker's jobs plus its outstanding offers never exceed its slots.
+//! 2. **An offer is used at most once, by the master that received it.** Another master's job never reaches a worker
+//!    without an offer.
 
 use std::time::Duration;
 
@@ -12,28 +12,28 @@ use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ServerId};
 
-use crate::context::Check;
-use crate::host::Observation;
+use crate::context::InvariantResult;
+use crate::host::NodeObservation;
 use crate::machine::{master_of, worker_of};
-use crate::network::Host;
-use crate::oracle::{Oracle, View};
-use crate::plan::Program;
+use crate::network::HostId;
+use crate::oracle::{Oracle, WorldView};
+use crate::plan::SimProgram;
 
-/// A lender may withdraw the offers of a borrower that has said nothing for this long, and does not tell it.
-const IN_FORCE_FOR: Duration = Duration::from_millis(600);
+/// A lender may silently withdraw its offers to a borrower that has sent nothing for this long.
+const OFFER_LIFETIME: Duration = Duration::from_millis(600);
 
 /// The unanswered offers on one link.
 #[derive(Default)]
-struct Open {
+struct OpenOffers {
     /// How many slots of each worker the borrower may still try to use.
     usable: SortedMap<ServerId, u32>,
-    /// Those that the lender cannot have withdrawn.
+    /// The offered slots that the lender cannot have withdrawn yet.
     in_force: SortedMap<ServerId, u32>,
-    /// Since when the lender has waited for an answer.
+    /// When the lender started waiting for an answer.
     since: Time,
 }
 
-impl Open {
+impl OpenOffers {
     fn offer(&mut self, worker: &ServerId, count: u32, now: Time) {
         if self.usable.values().all(|count| *count == 0) {
             self.since = now;
@@ -42,7 +42,7 @@ impl Open {
         *self.in_force.entry(worker.clone()).or_default() += count;
     }
 
-    /// Takes slots that the borrower uses or gives back. Returns whether they were offered.
+    /// Removes slots that the borrower has used or returned. Returns whether that many were on offer.
     fn take(&mut self, worker: &ServerId, count: u32) -> bool {
         let in_force = self.in_force.entry(worker.clone()).or_default();
         *in_force = in_force.saturating_sub(count);
@@ -53,24 +53,24 @@ impl Open {
     }
 
     fn expire(&mut self, now: Time) {
-        if now.since(self.since) > IN_FORCE_FOR {
+        if now.since(self.since) > OFFER_LIFETIME {
             self.in_force.clear();
         }
     }
 }
 
-/// What a running master has offered and accepted.
+/// The offers that a running master has made, and the guests that it has accepted.
 #[derive(Default)]
-struct Lender {
-    links: SortedMap<LinkId, Open>,
-    /// The attempts that came for an offered slot, each with its worker.
+struct ObservedLender {
+    links: SortedMap<LinkId, OpenOffers>,
+    /// The guest attempts that were received for an offered slot, each with its worker.
     admitted: SortedSet<(Attempt, ServerId)>,
 }
 
-impl Lender {
-    /// Returns whether the observation may have taken a slot.
-    fn observe(&mut self, observation: &Observation, now: Time) -> bool {
-        if let Observation::Gone { link } = observation {
+impl ObservedLender {
+    /// Updates the offers. Returns whether the observation may have allocated a slot.
+    fn observe(&mut self, observation: &NodeObservation, now: Time) -> bool {
+        if let NodeObservation::LinkClosed { link } = observation {
             self.links.remove(link);
         }
         if let Some((link, message)) = observation.slots_received() {
@@ -97,33 +97,33 @@ impl Lender {
                 self.links.entry(link).or_default().offer(&ended.worker, 1, now);
                 true
             }
-            _ => matches!(observation, Observation::Sent { body: Body::Job(_), .. }),
+            _ => matches!(observation, NodeObservation::Sent { body: Body::Job(_), .. }),
         }
     }
 }
 
-/// Checks the laws.
+/// Checks the invariants of slot offers.
 #[derive(Default)]
-pub(crate) struct Offers {
-    lenders: SortedMap<Host, Lender>,
+pub(crate) struct OfferOracle {
+    lenders: SortedMap<HostId, ObservedLender>,
 }
 
-impl Oracle for Offers {
-    fn ended(&mut self, host: Host, _: Time) {
+impl Oracle for OfferOracle {
+    fn on_node_stopped(&mut self, host: HostId, _: Time) {
         self.lenders.remove(&host);
     }
 
-    fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        let machine = &see.machines[host];
-        let Some(node) = machine.node().filter(|_| host < see.plan.masters) else { return Ok(()) };
-        let now = machine.clock.at(see.now);
+    fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
+        let machine = &world.machines[host];
+        let Some(node) = machine.node().filter(|_| host < world.plan.masters) else { return Ok(()) };
+        let now = machine.clock.at(world.now);
         let lender = self.lenders.entry(host).or_default();
         let mut has_taken = false;
         for observation in observations {
             has_taken |= lender.observe(observation, now);
-            // A master that has the copy of a job may run it under the id of another master.
-            if let Observation::Sent { to, body: Body::Job(order), .. } = observation
-                && see.plan.kind != crate::Kind::Copies
+            // A master that holds a replica may run a job whose id belongs to another master.
+            if let NodeObservation::Sent { to, body: Body::Job(order), .. } = observation
+                && world.plan.kind != crate::Kind::Copies
                 && master_of(order.attempt.job_id.as_str()) != Some(host)
                 && !lender.admitted.iter().any(|(it, at)| *it == order.attempt && worker_of(at.as_str()) == Some(*to))
             {
@@ -136,7 +136,7 @@ impl Oracle for Offers {
         lender.links.values_mut().for_each(|open| open.expire(now));
         for view in node.workers_after(None, now).0 {
             let Some(worker) = worker_of(view.worker.as_str()) else { continue };
-            let Program::Worker { slots, .. } = see.plan.programs[worker] else { continue };
+            let SimProgram::Worker { slots, .. } = world.plan.programs[worker] else { continue };
             let offered: u32 = lender.links.values().filter_map(|open| open.in_force.get(&view.worker)).sum();
             let attempts = node.attempts_at(&view.worker);
             if offered > 0 && offered as usize + attempts > slots as usize {

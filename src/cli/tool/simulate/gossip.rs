@@ -42,7 +42,7 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
     println!(" nodes  joined stopped  killed unplugged    packets   bytes packets   bytes");
     let mut sizes = Vec::new();
     for nodes in [10, 100, 1000].into_iter().filter(|nodes| *nodes < args.nodes).chain([args.nodes]) {
-        let size = gossip::scale(nodes.into(), true, seed).map_err(broken(seed))?;
+        let size = gossip::measure_cluster(nodes.into(), true, seed).map_err(broken(seed))?;
         let [join, leave, kill, unplug] = [size.join, size.leave, size.kill, size.unplug].map(|it| it.as_secs_f64());
         let [idle, busy] = [&size.idle, &size.busy].map(|it| format!("{:8.1}{:8.0}", it.packets, it.bytes));
         println!("{nodes:6}{join:8.2}{leave:8.2}{kill:8.2}{unplug:10.2}   {idle}{busy}");
@@ -54,14 +54,14 @@ fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Resu
             .map_err(|error| format!("--plot {}: {error}", file.display()))?;
     }
     for percent in [0, 5, 10, 20, 30] {
-        let (suspicions, timeouts) = gossip::loss(percent, LOSS_TIME, seed);
+        let (suspicions, timeouts) = gossip::measure_packet_loss(percent, LOSS_TIME, seed);
         println!(
             "{percent:2} % loss, 100 nodes for a minute: {suspicions} false suspicions, {timeouts} false timeouts"
         );
     }
-    let healed = gossip::partition(10, args.partition.0, seed).map_err(broken(seed))?;
+    let healed = gossip::measure_partition(10, args.partition.0, seed).map_err(broken(seed))?;
     println!("10 nodes split for {} s: healed in {:.1} s", args.partition.0.as_secs(), healed.as_secs_f64());
-    (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::suspension(seed).map_err(broken(seed)))?;
+    (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::check_suspension(seed).map_err(broken(seed)))?;
     println!("1 of 20 nodes suspended for 10 s: no other was marked TIMEOUT in {seeds} runs");
     (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::values(seed).map_err(broken(seed)))?;
     println!("shared values with churn, partitions, loss and wrong clocks: equal on all nodes in {seeds} runs");

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use mutirao_client::user_files::UserFiles;
-use mutirao_sim::scale::{self, Figures, Size, Workload};
+use mutirao_sim::scale::{self, ArrivalPattern, ClusterSize, LendingMeasurement};
 
 use crate::cli::exit;
 
@@ -34,14 +34,14 @@ fn report(max_masters: usize, plot: Option<&Path>, seed: u64) -> Result<(), Stri
     println!("masters   slots  workload        jobs    last result   mean of a job   messages per job");
     let mut rows = Vec::new();
     for masters in [3, 10, 30, 100].into_iter().filter(|masters| *masters < max_masters).chain([max_masters]) {
-        let size = Size { masters, workers: WORKERS, slots: SLOTS };
+        let size = ClusterSize { masters, workers: WORKERS, slots: SLOTS };
         let mut row = Vec::new();
-        for workload in Workload::ALL {
+        for workload in ArrivalPattern::ALL {
             let name = workload.name();
             let figures = scale::measure(size, workload, seed)
                 .map_err(|what| format!("{masters} masters, {name}: {what}; repeat it with --seed {seed}"))?;
-            let Figures { jobs, last_ratio, mean_ratio, messages_per_job } = figures;
-            let slots = size.all_slots();
+            let LendingMeasurement { jobs, last_ratio, mean_ratio, messages_per_job } = figures;
+            let slots = size.total_slots();
             println!(
                 "{masters:7}{slots:8}  {name:12}{jobs:8}{last_ratio:15.3}{mean_ratio:16.3}{messages_per_job:19.3}"
             );

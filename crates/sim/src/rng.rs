@@ -1,4 +1,4 @@
-//! Random numbers for the simulator, from the generator of the core.
+//! Seeded random numbers for the simulator, using the same generator as the core.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use mutirao_wire::time::micros;
 
 /// A source of random numbers. The same seed gives the same numbers.
 #[derive(Clone, Debug)]
-pub(super) struct Dice(Rng);
+pub(super) struct SimRng(Rng);
 
-impl Dice {
-    pub(super) fn new(seed: u64) -> Dice {
-        Dice(Rng::new(seed))
+impl SimRng {
+    pub(super) fn new(seed: u64) -> SimRng {
+        SimRng(Rng::new(seed))
     }
 
     pub(super) fn next(&mut self) -> u64 {
@@ -38,7 +38,7 @@ impl Dice {
         usize::try_from(self.0.below(n as u64)).expect("below a usize")
     }
 
-    /// One of these values.
+    /// Picks one of `values` at random.
     pub(super) fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
         values[self.pick(values.len())]
     }

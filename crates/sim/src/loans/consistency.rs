@@ -1,4 +1,4 @@
-//! Checks that owner, borrower, worker and ledger agree about each loan some time after the faults.
+//! Checks that lender, borrower, worker and ledger agree about each loan some time after the faults.
 
 use std::time::Duration;
 
@@ -8,51 +8,54 @@ use mutirao_wire::{LoanState, LoanView};
 use mutirao_worker::AssignmentView;
 use serde_json::Value;
 
-use crate::context::Check;
+use crate::context::InvariantResult;
 use crate::host::host_at;
 use crate::machine::master_of;
-use crate::network::Host;
+use crate::network::HostId;
 
-/// The records of one master.
+/// One master's view of its loans.
 #[derive(Clone, Debug)]
-pub(super) struct Statement {
-    pub(super) host: Host,
+pub(super) struct MasterLoanRecords {
+    pub(super) host: HostId,
     pub(super) loans: Vec<LoanView>,
-    /// Its copy of the ledger, if it has one.
+    /// The master's copy of the ledger, if it has one.
     pub(super) ledger: Option<Value>,
 }
 
-/// Contradictions, and since when each has existed.
+/// The current inconsistencies between loan records, with the time each was first seen.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Disputes {
+pub(super) struct LoanInconsistencies {
     since: SortedMap<String, Time>,
 }
 
-impl Disputes {
-    /// Invariant: no contradiction lasts longer than `most`.
-    pub(super) fn look(&mut self, now: Time, disputed: SortedSet<String>, most: Duration) -> Check {
-        self.since.retain(|what, _| disputed.contains(what));
-        for what in disputed {
+impl LoanInconsistencies {
+    /// Invariant: no contradiction lasts longer than `max_age`.
+    pub(super) fn check(&mut self, now: Time, current: SortedSet<String>, max_age: Duration) -> InvariantResult {
+        self.since.retain(|what, _| current.contains(what));
+        for what in current {
             let since = *self.since.entry(what.clone()).or_insert(now);
-            if now.since(since) > most {
+            if now.since(since) > max_age {
                 return Err(format!("records still disagree {:?} after the last fault: {what}", now.since(since)));
             }
         }
         Ok(())
     }
 
-    /// One of the contradictions, for people.
+    /// The description of one of the contradictions, if there are any.
     pub(super) fn first(&self) -> Option<String> {
         self.since.keys().next().cloned()
     }
 }
 
-/// All current contradictions between native masters and their workers.
-pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, AssignmentView>) -> SortedSet<String> {
+/// Finds all inconsistencies between the loan records of native masters and workers.
+pub(super) fn find_inconsistencies(
+    masters: &[MasterLoanRecords],
+    workers: &SortedMap<HostId, AssignmentView>,
+) -> SortedSet<String> {
     let mut all = SortedSet::new();
-    let of = |host: Host| masters.iter().find(|one| one.host == host);
-    let has = |one: &Statement, out: bool, view: &LoanView| {
-        // Each side numbers the loans of slots itself.
+    let of = |host: HostId| masters.iter().find(|one| one.host == host);
+    let has = |one: &MasterLoanRecords, out: bool, view: &LoanView| {
+        // Lender and borrower assign their own ids to slot loans, so match those by worker.
         let is_of_slots = |view: &LoanView| view.loan_id.as_str().starts_with("slots-");
         let is_same = |other: &LoanView| match is_of_slots(view) {
             true => is_of_slots(other) && other.worker == view.worker,
@@ -68,16 +71,16 @@ pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, Assignme
             let worker = &view.worker;
             let id = &view.loan_id;
             let other = master_of(&view.peer).and_then(of);
-            let works = view.status == LoanState::Active;
-            if other.is_some_and(|other| works && !has(other, !view.out, view)) {
-                let way = if view.out { "lends" } else { "borrows" };
+            let is_active = view.status == LoanState::Active;
+            if other.is_some_and(|other| is_active && !has(other, !view.out, view)) {
+                let verb = if view.out { "lends" } else { "borrows" };
                 all.insert(format!(
-                    "master {host} {way} {worker} on loan {id}, but {} does not know the loan",
+                    "master {host} {verb} {worker} on loan {id}, but {} does not know the loan",
                     view.peer
                 ));
             }
             let written = open.is_none_or(|open| open.iter().any(|loan| loan["LOAN_ID"] == id.as_str()));
-            if view.out && view.agreed && works && !written {
+            if view.out && view.agreed && is_active && !written {
                 all.insert(format!("loan {id} of master {host} is agreed on, but missing in the ledger"));
             }
         }
@@ -89,9 +92,9 @@ pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, Assignme
             }
         }
     }
-    for (worker, bond) in workers {
-        let at = bond.at.as_ref().map(host_at);
-        if let Some(id) = &bond.loan_id
+    for (worker, assignment) in workers {
+        let at = assignment.at.as_ref().map(host_at);
+        if let Some(id) = &assignment.loan_id
             && let Some(master) = at.and_then(of)
             && !master.loans.iter().any(|view| !view.out && view.loan_id == *id)
         {
@@ -105,7 +108,7 @@ pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, Assignme
 }
 
 /// The new owner of a worker, according to a ledger. `None` if it was not adopted.
-pub(super) fn adopted(ledger: &Value, worker: Host) -> Option<String> {
+pub(super) fn adopter_of(ledger: &Value, worker: HostId) -> Option<String> {
     let all = ledger["ADOPTED"].as_array()?;
     let it = all.iter().find(|it| it["WORKER_UUID"] == format!("worker-{worker}"))?;
     it["OWNER"].as_str().map(str::to_owned)
@@ -134,36 +137,36 @@ mod tests {
         }
     }
 
-    fn says(host: Host, loans: Vec<LoanView>, ledger: Option<Value>) -> Statement {
-        Statement { host, loans, ledger }
+    fn records(host: HostId, loans: Vec<LoanView>, ledger: Option<Value>) -> MasterLoanRecords {
+        MasterLoanRecords { host, loans, ledger }
     }
 
     #[test]
-    fn what_one_says_and_another_does_not_know_is_in_dispute() {
+    fn a_loan_known_to_only_one_side_is_inconsistent() {
         let open = || Some(json!({ "LOANS": [{ "LOAN_ID": "L", "OWNER": "master-0" }] }));
         let lends = view(true, "master-1");
         let borrows = view(false, "master-0");
-        let count = |masters: &[Statement]| disputed(masters, &SortedMap::new()).len();
-        let whole = [says(0, vec![lends.clone()], open()), says(1, vec![borrows.clone()], open())];
+        let count = |masters: &[MasterLoanRecords]| find_inconsistencies(masters, &SortedMap::new()).len();
+        let whole = [records(0, vec![lends.clone()], open()), records(1, vec![borrows.clone()], open())];
         assert_eq!(count(&whole), 0);
-        assert_eq!(count(&[says(0, vec![lends.clone()], open()), says(1, vec![], None)]), 1);
-        assert_eq!(count(&[says(0, vec![], None), says(1, vec![borrows], None)]), 1);
-        assert_eq!(count(&[says(0, vec![], open())]), 1);
-        assert_eq!(count(&[says(0, vec![lends], Some(json!({ "LOANS": [] })))]), 1);
-        assert_eq!(count(&[says(0, vec![view(true, "10.0.0.7:9101")], None)]), 0, "a foreign_master says nothing");
+        assert_eq!(count(&[records(0, vec![lends.clone()], open()), records(1, vec![], None)]), 1);
+        assert_eq!(count(&[records(0, vec![], None), records(1, vec![borrows], None)]), 1);
+        assert_eq!(count(&[records(0, vec![], open())]), 1);
+        assert_eq!(count(&[records(0, vec![lends], Some(json!({ "LOANS": [] })))]), 1);
+        assert_eq!(count(&[records(0, vec![view(true, "10.0.0.7:9101")], None)]), 0, "a foreign_master says nothing");
     }
 
     #[test]
-    fn a_dispute_may_last_for_a_while() {
-        let mut disputes = Disputes::default();
+    fn an_inconsistency_may_last_for_a_while() {
+        let mut disputes = LoanInconsistencies::default();
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
         let one = || SortedSet::from(["x".to_owned()]);
-        disputes.look(at(0), one(), Duration::from_secs(1)).unwrap();
-        disputes.look(at(1000), one(), Duration::from_secs(1)).unwrap();
-        assert!(disputes.look(at(1001), one(), Duration::from_secs(1)).is_err());
-        disputes.look(at(1002), SortedSet::new(), Duration::from_secs(1)).unwrap();
+        disputes.check(at(0), one(), Duration::from_secs(1)).unwrap();
+        disputes.check(at(1000), one(), Duration::from_secs(1)).unwrap();
+        assert!(disputes.check(at(1001), one(), Duration::from_secs(1)).is_err());
+        disputes.check(at(1002), SortedSet::new(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first(), None);
-        disputes.look(at(1003), one(), Duration::from_secs(1)).unwrap();
+        disputes.check(at(1003), one(), Duration::from_secs(1)).unwrap();
         assert_eq!(disputes.first().as_deref(), Some("x"));
     }
 }

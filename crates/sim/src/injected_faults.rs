@@ -1,12 +1,12 @@
-//! Deliberate faults, to test the oracles.
+//! Bugs that are injected on purpose, to verify that the oracles detect invariant violations.
 
 use super::Kind;
-use super::disk::Log;
+use super::disk::DiskLog;
 
 /// A deliberate fault that violates an invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// No such fault.
+    /// No fault is injected.
     Nothing,
     /// Disks report writes as durable before they are.
     DiskLies,
@@ -16,34 +16,34 @@ pub enum Planted {
     MadeUpResults,
     /// Workers claim to have more slots than they have.
     TooManySlots,
-    /// Disks lose stored ends of jobs.
+    /// Disks lose the stored outcomes of jobs.
     EndsLost,
-    /// Cuts last longer than a master waits for its workers, although they should be shorter.
+    /// Network partitions that should be shorter than the master's worker timeout exceed it.
     LongCuts,
     /// Loan worlds: restarted masters reuse the epochs of their first start.
     OldBoots,
     /// Loan worlds: disks report writes of the ledger as durable long before they are.
     GroupDiskLies,
-    /// Loan worlds: messages that tell the leader about ended loans get lost.
+    /// Loan worlds: messages that report ended loans to the leader are dropped.
     EndsLostOnTheWay,
-    /// Loan worlds: messages to programs of other authors are sent twenty times.
+    /// Loan worlds: messages to third-party programs are sent twenty times.
     Storms,
-    /// Loan worlds: leases last an hour, and orders to return do not reach native workers.
+    /// Loan worlds: leases last an hour, and return commands never reach native workers.
     ReturnsLost,
     /// Fairness worlds: the requests of one borrower get lost.
     OneIsNotHeard,
-    /// Group worlds: members answer reads from their own copy, without asking the majority.
+    /// Group worlds: members answer reads from their local state, without confirming with a quorum.
     LocalReads,
-    /// Group worlds: holders measure the term of a lease from the answer, and use it up to the last moment.
+    /// Group worlds: clients measure a lease's TTL from the answer instead of the request, and leave no safety margin.
     LateHolders,
-    /// Copy worlds: disks report jobs as durable before they are.
+    /// Replication worlds: disks report jobs as durable before they are.
     CopiesUnstored,
-    /// Worlds of apps: guards let processes run longer than their leases.
+    /// App worlds: watchdogs let processes run longer than their leases.
     LateGuards,
 }
 
 impl Planted {
-    /// The kind of worlds in which this fault violates an invariant.
+    /// The kind of simulation in which this fault violates an invariant.
     pub(super) const fn kind(self) -> Kind {
         use Planted::{EndsLostOnTheWay, GroupDiskLies, OldBoots, OneIsNotHeard, ReturnsLost, Storms};
         match self {
@@ -56,21 +56,21 @@ impl Planted {
         }
     }
 
-    /// Whether disks report writes to this log too early.
-    pub(super) fn lies(self, log: Log) -> bool {
-        (matches!(self, Planted::DiskLies | Planted::CopiesUnstored) && log != Log::Values)
-            || (self == Planted::GroupDiskLies && log == Log::Group)
+    /// Whether disks acknowledge writes to this log before they are durable.
+    pub(super) fn acks_early(self, log: DiskLog) -> bool {
+        (matches!(self, Planted::DiskLies | Planted::CopiesUnstored) && log != DiskLog::Values)
+            || (self == Planted::GroupDiskLies && log == DiskLog::Group)
     }
 
-    /// Changes bytes on their way. `last`: the last native master has sent them. `foreign`: they go to a program of
-    /// another author.
-    pub(super) fn change(self, bytes: Vec<u8>, last: bool, foreign: bool) -> Vec<u8> {
-        // Lines with both words get lost.
+    /// Alters bytes in transit. `last` means that the last native master sent them, and `third_party` that they go to a
+    /// third-party program.
+    pub(super) fn tamper(self, bytes: Vec<u8>, last: bool, third_party: bool) -> Vec<u8> {
+        // Drop the lines that contain both substrings.
         let lost = match self {
             Planted::EndsLostOnTheWay => ["\"ACTION\":\"RECORD\"", "\"KIND\":\"END\""],
             Planted::ReturnsLost => ["\"type\":\"command_release\"", "\"OWNER\""],
             Planted::OneIsNotHeard if last => ["\"type\":\"request_help\"", ""],
-            Planted::Storms if foreign => return bytes.repeat(20),
+            Planted::Storms if third_party => return bytes.repeat(20),
             _ => return bytes,
         };
         let text = String::from_utf8_lossy(&bytes);
