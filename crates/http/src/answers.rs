@@ -1,35 +1,41 @@
-//! Turns answers of the core into responses. Results of services pass through byte for byte.
+//! Converts the core's answers to HTTP responses. Service results are passed through byte for byte.
 
 use mutirao_wire::cause::Extra;
 use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 use serde_json::json;
 
-use super::context::Target;
+use super::context::RequestTarget;
 use super::response::JSON;
-use super::{Caller, Response, View};
+use super::{HttpCaller, NodeView, Response};
 
-/// The form in which a route sends the answer of the core.
+/// The format in which a route sends the core's answer.
 #[derive(Default)]
-pub(super) enum Form {
-    /// As on a line.
+pub(super) enum AnswerFormat {
+    /// The same JSON as in the line protocol.
     #[default]
     Line,
-    /// As on a line, with a link to the next page.
+    /// The same JSON as in the line protocol, with a link to the next page.
     Page,
-    /// `result`, `error`, and this `id`.
+    /// An RPC-style object with `result`, `error` and this `id`.
     Rpc(Json),
-    /// `result` or `error`, and `success`.
+    /// An object with `success`, and either `result` or `error`.
     LocalCall,
-    /// An entry for each node.
+    /// A list with one result per node.
     Broadcast,
-    /// Only `status`.
+    /// An object with only `status`.
     Done,
     /// The bytes of a shared value.
     Value,
 }
 
-impl Form {
-    pub(super) fn response(&self, message: &Message, target: &Target, caller: &Caller, view: View<'_>) -> Response {
+impl AnswerFormat {
+    pub(super) fn response(
+        &self,
+        message: &Message,
+        target: &RequestTarget,
+        caller: &HttpCaller,
+        view: NodeView<'_>,
+    ) -> Response {
         let text = |parts: &[&str]| Response::new(JSON, parts.concat().into_bytes());
         let line = || {
             let mut line = Vec::new();
@@ -37,36 +43,40 @@ impl Form {
             Response::new(JSON, line)
         };
         match (self, message.body.bare()) {
-            (Form::Rpc(id), Body::CallAnswer(answer)) => {
+            (AnswerFormat::Rpc(id), Body::CallAnswer(answer)) => {
                 text(&[r#"{"result":"#, answer.result.as_str(), r#","error":null,"id":"#, id.as_str(), "}\n"])
             }
-            (Form::Rpc(id), Body::Error(error)) if error.code == ErrorCode::Failed => {
+            (AnswerFormat::Rpc(id), Body::Error(error)) if error.code == ErrorCode::Failed => {
                 let detail = Json::string(&error.detail);
                 text(&[r#"{"result":null,"error":"#, detail.as_str(), r#","id":"#, id.as_str(), "}\n"])
             }
-            (Form::LocalCall, Body::CallAnswer(answer)) => {
+            (AnswerFormat::LocalCall, Body::CallAnswer(answer)) => {
                 text(&[r#"{"result":"#, answer.result.as_str(), ",\"success\":true}\n"])
             }
-            (Form::LocalCall, Body::Error(error)) if error.code == ErrorCode::Failed => {
+            (AnswerFormat::LocalCall, Body::Error(error)) if error.code == ErrorCode::Failed => {
                 Response::json(&json!({ "error": error.detail, "success": false }))
             }
             (_, Body::Error(error)) => match message.body.clone().take_extra() {
-                Some(Extra::Facts(facts)) => Response::from((**error).clone()).because(facts.cause()),
+                Some(Extra::Facts(codes)) => Response::from((**error).clone()).with_cause(codes.cause()),
                 _ => (**error).clone().into(),
             },
-            (Form::Broadcast, Body::BroadcastAnswer(answer)) => text(&[&broadcast(answer, view.wall.as_secs()), "\n"]),
-            (Form::Done, _) => done(),
-            (Form::Value, Body::ReadAnswer(entry)) => super::values::response(entry),
+            (AnswerFormat::Broadcast, Body::BroadcastAnswer(answer)) => {
+                text(&[&broadcast(answer, view.wall.as_secs()), "\n"])
+            }
+            (AnswerFormat::Done, _) => done(),
+            (AnswerFormat::Value, Body::ReadAnswer(entry)) => super::values::response(entry),
             (_, Body::EventsAnswer { .. } | Body::WatchAnswer) => Response::event_stream(),
             (_, Body::Redirect(redirect)) if redirect.task != "REDIRECT" => {
-                let target = target.with("hops", &redirect.hops.to_string());
-                line().status(307).with("Location", &(caller.url_of(&redirect.target) + &target))
+                let target = target.with_parameter("hops", &redirect.hops.to_string());
+                line().status(307).with_header("Location", &(caller.url_of(&redirect.target) + &target))
             }
             (_, Body::JobAnswer(answer)) if answer.task == JobTask::Submit => {
                 let status = if answer.job.status.is_ended() { 200 } else { 202 };
-                line().status(status).with("Location", &format!("/jobs/{}{}", answer.job.job_id, target.only("at")))
+                line()
+                    .status(status)
+                    .with_header("Location", &format!("/jobs/{}{}", answer.job.job_id, target.query_with_only("at")))
             }
-            (Form::Page, _) => {
+            (AnswerFormat::Page, _) => {
                 next_page(&message.body).map_or_else(line, |(key, at)| target.link_next(line(), key, &at))
             }
             _ => line(),
@@ -79,7 +89,7 @@ pub(super) fn done() -> Response {
     Response::json(&json!({ "status": "ok" }))
 }
 
-/// One server-sent event.
+/// Encodes a message as a server-sent event.
 pub(super) fn event(seq: Option<u64>, message: &Message) -> Vec<u8> {
     let mut text = seq.map_or_else(|| "data: ".to_owned(), |seq| format!("id: {seq}\ndata: ")).into_bytes();
     encode(message, &mut text);
@@ -87,7 +97,7 @@ pub(super) fn event(seq: Option<u64>, message: &Message) -> Vec<u8> {
     text
 }
 
-/// The parameter and its value that select the page after this one.
+/// The query parameter and value that select the next page, if there is one.
 fn next_page(body: &Body) -> Option<(&'static str, String)> {
     let (list, key, parameter) = match body.bare() {
         Body::NodesAnswer(_) => ("NODES", "KEY", "after"),
@@ -101,7 +111,7 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
         Body::HistoryAnswer(answer) if answer.next.is_some() => ("", "NEXT", "before"),
         _ => return None,
     };
-    // Only the written line shows where the page ends, because writing cuts a page that is too long.
+    // Encode the page to find its last entry, because encoding truncates a page that is too long.
     let mut line = Vec::new();
     encode(&Message::plain(body.clone()), &mut line);
     (list.is_empty() || line.ends_with(b"\"MORE\":true}\n")).then_some(())?;

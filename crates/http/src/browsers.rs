@@ -1,7 +1,7 @@
-//! Keeps pages of other sites from using a node through the browser of somebody who can reach it.
+//! Protects a node from cross-site requests and DNS rebinding, with which other websites could reach it through a
+//! user's browser.
 //!
-//! Such a page either sends a cross-site request, which `Origin` shows, or points its own name at the node (DNS
-//! rebinding), which `Host` shows.
+//! A cross-site request is detected from `Origin`, and DNS rebinding from `Host`.
 
 use std::net::Ipv4Addr;
 
@@ -10,17 +10,17 @@ use mutirao_wire::{MAX_QUOTE, quote};
 
 use super::Response;
 
-/// The names of this node, and the other sites that may use it.
+/// This node's host names, and the other origins that may access it.
 #[derive(Default)]
-pub struct Sites {
+pub struct AllowedSites {
     pub hosts: Vec<String>,
     pub origins: Vec<String>,
     /// Whether names without a dot are accepted, such as those of containers. Only the local network can define them.
     pub local_names: bool,
 }
 
-impl Sites {
-    /// Refuses a request for a name that is not known to belong to this node.
+impl AllowedSites {
+    /// Rejects a request whose `Host` is not a known name of this node.
     pub(super) fn check_host(&self, head: &Head<'_>) -> Result<(), Response> {
         let name = head.host_name().trim_end_matches('.');
         let is_own = name.parse::<Ipv4Addr>().is_ok()
@@ -35,13 +35,13 @@ impl Sites {
         })
     }
 
-    /// Refuses a request that another site has caused. Returns the origin of a site that is allowed to.
+    /// Rejects a cross-site request unless its origin is allowed, in which case that origin is returned.
     pub(super) fn check_origin(&self, head: &Head<'_>) -> Result<Option<String>, Response> {
         let is_own = match head.field("origin") {
             Some(origin) if self.origins.iter().any(|allowed| allowed.eq_ignore_ascii_case(origin)) => {
                 return Ok(Some(origin.to_owned()));
             }
-            // The scheme may differ, because a proxy may end TLS.
+            // Ignore the scheme, because a proxy may terminate TLS.
             Some(origin) => origin.split_once("://").is_some_and(|(_, host)| host.eq_ignore_ascii_case(head.host)),
             // Images and scripts are fetched without `Origin`. Following a link is harmless.
             None => {

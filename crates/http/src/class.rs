@@ -1,4 +1,5 @@
-//! The HTTP side of a supervisor: the dashboard, and reports by POST. A connection carries one request.
+//! The HTTP interface of the course's supervisor: its dashboard, and reports sent by POST. Each connection carries one
+//! request.
 
 use std::time::Duration;
 
@@ -7,34 +8,42 @@ use mutirao_wire::ErrorCode;
 use mutirao_wire::time::Time;
 use serde_json::json;
 
-use super::response::{DateField, Delivery, EVENT_STREAM, JSON};
-use super::{Response, Sites, asset, dashboard};
+use super::response::{DateField, EVENT_STREAM, JSON, ResponseOptions};
+use super::{AllowedSites, Response, asset, dashboard};
 
-/// What a request needs from the supervisor.
-pub trait Backend {
-    /// The state as JSON.
+/// The supervisor operations that the routes use.
+pub trait SupervisorBackend {
+    /// The dashboard state as JSON.
     fn state(&mut self) -> String;
-    /// Makes the events of the feed follow the response. False if there are too many viewers.
+    /// Subscribes the connection to the event feed, which follows the response. False if there are too many viewers.
     fn subscribe(&mut self) -> bool;
-    /// Takes a report, or says why not.
+    /// Accepts a report, or returns why it is refused.
     fn report(&mut self, body: &[u8]) -> Result<(), String>;
 }
 
 /// One request and its response.
-pub struct Exchange<'a> {
+pub struct SupervisorExchange<'a> {
     pub reader: Reader,
-    pub sites: &'a Sites,
+    pub sites: &'a AllowedSites,
     pub encrypted: bool,
 }
 
-impl Exchange<'_> {
-    /// Takes more of the request. Returns whether the response is now in `out`. `now` counts from 1970.
-    pub fn read(&mut self, mut input: &[u8], now: Time, backend: &mut impl Backend, out: &mut Vec<u8>) -> bool {
-        let mut delivery = Delivery::default();
+impl SupervisorExchange<'_> {
+    /// Feeds more bytes of the request. Returns whether the response has been written to `out`. `now` is the time
+    /// since 1970.
+    pub fn read(
+        &mut self,
+        mut input: &[u8],
+        now: Time,
+        backend: &mut impl SupervisorBackend,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let mut options = ResponseOptions::default();
         let read = self.reader.read(&mut input, now, out, |head, body| {
-            delivery = Delivery::of(head);
+            options = ResponseOptions::from_request(head);
             self.sites.check_origin(head)?;
-            // A page that has pointed its name at this port has no certificate for it, and its POST has an `Origin`.
+            // Guard against DNS rebinding. Such a page has no valid certificate for this port, and its POST carries an
+            // `Origin`.
             if !self.encrypted && (head.method != "POST" || head.field("origin").is_some()) {
                 self.sites.check_host(head)?;
             }
@@ -43,19 +52,19 @@ impl Exchange<'_> {
         let Some(read) = read.transpose() else { return false };
         let (Ok(mut response) | Err(mut response)) = read.unwrap_or_else(|violation| Err(violation.into()));
         // As in HTTP/1.0, a stream ends with its connection and needs no chunks.
-        delivery.keep_alive = false;
-        delivery.is_http_10 = true;
-        response.write(&delivery, DateField::default().at(Duration::from_micros(now.as_micros())), out);
+        options.keep_alive = false;
+        options.is_http_10 = true;
+        response.write(&options, DateField::default().at(Duration::from_micros(now.as_micros())), out);
         true
     }
 }
 
-fn route(head: &Head<'_>, body: &[u8], backend: &mut impl Backend) -> Result<Response, Response> {
+fn route(head: &Head<'_>, body: &[u8], backend: &mut impl SupervisorBackend) -> Result<Response, Response> {
     let ok = Response::json(&json!({ "status": "ok" }));
     match head.path {
         _ if head.method == "POST" => backend.report(body).map(|()| ok).map_err(|cause| Response::refusal(400, cause)),
         _ if !matches!(head.method, "GET" | "HEAD") => {
-            Err(Response::refusal(405, "send reports with POST").with("Allow", "GET, HEAD, POST"))
+            Err(Response::refusal(405, "send reports with POST").with_header("Allow", "GET, HEAD, POST"))
         }
         "/" => Ok(dashboard("")),
         "/health" => Ok(ok),

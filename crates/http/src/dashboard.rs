@@ -1,35 +1,36 @@
-//! The routes of the dashboard. A worker knows only its master, so it sends viewers there.
+//! The dashboard's routes. A worker has no view of the cluster, so it redirects to its master.
 
 use mutirao_wire::{ErrorCode, Role};
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, respond};
-use super::{Need, Response, documents};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, RouteAction, respond};
+use super::{PendingAction, Response, documents};
 
-/// The page. Somebody who opens a busy node wants to see that node, so it only links to the `better` one.
-pub(super) fn page(context: &Context<'_>, better: Option<&str>) -> Handled {
-    on_master(context)?;
-    // Addresses have no characters that mean something in HTML.
+/// Serves the dashboard page. A user who opens a busy node wants to see that node, so the page only links to the less
+/// busy one (`better`).
+pub(super) fn page(context: &RequestContext<'_>, better: Option<&str>) -> HandlerResult {
+    require_master(context)?;
+    // No escaping is needed, because addresses cannot contain HTML special characters.
     let notice = better.map(|url| format!(r#"This node is busy. <a href="{url}/">{url}</a> has less to do."#));
     respond(documents::dashboard(&notice.unwrap_or_default()))
 }
 
-pub(super) fn state(context: &mut Context<'_>) -> Handled {
-    on_master(context).map(|()| Action::Wait(Need::Board { streams: false }, Form::Line))
+pub(super) fn state(context: &mut RequestContext<'_>) -> HandlerResult {
+    require_master(context).map(|()| RouteAction::Wait(PendingAction::Dashboard { streams: false }, AnswerFormat::Line))
 }
 
-pub(super) fn stream(context: &mut Context<'_>) -> Handled {
-    on_master(context).map(|()| Action::Wait(Need::Board { streams: true }, Form::Line))
+pub(super) fn stream(context: &mut RequestContext<'_>) -> HandlerResult {
+    require_master(context).map(|()| RouteAction::Wait(PendingAction::Dashboard { streams: true }, AnswerFormat::Line))
 }
 
-pub(super) fn attendance(_: &mut Context<'_>) -> Handled {
-    Ok(Action::Wait(Need::Attendance, Form::Line))
+pub(super) fn presence(_: &mut RequestContext<'_>) -> HandlerResult {
+    Ok(RouteAction::Wait(PendingAction::Presence, AnswerFormat::Line))
 }
 
-fn on_master(context: &Context<'_>) -> Result<(), Response> {
+fn require_master(context: &RequestContext<'_>) -> Result<(), Response> {
     if context.view.node.config().role == Role::Master {
         return Ok(());
     }
-    let alone = || Response::error(ErrorCode::NotAMaster, "this worker has no master now, so it knows no cluster");
-    Err(context.to_master(&context.view.node.master_address().ok_or_else(alone)?, context.head.path))
+    let no_master = || Response::error(ErrorCode::NotAMaster, "this worker has no master now, so it knows no cluster");
+    Err(context.redirect_to_master(&context.view.node.master_address().ok_or_else(no_master)?, context.head.path))
 }

@@ -1,8 +1,8 @@
-//! Documents that are built into the program. No path ever reaches the file system.
+//! Serves the static pages and assets embedded in the binary. Request paths never touch the file system.
 
 use std::sync::OnceLock;
 
-use super::context::{Context, Handled, respond};
+use super::context::{HandlerResult, RequestContext, respond};
 use super::response::{HTML, JSON};
 use super::{Response, openapi};
 
@@ -20,7 +20,7 @@ const ASSETS: &[(&str, &str)] = embed! {
     "timeline.css" "timeline.js" "timeline-bars.js" "timeline-canvas.js" "timeline-feed.js"
 };
 
-pub(super) fn serve(context: &mut Context<'_>) -> Handled {
+pub(super) fn serve(context: &mut RequestContext<'_>) -> HandlerResult {
     respond(match context.head.path {
         "/openapi.json" => Response::new(JSON, openapi(context.view.authority.is_protected())),
         "/docs" | "/redoc" => Response::new(HTML, include_bytes!("assets/docs.html")),

@@ -1,5 +1,5 @@
-//! The routes `/store`, `/files`, `/inputs`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
-//! event loop hands to a thread together with the connection.
+//! The routes `/store`, `/files`, `/inputs`, `/results` and `/backup`. They validate a request and turn it into a
+//! [`FileRequest`], which the event loop hands to a thread together with the connection.
 
 use std::time::Duration;
 
@@ -13,54 +13,55 @@ use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, JobView, Permission, Role, ServiceName, SetName};
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, invalid, respond};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, RouteAction, invalid, respond};
 use super::response::DateField;
-use super::{Caller, Delivery, Need, Response, View};
+use super::{HttpCaller, NodeView, PendingAction, Response, ResponseOptions};
 
-const ID: &str = "1 to 64 letters, digits, _ and -";
+const ID_FORM: &str = "1 to 64 letters, digits, _ and -";
 
-/// A request for stored files. Its names are valid, and its caller may make it.
-pub struct Transfer {
+/// A validated and authorised request for stored files.
+pub struct FileRequest {
     pub set: String,
     pub folder: String,
-    /// Empty if the request is about no single file.
+    /// The file name. Empty if the request is not about a single file.
     pub name: String,
-    pub operation: Operation,
-    /// Who makes the set, if this is the upload of an input and the caller's token has a subject.
+    pub operation: FileOperation,
+    /// The creator of the set, if this is an input upload and the caller's token has a subject.
     pub owner: Option<String>,
-    /// Whether a job may follow that needs the set, so that it must not be deleted now.
-    pub claims: bool,
-    pub(super) delivery: Delivery,
+    /// Whether the set must be protected from deletion, because a job that uses it may be about to arrive.
+    pub claims_set: bool,
+    pub(super) options: ResponseOptions,
 }
 
-pub enum Operation {
-    /// Send the whole state of the master. The names of the transfer are empty.
+pub enum FileOperation {
+    /// Send a backup of the master's whole state. The request's set, folder and name are empty.
     Backup,
-    /// Make the connection a link for objects. The names of the transfer are empty. The rights are those of the caller.
-    /// If it has shown a pass or a ticket in their place, the event loop has to check that.
+    /// Upgrade the connection to a link for transferring objects. The request's set, folder and name are empty.
+    /// `rights` are the caller's. If the caller presented a transfer token or a ticket instead, the event loop must
+    /// verify it.
     Link {
         rights: Rights,
-        pass: Option<String>,
+        token: Option<String>,
         ticket: Option<String>,
     },
     List,
-    /// List the first inputs by their paths.
+    /// List the paths of the job's inputs. The list may be truncated.
     ListInputs,
     Delete,
-    /// Keep the set even while no job uses it, or end that.
+    /// Set or release the hold that keeps the set while no job uses it.
     Hold(bool),
-    /// `range`: the two numbers of `Range: bytes=FIRST-LAST`.
+    /// Download a file. `range` holds the bounds from `Range: bytes=FIRST-LAST`.
     Get {
         range: (Option<u64>, Option<u64>),
         head_only: bool,
     },
-    /// Like `Get`, for the outputs of these jobs as one file.
+    /// Like `Get`, but downloads the outputs of `dependencies` as one file.
     GetOutputs {
         range: (Option<u64>, Option<u64>),
-        predecessors: Vec<Predecessor>,
+        dependencies: Vec<Predecessor>,
     },
-    /// The body belongs at byte `from` of a file with `total` bytes.
+    /// Upload the body at offset `from` of a file of `total` bytes.
     Put {
         body: Length,
         from: u64,
@@ -69,43 +70,43 @@ pub enum Operation {
     },
 }
 
-impl Transfer {
-    /// The bytes of the response. `wall`: the time since 1970.
+impl FileRequest {
+    /// Serialises the response. `wall` is the time since 1970.
     pub fn render(&self, mut response: Response, wall: Duration) -> Vec<u8> {
         let mut out = Vec::new();
-        response.write(&self.delivery, DateField::default().at(wall), &mut out);
+        response.write(&self.options, DateField::default().at(wall), &mut out);
         out
     }
 }
 
-/// Whether the body of a request is a file, which the session must not collect.
+/// Whether the request is a file upload, whose body the session must not buffer.
 pub(super) fn is_upload(head: &Head<'_>) -> bool {
     head.method == "PUT" && head.path.starts_with("/files/")
 }
 
-/// The folder that a node names. Clients name none.
+/// The folder in the `File-Folder` header, which only nodes send.
 fn folder<'a>(head: &Head<'a>) -> Option<&'a str> {
     head.field("file-folder")
 }
 
-/// Whether a request has a ticket that allows it. It then needs no token.
-pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View<'_>) -> bool {
+/// Whether the request is authorised by a ticket, in which case it needs no token.
+pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &HttpCaller, view: NodeView<'_>) -> bool {
     head.path.starts_with("/files/")
         && !matches!(head.method, "DELETE" | "POST")
         && caller.rights != Rights::Unencrypted
         && head.field("file-ticket").is_some_and(|ticket| {
             let folder = folder(head).unwrap_or(INPUTS);
-            let mut keys = view.authority.secret.iter().chain(view.passes);
-            // A delivery may take any time, so the ticket of a running attempt does not expire.
+            let mut keys = view.authority.secret.iter().chain(view.transfer_key);
+            // Uploading outputs may take arbitrarily long, so a running attempt's ticket does not expire.
             let runs = attempt_of(folder).is_some_and(|attempt| view.node.runs(&attempt));
-            let is_renewed = runs && view.passes.is_some_and(|key| key.admits(ticket, set, folder, false, 0));
+            let is_renewed = runs && view.transfer_key.is_some_and(|key| key.admits(ticket, set, folder, false, 0));
             is_renewed || keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
 }
 
-pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
-    let Context { head, caller, view, arguments: [set, _], .. } = *context;
-    let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID))?;
+pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
+    let RequestContext { head, caller, view, arguments: [set, _], .. } = *context;
+    let id = ServiceName::new(set).ok_or_else(|| invalid("set", set, ID_FORM))?;
     let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
@@ -116,19 +117,19 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     {
         return Err(forbidden("only the worker that runs a job can read its inherited variables").into());
     }
-    // These files are programs that workers run, so they need the permission that changes services.
-    let is_of_service = id.as_str().starts_with(OF_APP);
-    if is_of_service && !has_ticket(head, set, caller, view) {
+    // These files are programs that workers run, so they need the same permission as changing an app.
+    let is_app_set = id.as_str().starts_with(OF_APP);
+    if is_app_set && !has_ticket(head, set, caller, view) {
         caller.rights.require(Permission::Admin)?;
         caller.rights.require_method("shell", "run")?;
     }
-    if is_of_service && head.method == "DELETE" && view.node.app_inputs().any(|used| used == set) {
+    if is_app_set && head.method == "DELETE" && view.node.app_inputs().any(|used| used == set) {
         return Err(Response::error(ErrorCode::WrongState, format!("a service uses the set `{set}`; stop it first")));
     }
     if let Some(folder) = folder(head).filter(|_| head.method == "GET")
         && matches!(&*context.argument(1), AFTER_FILE | AFTER_VERSION_FILE)
     {
-        return of_predecessors(context, &id, folder);
+        return handle_dependencies(context, &id, folder);
     }
     if head.method == "DELETE" || (head.method == "PUT" && folder(head).is_none()) {
         if is_optional(set) {
@@ -142,30 +143,39 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     transfer(context, id.as_str(), folder(head).unwrap_or(INPUTS))
 }
 
-/// Gives the worker of an attempt, which has shown that it may use this folder, what the predecessors of its job have
-/// left.
-fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handled {
-    let View { node, now, .. } = context.view;
+/// Serves the outputs of a job's dependencies to the attempt's worker, which has already been authorised for this
+/// folder.
+fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str) -> HandlerResult {
+    let NodeView { node, now, .. } = context.view;
     let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");
     let job =
         attempt_of(folder).map(|it| it.job_id).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
     let job = job.ok_or_else(unknown)?;
     let (after, tag) = node.after_of(&job).zip(node.predecessors_tag(&job)).ok_or_else(unknown)?;
     if context.argument(1) == AFTER_VERSION_FILE {
-        // A worker must not reuse what it has got for a submitter with other rights, or for other patterns.
+        // Include the methods and patterns in the version, so that a worker does not reuse files fetched with other
+        // rights or patterns.
         let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
         let version = format!("{tag} {methods} {}", spelled("%", &[&after.take]).0);
         return respond(Response::new("text/plain", version.into_bytes()));
     }
-    let predecessors = predecessors_of(node, &job, now)?;
-    let operation = Operation::GetOutputs { range: range(context.head).unwrap_or_default(), predecessors };
+    let dependencies = dependencies_of(node, &job, now)?;
+    let operation = FileOperation::GetOutputs { range: range(context.head).unwrap_or_default(), dependencies };
     let [set, folder, name] = [set.as_str(), folder, AFTER_FILE].map(str::to_owned);
-    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
-    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
+    let transfer = FileRequest {
+        set,
+        folder,
+        name,
+        operation,
+        owner: None,
+        claims_set: false,
+        options: ResponseOptions::default(),
+    };
+    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
 }
 
-/// The set of a job and its state, if a caller with these rights may see its files.
-fn set_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, JobView), ErrorAnswer> {
+/// Returns a job's file set and state, if the caller may see its files.
+fn job_file_set(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, JobView), ErrorAnswer> {
     let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
     let job_id = JobId::new(job).ok_or_else(unknown)?;
     if rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name())) {
@@ -177,16 +187,16 @@ fn set_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(
     Ok((set.to_string(), job))
 }
 
-/// The set and the folder with the outputs of a job, if a caller with these rights may have them now.
+/// Returns the file set and folder of a job's outputs. Fails if the caller may not read them, or the job has not ended.
 pub fn outputs_of(
     node: CoreView<'_>,
     rights: &Rights,
     job_id: &str,
     now: Time,
 ) -> Result<(String, String), ErrorAnswer> {
-    let (set, job) = set_of(node, rights, job_id, now)?;
+    let (set, job) = job_file_set(node, rights, job_id, now)?;
     if !job.status.is_ended() {
-        // The client may have been told of the end before this master restarted.
+        // The client may have learned that the job ended before this master restarted.
         if node.has_unconfirmed_end(&job.job_id, now) {
             let detail = format!("the end of job {job_id} is being copied to another master; try again");
             return Err(ErrorAnswer::new("", ErrorCode::Busy, detail));
@@ -200,51 +210,59 @@ pub fn outputs_of(
     Ok((set, folder_of(&job)))
 }
 
-/// The predecessors of a job, unless its submitter may not read the outputs of one of them.
-pub fn predecessors_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
-    let predecessors = node.predecessors(job, now);
+/// The dependencies of a job. Fails if its submitter may not read the outputs of one of them.
+pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
+    let dependencies = node.predecessors(job, now);
     if node.lacks_predecessors(job)
-        || predecessors.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
+        || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
     {
         let detail = "its predecessors have changed while it was starting; retry the job";
         return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
     }
     let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
     if let Some(patterns) = node.after_of(job).and_then(|after| after.methods.as_ref())
-        && let Some(method) = predecessors.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
+        && let Some(method) = dependencies.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
     {
         return Err(forbidden(format!("the submitter of this job may not read the outputs of `{method}`")));
     }
-    Ok(predecessors)
+    Ok(dependencies)
 }
 
-pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
+pub(super) fn handle_results(context: &mut RequestContext<'_>) -> HandlerResult {
     let (set, folder) = outputs_of(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
     transfer(context, &set, &folder)
 }
 
-pub(super) fn inputs_of_job(context: &mut Context<'_>) -> Handled {
-    let (set, _) = set_of(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
+pub(super) fn handle_inputs(context: &mut RequestContext<'_>) -> HandlerResult {
+    let (set, _) = job_file_set(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
     let [folder, name] = [INPUTS, ""].map(str::to_owned);
-    let operation = Operation::ListInputs;
-    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
-    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
+    let operation = FileOperation::ListInputs;
+    let transfer = FileRequest {
+        set,
+        folder,
+        name,
+        operation,
+        owner: None,
+        claims_set: false,
+        options: ResponseOptions::default(),
+    };
+    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
 }
 
-pub(super) fn backup(context: &mut Context<'_>) -> Handled {
+pub(super) fn backup(context: &mut RequestContext<'_>) -> HandlerResult {
     if context.view.node.config().role != Role::Master {
         return Err(Response::error(ErrorCode::NotAMaster, "a worker stores nothing to save; ask its master"));
     }
     if context.head.method == "HEAD" {
-        return Err(Response::refusal(405, "`/backup` allows only GET").with("Allow", "GET"));
+        return Err(Response::refusal(405, "`/backup` allows only GET").with_header("Allow", "GET"));
     }
-    without_names(Operation::Backup)
+    unscoped_request(FileOperation::Backup)
 }
 
-pub(super) fn link(context: &mut Context<'_>) -> Handled {
-    let Context { head, caller, view, .. } = *context;
-    let [pass, ticket] = ["file-pass", "file-ticket"].map(|name| head.field(name).map(str::to_owned));
-    let has_other_right = pass.is_some() || ticket.is_some() || caller.rights.user().is_some();
+pub(super) fn link(context: &mut RequestContext<'_>) -> HandlerResult {
+    let RequestContext { head, caller, view, .. } = *context;
+    let [token, ticket] = ["file-pass", "file-ticket"].map(|name| head.field(name).map(str::to_owned));
+    let has_other_right = token.is_some() || ticket.is_some() || caller.rights.user().is_some();
     if caller.rights == Rights::Unencrypted || !(has_other_right || caller.rights.has(Permission::Submit)) {
         caller.rights.require(Permission::Read)?;
     }
@@ -254,49 +272,60 @@ pub(super) fn link(context: &mut Context<'_>) -> Handled {
     if head.method == "HEAD" || !head.list("upgrade").any(|protocol| protocol == "mutirao-files") {
         return Err(invalid("Upgrade", head.field("upgrade").unwrap_or_default(), "mutirao-files"));
     }
-    without_names(Operation::Link { rights: caller.rights.clone(), pass, ticket })
+    unscoped_request(FileOperation::Link { rights: caller.rights.clone(), token, ticket })
 }
 
-fn without_names(operation: Operation) -> Handled {
+fn unscoped_request(operation: FileOperation) -> HandlerResult {
     let [set, folder, name] = Default::default();
-    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
-    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
+    let transfer = FileRequest {
+        set,
+        folder,
+        name,
+        operation,
+        owner: None,
+        claims_set: false,
+        options: ResponseOptions::default(),
+    };
+    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
 }
 
-fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
+fn transfer(context: &RequestContext<'_>, set: &str, folder: &str) -> HandlerResult {
     let head = context.head;
     let name = context.argument(1).into_owned();
     if context.view.node.config().role != Role::Master {
         return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
     }
-    ServiceName::new(folder).ok_or_else(|| invalid("File-Folder", folder, ID))?;
+    ServiceName::new(folder).ok_or_else(|| invalid("File-Folder", folder, ID_FORM))?;
     let operation = match head.method {
-        "DELETE" => Operation::Delete,
-        "POST" => Operation::Hold(context.read("hold", "true or false", |text| text.parse().ok())?.unwrap_or(true)),
-        _ if name.is_empty() => Operation::List,
+        "DELETE" => FileOperation::Delete,
+        "POST" => FileOperation::Hold(
+            context.parse_parameter("hold", "true or false", |text| text.parse().ok())?.unwrap_or(true),
+        ),
+        _ if name.is_empty() => FileOperation::List,
         _ if !is_file_name(&name) => return Err(invalid("name", &name, FILE_NAME)),
         "PUT" => put(head)?,
-        method => Operation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
+        method => FileOperation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
     };
     let owner = context.caller.rights.owner().filter(|_| head.method == "PUT" && folder == INPUTS).map(str::to_owned);
-    // A master lists a folder to learn which files it need not copy.
-    let claims = match operation {
-        Operation::List => self::folder(head).is_some(),
-        _ => matches!(operation, Operation::Put { .. } | Operation::Hold(true)),
+    // A master lists a folder before replicating to it, to skip the files that are already there.
+    let claims_set = match operation {
+        FileOperation::List => self::folder(head).is_some(),
+        _ => matches!(operation, FileOperation::Put { .. } | FileOperation::Hold(true)),
     };
-    let transfer = Transfer {
+    let transfer = FileRequest {
         set: set.into(),
         folder: folder.into(),
         name,
         operation,
         owner,
-        claims,
-        delivery: Delivery::default(),
+        claims_set,
+        options: ResponseOptions::default(),
     };
-    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
+    Ok(RouteAction::Wait(PendingAction::Transfer(Box::new(transfer)), AnswerFormat::Done))
 }
 
-/// A single range. A server may ignore others, and must ignore one whose condition it cannot check.
+/// Parses a single byte range. HTTP lets a server ignore other forms, and requires it to ignore a range whose
+/// `If-Range` it cannot check.
 fn range(head: &Head<'_>) -> Option<(Option<u64>, Option<u64>)> {
     let range = head.field("range").filter(|_| head.field("if-range").is_none())?;
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
@@ -304,7 +333,7 @@ fn range(head: &Head<'_>) -> Option<(Option<u64>, Option<u64>)> {
     number(first).zip(number(last))
 }
 
-fn put(head: &Head<'_>) -> Result<Operation, Response> {
+fn put(head: &Head<'_>) -> Result<FileOperation, Response> {
     let length = if let Length::Fixed(length) = head.length { Some(length) } else { None };
     let part = |text: &str| {
         let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
@@ -319,5 +348,5 @@ fn put(head: &Head<'_>) -> Result<Operation, Response> {
         Some(text) => part(text).ok_or_else(|| invalid("Content-Range", text, expected))?,
         None => (0, length),
     };
-    Ok(Operation::Put { body: head.length, from, total, expects_continue: head.expects_continue })
+    Ok(FileOperation::Put { body: head.length, from, total, expects_continue: head.expects_continue })
 }

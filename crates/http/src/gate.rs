@@ -1,6 +1,6 @@
-//! Decides who may use the own routes of a proxy, whose port may be public.
+//! Access control for a proxy's own routes, whose port may be public.
 //!
-//! With a secret, every caller needs a token. Without one, only direct callers on this machine get in.
+//! With a secret, every caller needs a token. Without one, only direct connections from this machine are allowed.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use mutirao_auth::{Authority, Revocations, Secret, unauthorized};
 use mutirao_http_framing::Head;
 use mutirao_wire::Permission;
 
-use super::response::{DateField, Delivery};
-use super::tokens::{refuse, token_of};
-use super::{Response, Sites};
+use super::response::{DateField, ResponseOptions};
+use super::tokens::{parse_authorization, refuse};
+use super::{AllowedSites, Response};
 
-/// The beginnings of field names that show that the caller only passes the request on.
-const FORWARDING: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];
+/// Prefixes of the header names that show that a request was forwarded by another proxy.
+const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];
 
-pub struct Gate(Authority);
+pub struct ProxyGate(Authority);
 
-impl Gate {
-    pub fn new(secret: Option<Secret>) -> Gate {
-        Gate(Authority { secret, has_token: false, revoked: Revocations::default() })
+impl ProxyGate {
+    pub fn new(secret: Option<Secret>) -> ProxyGate {
+        ProxyGate(Authority { secret, has_token: false, revoked: Revocations::default() })
     }
 
     /// Whether callers need a token.
@@ -28,16 +28,17 @@ impl Gate {
         self.0.is_protected()
     }
 
-    /// Checks a request. The refusal says how to get access. `wall`: the time since 1970.
+    /// Authorises a request. The error explains how to get access. `wall` is the time since 1970.
     pub fn admit(&self, head: &Head<'_>, peer: IpAddr, needs: Permission, wall: Duration) -> Result<(), Response> {
-        let foreign = |_| Response::refusal(403, "pages of other sites may not use this proxy's routes; open /proxy/");
-        Sites::default().check_origin(head).map_err(foreign)?;
+        let cross_site =
+            |_| Response::refusal(403, "pages of other sites may not use this proxy's routes; open /proxy/");
+        AllowedSites::default().check_origin(head).map_err(cross_site)?;
         if !self.is_protected() {
             return admit_local(head, peer);
         }
         let missing =
             || unauthorized("this proxy is protected; send a token from `node admin token` as a bearer token");
-        let token = head.field("authorization").and_then(token_of).ok_or_else(missing);
+        let token = head.field("authorization").and_then(parse_authorization).ok_or_else(missing);
         token.and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs)).map_err(|it| refuse(head, it))
     }
 }
@@ -46,9 +47,9 @@ fn admit_local(head: &Head<'_>, peer: IpAddr) -> Result<(), Response> {
     let mut names = head.fields.iter().map(|field| field.name.to_ascii_lowercase());
     let cause = if !peer.to_canonical().is_loopback() {
         "does not come from a loopback address"
-    } else if names.any(|name| FORWARDING.iter().any(|start| name.starts_with(start))) {
+    } else if names.any(|name| FORWARDING_HEADERS.iter().any(|start| name.starts_with(start))) {
         "has passed another proxy"
-    } else if Sites::default().check_host(head).is_err() {
+    } else if AllowedSites::default().check_host(head).is_err() {
         "names another host than localhost or an IP address"
     } else {
         return Ok(());
@@ -57,11 +58,11 @@ fn admit_local(head: &Head<'_>, peer: IpAddr) -> Result<(), Response> {
     Err(Response::refusal(403, format!("this request {cause}; {advice}")))
 }
 
-/// Appends the response to a request, as the last one of its connection.
+/// Appends a response with `Connection: close`.
 pub fn write_last(mut response: Response, head: &Head<'_>, wall: Duration, out: &mut Vec<u8>) {
-    let mut delivery = Delivery::of(head);
-    delivery.keep_alive = false;
-    response.write(&delivery, DateField::default().at(wall), out);
+    let mut options = ResponseOptions::from_request(head);
+    options.keep_alive = false;
+    response.write(&options, DateField::default().at(wall), out);
 }
 
 #[cfg(test)]
@@ -74,7 +75,7 @@ mod tests {
         let mut space = field_space();
         let head = Head::parse(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", &mut space).unwrap().unwrap();
         let admits =
-            |ip: &str| Gate::new(None).admit(&head, ip.parse().unwrap(), Permission::Read, Duration::ZERO).is_ok();
+            |ip: &str| ProxyGate::new(None).admit(&head, ip.parse().unwrap(), Permission::Read, Duration::ZERO).is_ok();
         assert_eq!(["::1", "::ffff:127.0.0.1", "192.0.2.1", "2001:db8::1"].map(admits), [true, true, false, false]);
     }
 }

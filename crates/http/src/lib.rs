@@ -1,7 +1,8 @@
 //! HTTP/1.1 without I/O: the API of a node, on top of `http-framing`. `docs/http.md` describes it for users.
 //!
-//! The event loop keeps one `Api` and a `Session` for each connection. It passes bytes and a view of the node in, and
-//! gets response bytes or a request for the core out. Errors are responses; after a framing error the connection ends.
+//! The event loop keeps one `Api` and a `HttpSession` for each connection. It passes bytes and a view of the node in,
+//! and gets response bytes or a request for the core out. Errors are responses; after a framing error the connection
+//! ends.
 //!
 //! ```text
 //!   session     one connection: a request at a time, its caller, event streams
@@ -9,27 +10,28 @@
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
 //!   tasks, rpc, status, redirect, tokens, values, files, dashboard, documents  the handlers
-//!   roll_call   lists the nodes of the whole cluster;  upward: what a worker passes on to its master
+//!   cluster_nodes  lists the nodes of the whole cluster;  forwarding: the requests that a worker forwards to its master
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node class supervisor`
-//!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
-//!   gate        who may use the routes of `node proxy`
+//!   servers     other HTTP servers that have registered here;  proxies: the proxies that poll for them
+//!   gate        access control for the routes of `node proxy`
 //! ```
 
 mod answers;
 mod browsers;
 pub mod class;
+mod cluster_nodes;
 mod context;
 mod dashboard;
 mod documents;
 mod files;
-mod followers;
+mod forwarding;
 pub mod gate;
 mod openapi;
 mod probe;
+mod proxies;
 mod redirect;
 mod response;
-mod roll_call;
 mod routes;
 mod rpc;
 mod servers;
@@ -37,52 +39,51 @@ mod session;
 mod status;
 mod tasks;
 mod tokens;
-mod upward;
 mod values;
 
 use std::time::Duration;
 
-pub use browsers::Sites;
+pub use browsers::AllowedSites;
+pub use cluster_nodes::NodeListing;
 pub(crate) use documents::dashboard;
 pub use documents::{asset, proxy_page};
-pub use files::{Operation, Transfer, outputs_of, predecessors_of};
+pub use files::{FileOperation, FileRequest, dependencies_of, outputs_of};
+pub use forwarding::ForwardedRequest;
 use mutirao_auth::Authority;
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
-pub use response::{Delivery, JSON, Response, reason};
-pub use roll_call::RollCall;
-pub(crate) use servers::Servers;
-pub use servers::{Polled, Registration};
-pub use session::{Caller, Need, Session};
+pub use response::{JSON, Response, ResponseOptions, reason};
+pub(crate) use servers::ServerRegistry;
+pub use servers::{PollResult, ServerRegistration};
+pub use session::{HttpCaller, HttpSession, PendingAction};
 pub use tasks::MAX_RELAYED_WAIT;
-pub use upward::Upward;
 
-/// What all HTTP connections of a node share.
+/// The state shared by all HTTP connections of a node.
 #[derive(Default)]
 pub struct Api {
-    sites: Sites,
-    pub servers: Servers,
-    pub followers: followers::Followers,
+    sites: AllowedSites,
+    pub servers: ServerRegistry,
+    pub proxies: proxies::ProxyRegistry,
     date: response::DateField,
-    health: status::Health,
+    health: status::CachedHealth,
     probe: probe::ProbeCache,
-    totals: status::Totals,
-    uploads: values::Uploads,
+    totals: status::ResponseTotals,
+    uploads: values::UploadCounter,
 }
 
 impl Api {
-    pub fn new(sites: Sites) -> Api {
+    pub fn new(sites: AllowedSites) -> Api {
         Api { sites, ..Api::default() }
     }
 }
 
-/// The node at the moment of a request or a response.
+/// A view of the node at the time of a request or response.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct NodeView<'a> {
     pub node: CoreView<'a>,
     pub authority: &'a Authority,
-    /// The key of the tickets that this master has given to workers.
-    pub passes: Option<&'a mutirao_auth::Secret>,
+    /// The key that signs the transfer tokens which this master gives to workers.
+    pub transfer_key: Option<&'a mutirao_auth::Secret>,
     pub now: Time,
     /// The time since 1970.
     pub wall: Duration,

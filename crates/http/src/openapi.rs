@@ -1,5 +1,5 @@
-//! The OpenAPI 3.1 document. It follows from the table of routes, the declarations of the tasks, and
-//! `openapi/notes.toml`. A new task needs no note; a new route does. `.ci/openapi` compares the document with a node.
+//! Generates the OpenAPI 3.1 document from the route table, the task declarations and `openapi/notes.toml`. A new route
+//! needs an entry in that file; a new task does not. `.ci/openapi` checks the document against a running node.
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::schema::{Form, TaskSchema, any_of, http_tasks};
@@ -8,60 +8,60 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::response::{BYTES, JSON};
-use super::routes::{ROUTES, Route};
+use super::routes::{HttpRoute, ROUTES};
 
-/// The route that becomes one path for each task.
+/// The route that is expanded into one path per task.
 const TASK_PATH: &str = "/tasks/{task}";
 
 #[derive(Deserialize)]
-struct Notes {
+struct OpenApiNotes {
     about: String,
     tags: Value,
     errors: SortedMap<String, String>,
     parameters: Value,
-    tasks: SortedMap<String, Note>,
-    routes: SortedMap<String, Note>,
+    tasks: SortedMap<String, OperationNote>,
+    routes: SortedMap<String, OperationNote>,
     shapes: Map<String, Value>,
 }
 
-/// What is known about a route or a task.
+/// The hand-written documentation of a route or task.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Note {
+struct OperationNote {
     tag: Option<String>,
     about: String,
     summary: Option<String>,
-    /// The summary of a task with POST, if that is another one.
+    /// The summary for the task's POST operation, if it differs.
     change: Option<String>,
     /// The task that a route sends, and the fields that the route sets itself.
     task: Option<String>,
     without: Vec<String>,
-    /// Names from the table `parameters`.
+    /// The query parameters, as keys of the `parameters` table.
     query: Vec<String>,
     /// The JSON schema of the body.
     body: Option<Value>,
-    /// A body for the first form of a task.
+    /// An example body for the task's first request form.
     example: Option<Value>,
     /// The response with status 200: its [`shape`] as JSON, and its other media types.
     answer: Option<Value>,
     media: Vec<String>,
-    /// The protocol to which the connection changes. The response then has the status 101 instead.
+    /// The protocol to which the connection is upgraded. If set, the success status is 101 rather than 200.
     upgrade: Option<String>,
     redirects: bool,
-    /// Statuses beyond those that every route has.
+    /// Error statuses in addition to those common to all routes.
     errors: Vec<u16>,
-    /// Further responses, in the notation of OpenAPI.
+    /// Additional responses, as raw OpenAPI objects.
     responses: Map<String, Value>,
 }
 
-/// The document. `protected`: the node asks for tokens.
+/// Builds the OpenAPI document. `protected` says whether the node requires tokens.
 pub(super) fn document(protected: bool) -> Value {
-    let notes: Notes = toml::from_str(include_str!("openapi/notes.toml")).expect("a test reads the notes");
-    let mut builder = Builder { notes: &notes, protected, paths: json!({}), components: json!({}) };
+    let notes: OpenApiNotes = toml::from_str(include_str!("openapi/notes.toml")).expect("a test reads the notes");
+    let mut builder = OpenApiBuilder { notes: &notes, protected, paths: json!({}), components: json!({}) };
     for route in ROUTES {
         if route.path == TASK_PATH {
             for task in http_tasks().iter() {
-                builder.task(route, task, &Note::default());
+                builder.task(route, task, &OperationNote::default());
             }
         } else if let Some(note) = notes.routes.get(&format!("{} {}", route.method, route.path)) {
             match http_tasks().iter().find(|task| Some(task.name) == note.task.as_deref()) {
@@ -70,7 +70,7 @@ pub(super) fn document(protected: bool) -> Value {
             }
         }
     }
-    let Builder { paths, mut components, .. } = builder;
+    let OpenApiBuilder { paths, mut components, .. } = builder;
     for (name, short) in &notes.shapes {
         components["schemas"][name] = shape(short);
     }
@@ -84,39 +84,41 @@ pub(super) fn document(protected: bool) -> Value {
     json!({"openapi": "3.1.0", "info": info, "tags": notes.tags, "paths": paths, "components": components})
 }
 
-struct Builder<'a> {
-    notes: &'a Notes,
+struct OpenApiBuilder<'a> {
+    notes: &'a OpenApiNotes,
     protected: bool,
     paths: Value,
     components: Value,
 }
 
-impl Builder<'_> {
-    /// Adds a route that sends a task, unless its method allows no request of the task. `own`: the note of the route.
-    fn task(&mut self, route: &Route, task: &TaskSchema, own: &Note) {
+impl OpenApiBuilder<'_> {
+    /// Adds the operation for a route that sends `task`, unless the route's HTTP method allows none of the task's
+    /// requests.
+    fn task(&mut self, route: &HttpRoute, task: &TaskSchema, route_note: &OperationNote) {
         let is_get = route.method == "GET";
         let is_general = route.path == TASK_PATH;
         let shows_usage = is_get && is_general;
         let mut requests = task.requests.clone();
         requests.retain(|(_, needs)| !is_get || matches!(needs, Permission::Public | Permission::Read));
         requests.retain(|(form, _)| shows_usage || !form.fields.is_empty() || JobTask::parse(task.name).is_none());
-        // The form of SUBMIT with options includes the one without, which would let invalid options pass.
+        // Drop the form of SUBMIT without options. The other form covers it, and it would let invalid options validate.
         requests.retain(|(form, _)| task.name != "SUBMIT" || form.fields.is_empty() || form.get("BATCH").is_some());
         if requests.is_empty() {
             return;
         }
-        // The first form is the one that people try first.
+        // Put the form that users are most likely to try first.
         requests.order_by_key(|(_, needs)| *needs == Permission::Admin);
         for (form, _) in &mut requests {
-            // Only a line connection carries the output of jobs.
-            form.fields.retain(|it| !matches!(it.key, "OUTPUT" | "BASE64") && !own.without.contains(&it.key.into()));
+            // Job output can only be streamed over the line protocol.
+            form.fields
+                .retain(|it| !matches!(it.key, "OUTPUT" | "BASE64") && !route_note.without.contains(&it.key.into()));
         }
 
         let mut note = self.notes.tasks.get(task.name).cloned().unwrap_or_default();
         let fallback = if note.change.is_some() { "Show how to use" } else { "Send" };
         let summary = note.change.take().filter(|_| !is_get).or(note.summary);
         note.summary = is_general.then(|| summary.unwrap_or_else(|| format!("{fallback} {}", task.name)));
-        note.query.clone_from(&own.query);
+        note.query.clone_from(&route_note.query);
         if super::tasks::RELAYED.contains(&task.name) {
             note.query.push("at".to_owned());
             note.errors.push(502);
@@ -153,13 +155,13 @@ impl Builder<'_> {
         }
     }
 
-    /// Adds the schema of an answer to the components, and refers to it.
+    /// Adds an answer's schema to the components, and returns a reference to it.
     fn answer(&mut self, form: &Form) -> Value {
         self.components["schemas"][form.title] = form.json();
         reference("schemas", form.title)
     }
 
-    /// Gives a field without a description that of the parameter with its name.
+    /// If a field has no description, uses that of the parameter with the same name.
     fn describe(&self, key: &str, schema: &mut Value) {
         let known = self.notes.parameters[key.to_ascii_lowercase()].get("description");
         if let (None, Some(description)) = (schema.get("description"), known) {
@@ -167,7 +169,7 @@ impl Builder<'_> {
         }
     }
 
-    /// The schema of a body that is one of these requests.
+    /// The schema of a request body that matches any of `requests`.
     fn body(&self, task: &str, requests: &[(Form, Permission)], mut example: Option<Value>) -> Value {
         let schemas = requests.iter().map(|(form, needs)| {
             let mut schema = form.request_json();
@@ -188,10 +190,10 @@ impl Builder<'_> {
                 schema["x-permission"] = needs.as_str().into();
             }
             if is_bare && matches!(task, "CALL" | "REDIRECT") {
-                // Any other field makes it another message.
+                // Any other field would turn the request into a different message.
                 schema["additionalProperties"] = false.into();
             } else if is_bare && requests.len() > 1 {
-                // Otherwise every invalid request of another form would fit this one.
+                // Exclude the other forms' required fields, or any invalid request of those forms would match this one.
                 let others = requests.iter().flat_map(|(form, _)| &form.fields).filter(|it| it.required);
                 let keys: SortedSet<_> = others.map(|it| it.key).filter(|key| form.get(key).is_none()).collect();
                 // For `VALUE`, `null` does not mean that it is absent.
@@ -203,18 +205,19 @@ impl Builder<'_> {
         any_of(schemas.collect())
     }
 
-    /// Adds an operation. `needs`: the permissions of its forms. `parameters`: those that the note does not name.
+    /// Adds an operation. `needs` holds the permissions of its request forms, and `parameters` any parameters not
+    /// listed in the note.
     fn operation(
         &mut self,
-        route: &Route,
+        route: &HttpRoute,
         path: &str,
-        note: &Note,
+        note: &OperationNote,
         needs: SortedSet<Permission>,
         mut parameters: Vec<Value>,
     ) -> &mut Value {
         let in_path = path.split('/').filter_map(|part| Some((part.strip_prefix('{')?.strip_suffix('}')?, "path")));
         let named = in_path.chain(note.query.iter().map(|name| (name.as_str(), "query")));
-        parameters.extend(named.map(|(name, place)| parameter(name, place, self.notes.parameters[name].clone())));
+        parameters.extend(named.map(|(name, location)| parameter(name, location, self.notes.parameters[name].clone())));
         let method = route.method.to_ascii_lowercase();
         let words: Vec<_> = path.split(['/', '{', '}', '.']).filter(|word| !word.is_empty()).collect();
         let needs: Vec<_> = needs.into_iter().map(Permission::as_str).collect();
@@ -232,7 +235,7 @@ impl Builder<'_> {
             "responses": self.responses(note),
         });
         if let Some(schema) = &note.body {
-            // No body counts as an empty object.
+            // A missing body is treated as an empty object.
             let forms = schema["anyOf"].as_array().map_or(std::slice::from_ref(schema), Vec::as_slice);
             let required = forms.iter().all(|form| form["required"].get(0).is_some());
             let media = if schema["format"] == "binary" { BYTES } else { JSON };
@@ -246,7 +249,7 @@ impl Builder<'_> {
         &mut self.paths[path][&method]
     }
 
-    fn responses(&self, note: &Note) -> Map<String, Value> {
+    fn responses(&self, note: &OperationNote) -> Map<String, Value> {
         let common = [400, 403, 503].into_iter().chain(self.protected.then_some(401));
         let errors = common.chain(note.body.is_some().then_some(413)).chain(note.errors.iter().copied());
         let mut all: Map<_, _> = errors.map(|status| (status.to_string(), reference("responses", status))).collect();
@@ -278,20 +281,20 @@ fn with_location(mut response: Value) -> Value {
     response
 }
 
-fn parameter(name: &str, place: &str, mut schema: Value) -> Value {
-    let mut parameter = json!({"name": name, "in": place, "required": place == "path"});
+fn parameter(name: &str, location: &str, mut schema: Value) -> Value {
+    let mut parameter = json!({"name": name, "in": location, "required": location == "path"});
     if let Some(description) = schema.as_object_mut().and_then(|schema| schema.remove("description")) {
         parameter["description"] = description;
     }
-    if place == "path" {
+    if location == "path" {
         parameter["example"] = schema["examples"][0].clone();
     }
     parameter["schema"] = schema;
     parameter
 }
 
-/// The JSON schema for a short notation: types such as `string|null` or `any`, a name from the table `shapes`,
-/// `[item]`, or an object. There, `key?` may be absent and `*` stands for all keys.
+/// Expands the shorthand notation into a JSON schema. It accepts types such as `string|null` or `any`, a name from the
+/// `shapes` table, `[item]`, or an object, in which `key?` is optional and `*` matches any key.
 fn shape(short: &Value) -> Value {
     match short {
         Value::String(name) if name == "any" => json!({}),
@@ -317,7 +320,7 @@ mod tests {
     #[test]
     fn every_route_and_every_task_is_described() {
         let paths = &document(false)["paths"];
-        for Route { method, path, .. } in ROUTES.iter().filter(|route| route.path != TASK_PATH) {
+        for HttpRoute { method, path, .. } in ROUTES.iter().filter(|route| route.path != TASK_PATH) {
             let responses = &paths[path][method.to_lowercase()]["responses"];
             let has_content = responses["200"]["content"].as_object().is_some_and(|it| !it.is_empty());
             assert!(has_content || responses["101"].is_object(), "describe {method} {path} in openapi/notes.toml");

@@ -1,18 +1,18 @@
-//! A cache for the last response to `/health`. Load balancers send the same bytes again and again.
+//! Caches the last response to `/health`, because load balancers repeat the identical request.
 
 use std::time::Duration;
 
 use mutirao_auth::Rights;
 use mutirao_wire::time::Time;
 
-use super::Caller;
+use super::HttpCaller;
 
 const LIFETIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct ProbeCache {
     request: Vec<u8>,
-    /// What the response depends on besides the request: the rights of the connection, and whether it is encrypted.
+    /// The rest of the cache key: the connection's rights, and whether it is encrypted.
     caller: Option<(Rights, bool)>,
     response: Vec<u8>,
     until: Time,
@@ -20,14 +20,14 @@ pub(super) struct ProbeCache {
 
 impl ProbeCache {
     #[inline]
-    pub(super) fn response_to(&self, request: &[u8], caller: &Caller, now: Time) -> Option<&[u8]> {
+    pub(super) fn response_to(&self, request: &[u8], caller: &HttpCaller, now: Time) -> Option<&[u8]> {
         let (rights, encrypted) = self.caller.as_ref().filter(|_| now < self.until)?;
         let is_same = *rights == caller.basic_rights && *encrypted == caller.encrypted && request == self.request;
         is_same.then_some(&self.response)
     }
 
-    /// Requests with a token are not kept, because they must not be compared in variable time.
-    pub(super) fn keep(&mut self, request: &[u8], response: &[u8], caller: &Caller, now: Time) {
+    /// Caches a response, unless the request has a token: the cache lookup is not constant-time.
+    pub(super) fn store(&mut self, request: &[u8], response: &[u8], caller: &HttpCaller, now: Time) {
         if caller.credential.is_none() {
             request.clone_into(&mut self.request);
             response.clone_into(&mut self.response);
@@ -44,11 +44,11 @@ mod tests {
     #[test]
     fn only_the_same_request_of_an_equal_caller_is_answered_and_only_briefly() {
         let caller =
-            |encrypted, rights| Caller::new([127, 0, 0, 1].into(), ([127, 0, 0, 1], 1).into(), encrypted, rights);
+            |encrypted, rights| HttpCaller::new([127, 0, 0, 1].into(), ([127, 0, 0, 1], 1).into(), encrypted, rights);
         let mut cache = ProbeCache::default();
         let first = caller(true, Rights::Anonymous);
         let now = Time::ZERO;
-        cache.keep(b"a", b"b", &first, now);
+        cache.store(b"a", b"b", &first, now);
         assert_eq!(cache.response_to(b"a", &first, now), Some(&b"b"[..]));
         assert_eq!(cache.response_to(b"aa", &first, now), None);
         assert_eq!(cache.response_to(b"a", &first, now + LIFETIME), None);

@@ -4,15 +4,17 @@ use mutirao_wire::{MAX_HOPS, Score};
 use serde_json::json;
 
 use super::Response;
-use super::context::{Context, Handled, Target, respond};
+use super::context::{HandlerResult, RequestContext, RequestTarget, respond};
 use super::response::accepts;
-use super::servers::{Listed, others, web_servers};
+use super::servers::{HttpEndpoint, other_endpoints, web_servers};
 use super::status::percent;
 use crate::dashboard;
 
-/// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
-fn best_of(context: &Context<'_>, mut peers: Vec<Listed>) -> Option<(Score, String)> {
-    // Masters have been translated already. Of a web server on loopback, no other address is known.
+/// The score and URL of the best peer that can accept clients. Servers registered for a named service are not
+/// candidates.
+fn best_peer(context: &RequestContext<'_>, mut peers: Vec<HttpEndpoint>) -> Option<(Score, String)> {
+    // Masters' addresses have already been translated for the caller. A web server on loopback has no other known
+    // address.
     let is_remote = !context.caller.ip.to_canonical().is_loopback()
         && context.caller.ip.to_canonical() != context.caller.local.ip().to_canonical();
     let is_on_loopback = |url: &str| {
@@ -23,13 +25,15 @@ fn best_of(context: &Context<'_>, mut peers: Vec<Listed>) -> Option<(Score, Stri
     candidates.filter_map(|peer| Some((peer.load?.1, peer.url))).min()
 }
 
-fn redirect(peer: &str, target: &str, hops: u32) -> Handled {
+fn redirect(peer: &str, target: &str, hops: u32) -> HandlerResult {
     let response = Response::json(&json!({ "redirected_to": peer })).status(307);
-    respond(response.with("Location", &format!("{peer}{target}")).with("X-Redirect-Count", &hops.to_string()))
+    respond(
+        response.with_header("Location", &format!("{peer}{target}")).with_header("X-Redirect-Count", &hops.to_string()),
+    )
 }
 
-pub(super) fn to_best(context: &mut Context<'_>) -> Handled {
-    match best_of(context, others(context)) {
+pub(super) fn to_best(context: &mut RequestContext<'_>) -> HandlerResult {
+    match best_peer(context, other_endpoints(context)) {
         Some((_, peer)) => redirect(&peer, "/?hops=1", 1),
         None => {
             let message = "no other node can take clients";
@@ -38,20 +42,24 @@ pub(super) fn to_best(context: &mut Context<'_>) -> Handled {
     }
 }
 
-pub(super) fn home(context: &mut Context<'_>) -> Handled {
+pub(super) fn home(context: &mut RequestContext<'_>) -> HandlerResult {
     let own = context.view.node.load();
     let hops = context.hops()?;
     let is_busy = own.hot || own.load.saturated;
     let node = context.view.node;
     let master = node.better_master(|address| context.url_of(address).is_some());
     let master = master.and_then(|(score, address)| Some((score, context.url_of(address)?)));
-    let server = best_of(context, web_servers(context)).filter(|(score, _)| node.yields_to(*score));
+    let server = best_peer(context, web_servers(context)).filter(|(score, _)| node.yields_to(*score));
     let better = master.into_iter().chain(server).min().map(|(_, url)| url);
     if accepts(context.head, "accept", "text/html") {
         return dashboard::page(context, better.as_deref());
     }
     match better.filter(|_| hops < MAX_HOPS) {
-        Some(peer) => redirect(&peer, &Target::of(context.head).with("hops", &(hops + 1).to_string()), hops + 1),
+        Some(peer) => redirect(
+            &peer,
+            &RequestTarget::from_head(context.head).with_parameter("hops", &(hops + 1).to_string()),
+            hops + 1,
+        ),
         None => respond(Response::json(&json!({
             "message": "mutirão; /docs describes this API",
             "status": "running",

@@ -1,4 +1,4 @@
-//! Responses, and how they are written: security fields, validators and compression.
+//! Builds and serialises HTTP responses, including security headers, ETags and compression.
 
 use std::borrow::Cow;
 use std::io::Write;
@@ -22,8 +22,8 @@ const DATA_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Shorter bodies fit into one packet anyway.
-const COMPRESSED_FROM: usize = 1024;
+/// Smaller bodies are not compressed, because they fit in one packet anyway.
+const MIN_COMPRESSED_BYTES: usize = 1024;
 
 /// A response, before it is adapted to the request.
 #[derive(Debug)]
@@ -31,35 +31,35 @@ pub struct Response {
     pub(super) status: u16,
     pub(super) content_type: &'static str,
     body: Cow<'static, [u8]>,
-    /// Bytes of a file that the caller sends as the body.
+    /// The length of a file body that the caller sends separately.
     file_bytes: u64,
-    /// Further fields, each with its CR LF.
+    /// Additional header lines, each ending in CR LF.
     fields: Vec<u8>,
     /// The code of an error, for the metrics.
     pub(super) code: Option<ErrorCode>,
 }
 
-/// What a request says about the form of its response.
+/// The properties of a request that determine how its response is written.
 #[derive(Clone, Debug, Default)]
-pub struct Delivery {
+pub struct ResponseOptions {
     pub(super) head_only: bool,
     pub keep_alive: bool,
     pub(super) is_http_10: bool,
     /// Whether the response gets an `ETag`.
-    pub(super) validates: bool,
-    /// The foreign origin that may read the response.
+    pub(super) has_etag: bool,
+    /// The cross-site origin that may read the response (CORS).
     pub(super) origin: Option<String>,
     gzip: bool,
     if_none_match: Vec<String>,
 }
 
-impl Delivery {
-    pub fn of(head: &Head<'_>) -> Delivery {
-        Delivery {
+impl ResponseOptions {
+    pub fn from_request(head: &Head<'_>) -> ResponseOptions {
+        ResponseOptions {
             head_only: head.method == "HEAD",
             keep_alive: head.keep_alive,
             is_http_10: head.is_http_10,
-            validates: matches!(head.method, "GET" | "HEAD"),
+            has_etag: matches!(head.method, "GET" | "HEAD"),
             origin: None,
             gzip: accepts(head, "accept-encoding", "gzip"),
             if_none_match: head.list("if-none-match").map(|tag| tag.trim_start_matches("W/").to_owned()).collect(),
@@ -67,7 +67,7 @@ impl Delivery {
     }
 }
 
-/// Whether a field such as `Accept` names this value with a weight above 0.
+/// Whether a header such as `Accept` lists `value` with a non-zero weight.
 pub(super) fn accepts(head: &Head<'_>, field: &str, value: &str) -> bool {
     head.list(field).any(|item| {
         let mut parts = item.split(';').map(str::trim_ascii);
@@ -77,7 +77,7 @@ pub(super) fn accepts(head: &Head<'_>, field: &str, value: &str) -> bool {
     })
 }
 
-/// The value of `Date`, formatted once a second.
+/// A cache for the `Date` header, reformatted at most once a second.
 #[derive(Default)]
 pub(super) struct DateField(Option<u64>, String);
 
@@ -100,14 +100,14 @@ impl Response {
         Response::new(JSON, format!("{value}\n").into_bytes())
     }
 
-    /// The head for this many bytes of a file.
+    /// The response head for a file body of this size, which the caller sends separately.
     pub fn file(file_bytes: u64) -> Response {
-        Response { file_bytes, ..Response::new(BYTES, &[]) }.with("Accept-Ranges", "bytes")
+        Response { file_bytes, ..Response::new(BYTES, &[]) }.with_header("Accept-Ranges", "bytes")
     }
 
-    /// The head of a stream of server-sent events. nginx is asked not to hold them back.
+    /// The response head for server-sent events. It also disables buffering in nginx.
     pub fn event_stream() -> Response {
-        Response::new(EVENT_STREAM, &[]).with("X-Accel-Buffering", "no")
+        Response::new(EVENT_STREAM, &[]).with_header("X-Accel-Buffering", "no")
     }
 
     /// An error with a code of the line protocol.
@@ -115,14 +115,14 @@ impl Response {
         ErrorAnswer::new("", code, detail).into()
     }
 
-    /// An error that only HTTP has. Its code is the name of the status, such as `METHOD_NOT_ALLOWED`.
+    /// An HTTP-specific error, whose code is the name of the status, such as `METHOD_NOT_ALLOWED`.
     pub fn refusal(status: u16, detail: impl Into<String>) -> Response {
         let code = ErrorCode::parse(&reason(status).to_ascii_uppercase().replace(' ', "_"));
         Response::from(ErrorAnswer { retry: status == 408, ..ErrorAnswer::new("", code, detail) }).status(status)
     }
 
     /// Adds `cause` to the body of an error.
-    pub fn because(self, cause: Cause) -> Response {
+    pub fn with_cause(self, cause: Cause) -> Response {
         let mut error: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
         error["cause"] = cause.as_str().into();
         Response { body: Response::json(&error).body, ..self }
@@ -132,33 +132,33 @@ impl Response {
         Response { status, ..self }
     }
 
-    /// Sets the status, and adds the fields that belong to it if it is an error.
+    /// Sets the status, and adds its standard header: `WWW-Authenticate` for 401, or `Retry-After` for 503.
     pub fn with_error_fields(self, status: u16) -> Response {
         let response = self.status(status);
         match status {
-            401 => response.with("WWW-Authenticate", "Bearer realm=\"mutirao\""),
-            503 => response.with("Retry-After", "1"),
+            401 => response.with_header("WWW-Authenticate", "Bearer realm=\"mutirao\""),
+            503 => response.with_header("Retry-After", "1"),
             _ => response,
         }
     }
 
-    /// Adds a field. Control characters are percent-encoded, so that no value can end the field.
-    pub fn with(mut self, name: &str, value: &str) -> Response {
+    /// Adds a header. Control characters are percent-encoded to prevent header injection.
+    pub fn with_header(mut self, name: &str, value: &str) -> Response {
         let value: Cow<'_, str> = percent_encoding::utf8_percent_encode(value, percent_encoding::CONTROLS).into();
         push_field(&mut self.fields, name, &value);
         self
     }
 
-    /// Appends the response in the form that the request asks for. That may change its status.
-    pub fn write(&mut self, delivery: &Delivery, date: &str, out: &mut Vec<u8>) {
+    /// Serialises the response according to the request's options. A matching ETag changes the status to 304.
+    pub fn write(&mut self, options: &ResponseOptions, date: &str, out: &mut Vec<u8>) {
         let streams = self.content_type == EVENT_STREAM;
-        let validates = delivery.validates && self.status == 200 && !streams;
-        if validates {
+        let has_etag = options.has_etag && self.status == 200 && !streams;
+        if has_etag {
             let tag = format!("\"{:x}-{:08x}\"", self.body.len(), crc32fast::hash(&self.body));
-            if delivery.if_none_match.iter().any(|known| *known == tag || known == "*") {
+            if options.if_none_match.iter().any(|known| *known == tag || known == "*") {
                 self.status = 304;
             }
-            // The tag is weak, because the compressed body has the same one.
+            // The ETag is weak, because the compressed and uncompressed bodies share it.
             push_field(&mut self.fields, "ETag", &format!("W/{tag}"));
             push_field(&mut self.fields, "Vary", "Accept, Accept-Encoding, Origin");
         }
@@ -168,31 +168,31 @@ impl Response {
         out.extend_from_slice(reason(self.status).as_bytes());
         out.extend_from_slice(b"\r\n");
         push_field(out, "Date", date);
-        push_field(out, "Cache-Control", if validates { "no-cache" } else { "no-store" });
+        push_field(out, "Cache-Control", if has_etag { "no-cache" } else { "no-store" });
         push_field(out, "X-Content-Type-Options", "nosniff");
         push_field(out, "Content-Security-Policy", if self.content_type == HTML { PAGE_POLICY } else { DATA_POLICY });
         out.extend_from_slice(&self.fields);
-        if let Some(origin) = &delivery.origin {
+        if let Some(origin) = &options.origin {
             push_field(out, "Access-Control-Allow-Origin", origin);
             push_field(out, "Access-Control-Expose-Headers", "*");
         }
-        if !delivery.keep_alive || delivery.is_http_10 {
-            push_field(out, "Connection", if delivery.keep_alive { "keep-alive" } else { "close" });
+        if !options.keep_alive || options.is_http_10 {
+            push_field(out, "Connection", if options.keep_alive { "keep-alive" } else { "close" });
         }
         if matches!(self.status, 204 | 304) {
             return out.extend_from_slice(b"\r\n");
         }
         push_field(out, "Content-Type", self.content_type);
         if streams {
-            let end = if delivery.is_http_10 { "\r\n" } else { "Transfer-Encoding: chunked\r\n\r\n" };
+            let end = if options.is_http_10 { "\r\n" } else { "Transfer-Encoding: chunked\r\n\r\n" };
             return out.extend_from_slice(end.as_bytes());
         }
-        self.write_body(delivery, out);
+        self.write_body(options, out);
     }
 
-    fn write_body(&mut self, delivery: &Delivery, out: &mut Vec<u8>) {
-        // Compressing a long shared value would hold up the event loop.
-        if delivery.gzip && self.content_type != BYTES && self.body.len() >= COMPRESSED_FROM {
+    fn write_body(&mut self, options: &ResponseOptions, out: &mut Vec<u8>) {
+        // Skip binary bodies: compressing a large shared value would block the event loop.
+        if options.gzip && self.content_type != BYTES && self.body.len() >= MIN_COMPRESSED_BYTES {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             let compressed = encoder.write_all(&self.body).and_then(|()| encoder.finish());
             self.body = compressed.expect("writing to memory does not fail").into();
@@ -201,7 +201,7 @@ impl Response {
         out.extend_from_slice(b"Content-Length: ");
         push_number(out, self.body.len() as u64 + self.file_bytes);
         out.extend_from_slice(b"\r\n\r\n");
-        if !delivery.head_only {
+        if !options.head_only {
             out.extend_from_slice(&self.body);
         }
     }

@@ -1,23 +1,23 @@
-//! The table of all routes, and the choice of the route for a request.
+//! The route table, and the matching of requests to routes.
 
 use mutirao_http_framing::Head;
 use mutirao_wire::{MAX_QUOTE, Permission, quote};
 
-use super::context::{Context, Handled};
+use super::context::{HandlerResult, RequestContext};
 use super::response::{Response, TEXT};
-use super::{documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
+use super::{cluster_nodes, documents, files, redirect, rpc, servers, status, tasks, tokens, values};
 use crate::dashboard;
 
 /// One method on one path.
-pub(super) struct Route {
-    /// `GET` includes `HEAD`.
+pub(super) struct HttpRoute {
+    /// The HTTP method. `GET` routes also serve `HEAD`.
     pub(super) method: &'static str,
-    /// A segment in braces stands for any text. There are at most two. `{key}` stands for the rest of the path.
+    /// The path pattern, with at most two `{placeholder}` segments. `{key}` matches the whole rest of the path.
     pub(super) path: &'static str,
-    /// What the caller needs at least. A request for the core also needs the permission of its task. `None`: any token.
+    /// The minimum permission, or `None` for any token. A request for the core also needs the permission of its task.
     pub(super) permission: Option<Permission>,
     pub(super) summary: &'static str,
-    pub(super) handle: fn(&mut Context<'_>) -> Handled,
+    pub(super) handle: fn(&mut RequestContext<'_>) -> HandlerResult,
 }
 
 macro_rules! routes {
@@ -25,7 +25,7 @@ macro_rules! routes {
     (@needs $permission:ident) => { Some(Permission::$permission) };
     ($($method:ident $path:literal $permission:ident $handle:path, $summary:literal;)+) => {
         /// All routes. They are searched in this order, so the busiest come first.
-        pub(super) const ROUTES: &[Route] = &[$( Route {
+        pub(super) const ROUTES: &[HttpRoute] = &[$( HttpRoute {
             method: stringify!($method),
             path: $path,
             permission: routes!(@needs $permission),
@@ -35,7 +35,7 @@ macro_rules! routes {
     };
 }
 
-/// The number of the route `/health`.
+/// The index of `/health` in the route table.
 pub(super) const HEALTH: usize = 0;
 
 routes! {
@@ -51,14 +51,14 @@ routes! {
     DELETE "/values/{key}" Submit values::delete, "Delete a shared value";
     GET "/values" Read tasks::keys, "List the keys of the shared values";
     GET "/watch" Read tasks::watch, "Follow the shared values";
-    PUT "/files/{set}/{name}" Submit files::of_set, "Upload an input for a job";
-    GET "/files/{set}/{name}" Submit files::of_set, "Download an input";
-    GET "/files/{set}" Submit files::of_set, "List the inputs in a set";
-    POST "/files/{set}" Submit files::of_set, "Keep a set while jobs are still being submitted with it";
-    DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
-    GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
-    GET "/results/{id}" Read files::of_job, "List the files that a job has written";
-    GET "/inputs/{id}" Read files::inputs_of_job, "List the files that were sent with a job";
+    PUT "/files/{set}/{name}" Submit files::handle_set, "Upload an input for a job";
+    GET "/files/{set}/{name}" Submit files::handle_set, "Download an input";
+    GET "/files/{set}" Submit files::handle_set, "List the inputs in a set";
+    POST "/files/{set}" Submit files::handle_set, "Keep a set while jobs are still being submitted with it";
+    DELETE "/files/{set}" Submit files::handle_set, "Delete a set that no job uses";
+    GET "/results/{id}/{name}" Read files::handle_results, "Download a file that a job has written";
+    GET "/results/{id}" Read files::handle_results, "List the files that a job has written";
+    GET "/inputs/{id}" Read files::handle_inputs, "List the files that were sent with a job";
     GET "/store" Public files::link, "Open a link on which files travel by their hashes";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
@@ -73,13 +73,13 @@ routes! {
     GET "/nodes" Read servers::list, "List the healthy masters and registered servers";
     POST "/register" Work servers::register, "Register an HTTP server for 15 seconds";
     GET "/cluster/status" Read status::cluster, "Count the nodes that this node knows";
-    GET "/cluster/nodes" Read roll_call::nodes, "List the masters and workers of the cluster";
+    GET "/cluster/nodes" Read cluster_nodes::nodes, "List the masters and workers of the cluster";
     GET "/cluster/state" Read dashboard::state, "All masters, workers, queues and events, as the dashboard shows them";
     GET "/cluster/stream" Read dashboard::stream, "Follow that state: a snapshot, then patches";
-    GET "/lab" Read dashboard::attendance, "The members of a lab, with their last contact and version";
+    GET "/lab" Read dashboard::presence, "The members of a lab, with their last contact and version";
     GET "/local/services" Read rpc::services, "List the services of this node and its workers";
     GET "/local/services/{service}" Read rpc::service, "Show one of these services";
-    POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";
+    POST "/local/call/{service}/{method}" Submit rpc::call_local, "Call a method on this node or its workers";
     GET "/debug/registry" Read rpc::methods, "List the methods of this node and its workers";
     POST "/admin/broadcast" Admin rpc::broadcast, "Call a method on every node";
     GET "/backup" Admin files::backup, "Download a backup of this master";
@@ -93,9 +93,9 @@ routes! {
     GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
 }
 
-/// The routes that a token with the role `user` may use. They show no state, or send a task that is checked like a
-/// line, or check the owner of files themselves.
-const FOR_USERS: [&str; 18] = [
+/// The routes that a token with the role `user` may use. Each either reveals no state, sends a task that is checked as
+/// in the line protocol, or checks file ownership itself.
+const USER_ROUTES: [&str; 18] = [
     "/rpc/{service}/{method}",
     "/local/call/{service}/{method}",
     "/jobs",
@@ -116,12 +116,12 @@ const FOR_USERS: [&str; 18] = [
     "/assets/{file}",
 ];
 
-impl Route {
+impl HttpRoute {
     pub(super) fn is_for_users(&self) -> bool {
-        FOR_USERS.contains(&self.path)
+        USER_ROUTES.contains(&self.path)
     }
 
-    /// The segments of `path` that stand in the places of braces. `None` if the path is another one.
+    /// The segments of `path` that match the placeholders. `None` if the path does not match this route.
     fn arguments<'p>(&self, path: &'p str) -> Option<[&'p str; 2]> {
         let Some((fixed, open)) = self.path.split_once('{') else { return (self.path == path).then_some(["", ""]) };
         let mut segments = path.strip_prefix(fixed)?.split(|letter| letter == '/' && open != "key}");
@@ -132,15 +132,16 @@ impl Route {
     }
 }
 
-/// The number of the route for a request, and the arguments in its path.
+/// Returns the index of the route that matches a request, and its path arguments.
 pub(super) fn find<'p>(head: &Head<'p>) -> Option<(usize, [&'p str; 2])> {
     let method = if head.method == "HEAD" { "GET" } else { head.method };
     let mut candidates = ROUTES.iter().enumerate().filter(|(_, route)| route.method == method);
     candidates.find_map(|(number, route)| Some((number, route.arguments(head.path)?)))
 }
 
-/// The response to `OPTIONS`, and to any other request that has no route. `shared`: a foreign origin is allowed.
-pub(super) fn without_route(head: &Head<'_>, shared: bool) -> Response {
+/// The response to `OPTIONS`, and to any other request without a route. `is_cors` is set if the request comes from an
+/// allowed cross-site origin.
+pub(super) fn fallback_response(head: &Head<'_>, is_cors: bool) -> Response {
     let has =
         |method| ROUTES.iter().any(|it| it.method == method && (head.path == "*" || it.arguments(head.path).is_some()));
     let methods = [("GET", "GET, HEAD, "), ("POST", "POST, "), ("PUT", "PUT, "), ("DELETE", "DELETE, ")];
@@ -151,12 +152,12 @@ pub(super) fn without_route(head: &Head<'_>, shared: bool) -> Response {
     }
     let allowed = allowed + "OPTIONS";
     let response = match head.method {
-        "OPTIONS" if shared => Response::new(TEXT, &[])
+        "OPTIONS" if is_cors => Response::new(TEXT, &[])
             .status(204)
-            .with("Access-Control-Allow-Methods", &allowed)
-            .with("Access-Control-Allow-Headers", "Authorization, Content-Type, If-None-Match"),
+            .with_header("Access-Control-Allow-Methods", &allowed)
+            .with_header("Access-Control-Allow-Headers", "Authorization, Content-Type, If-None-Match"),
         "OPTIONS" => Response::new(TEXT, &[]).status(204),
         _ => Response::refusal(405, format!("`{path}` allows only {allowed}")),
     };
-    response.with("Allow", &allowed)
+    response.with_header("Allow", &allowed)
 }

@@ -1,7 +1,8 @@
-//! Other HTTP servers that have registered here: `POST /register` and `GET /nodes`, with the fields of DiNC.
+//! The registry of other HTTP servers: `POST /register` and `GET /nodes`, with fields compatible with the DiNC program.
 //!
-//! The event loop polls the servers that [`Servers::due`] names and reports with [`Servers::polled`]. Only an admin may
-//! register another machine than its own, so nobody else can make this node call a third one or send clients there.
+//! The event loop polls the servers that [`ServerRegistry::take_due`] returns, and reports the results with
+//! [`ServerRegistry::on_polled`]. Only an admin may register a machine other than their own, so nobody else can make
+//! this node connect to a third machine or send clients there.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,10 +16,10 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};
 use serde_json::{Map, Value, json};
 
-use super::answers::{Form, done};
-use super::context::{Action, Context, Handled, invalid, respond};
+use super::answers::{AnswerFormat, done};
+use super::context::{HandlerResult, RequestContext, RouteAction, invalid, respond};
 use super::status::{date, percent, points};
-use super::{Need, Response, followers, rpc};
+use super::{PendingAction, Response, proxies, rpc};
 
 /// A registration lasts this long. DiNC nodes repeat theirs every 5 s.
 const LIFETIME: Duration = Duration::from_secs(15);
@@ -30,50 +31,50 @@ const MAX_FAILURES: u32 = 3;
 
 const MAX_SERVERS: usize = 256;
 
-/// A request to register, before its host is looked up.
+/// A registration request, before its host name is resolved.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Registration {
+pub struct ServerRegistration {
     pub address: Address,
-    /// The machine that the host must be. `None`: any.
+    /// The IP address to which the host must resolve. `None` allows any.
     pub from: Option<IpAddr>,
     service: Option<ServiceName>,
 }
 
 /// The answer of a server to `GET /load`.
 #[derive(Clone, Copy)]
-pub struct Polled {
-    /// `None` if it does not say its load, as an ordinary web server.
+pub struct PollResult {
+    /// The server's CPU use. `None` if it reports no load, like an ordinary web server.
     pub cpu: Option<Permille>,
-    /// The time that connecting took. The answer itself may take long, because DiNC measures its load meanwhile.
+    /// The time taken to connect. The response time is not used, because DiNC measures its load before responding.
     pub rtt: Duration,
 }
 
-struct Server {
-    registration: Registration,
-    /// Looked up once, so that a name cannot be pointed at another machine later.
+struct RegisteredServer {
+    registration: ServerRegistration,
+    /// The server's address, resolved only once so that the name cannot later be pointed at another machine.
     socket: SocketAddr,
-    seen: Time,
-    /// `None` while a poll is running.
+    last_seen: Time,
+    /// When the next poll is due. `None` while a poll is running.
     next_poll: Option<Time>,
-    last_poll: Option<Polled>,
+    last_poll: Option<PollResult>,
     failures: u32,
 }
 
-impl Server {
+impl RegisteredServer {
     fn is_healthy(&self, now: Time) -> bool {
-        now < self.seen + LIFETIME && self.failures < MAX_FAILURES
+        now < self.last_seen + LIFETIME && self.failures < MAX_FAILURES
     }
 }
 
 /// The registered servers.
 #[derive(Default)]
-pub struct Servers(SortedMap<Address, Server>);
+pub struct ServerRegistry(SortedMap<Address, RegisteredServer>);
 
-impl Servers {
-    /// Completes a registration. `socket`: where the server is, or why it is refused.
-    pub fn resolved(
+impl ServerRegistry {
+    /// Completes a registration. `socket` is the resolved address, or the error response to send.
+    pub fn on_resolved(
         &mut self,
-        registration: Registration,
+        registration: ServerRegistration,
         socket: Result<SocketAddr, Response>,
         now: Time,
     ) -> Response {
@@ -83,8 +84,14 @@ impl Servers {
                 Response::error(ErrorCode::Busy, format!("{MAX_SERVERS} servers are registered already"))
             }
             Ok(socket) => {
-                let server =
-                    Server { registration, socket, seen: now, next_poll: Some(now), last_poll: None, failures: 0 };
+                let server = RegisteredServer {
+                    registration,
+                    socket,
+                    last_seen: now,
+                    next_poll: Some(now),
+                    last_poll: None,
+                    failures: 0,
+                };
                 self.0.insert(server.registration.address.clone(), server);
                 done()
             }
@@ -96,17 +103,17 @@ impl Servers {
         self.0.values().filter_map(|server| server.next_poll).min()
     }
 
-    /// Forgets expired registrations, and takes the server whose poll is the most overdue.
-    pub fn due(&mut self, now: Time) -> Option<(Address, SocketAddr)> {
-        self.0.retain(|_, server| now < server.seen + LIFETIME);
+    /// Drops expired registrations, and returns the server whose poll is most overdue.
+    pub fn take_due(&mut self, now: Time) -> Option<(Address, SocketAddr)> {
+        self.0.retain(|_, server| now < server.last_seen + LIFETIME);
         let first = self.deadline().filter(|first| *first <= now)?;
         let (address, server) = self.0.iter_mut().find(|(_, server)| server.next_poll == Some(first))?;
         server.next_poll = None;
         Some((address.clone(), server.socket))
     }
 
-    /// Notes the end of a poll. `None`: it failed.
-    pub fn polled(&mut self, address: &Address, polled: Option<Polled>, now: Time) {
+    /// Records the result of a poll, or `None` if it failed.
+    pub fn on_polled(&mut self, address: &Address, polled: Option<PollResult>, now: Time) {
         let Some(server) = self.0.get_mut(address) else { return };
         server.failures = if polled.is_some() { 0 } else { server.failures.saturating_add(1) };
         server.last_poll = polled;
@@ -115,23 +122,24 @@ impl Servers {
 
     /// The number of healthy servers of a service in the whole cluster.
     pub(super) fn count(&self, node: CoreView<'_>, service: &ServiceName, now: Time) -> usize {
-        let servers = self.healthy(now).chain(remote(node)).filter(|server| server.service.as_ref() == Some(service));
+        let servers =
+            self.healthy(now).chain(remote_endpoints(node)).filter(|server| server.service.as_ref() == Some(service));
         servers.map(|server| server.url).collect::<SortedSet<_>>().len()
     }
 
-    /// The healthy servers that name a service, for the other masters.
+    /// The healthy servers registered for a service, to announce to other masters.
     pub fn to_announce(&self, now: Time) -> Vec<WebServer> {
         let healthy = self.0.values().filter(|server| server.is_healthy(now)).map(|server| server.registration.clone());
         healthy.filter_map(|it| Some(WebServer { service: it.service?, address: it.address })).collect()
     }
 
-    fn healthy(&self, now: Time) -> impl Iterator<Item = Listed> {
+    fn healthy(&self, now: Time) -> impl Iterator<Item = HttpEndpoint> {
         let healthy = self.0.iter().filter(move |(_, it)| it.is_healthy(now));
-        healthy.map(move |(address, server)| Listed {
+        healthy.map(move |(address, server)| HttpEndpoint {
             url: format!("http://{address}"),
-            ago: now.since(server.seen),
+            ago: now.since(server.last_seen),
             service: server.registration.service.clone(),
-            load: server.last_poll.and_then(|Polled { cpu, rtt }| Some((cpu?, Score::of(cpu?, rtt)))),
+            load: server.last_poll.and_then(|PollResult { cpu, rtt }| Some((cpu?, Score::of(cpu?, rtt)))),
             saturated: false,
             managed: false,
         })
@@ -139,22 +147,22 @@ impl Servers {
 }
 
 /// A healthy node that serves HTTP.
-pub(super) struct Listed {
+pub(super) struct HttpEndpoint {
     pub(super) url: String,
     ago: Duration,
     pub(super) service: Option<ServiceName>,
     pub(super) load: Option<(Permille, Score)>,
     pub(super) saturated: bool,
-    /// It is an instance of `node app run`.
+    /// Whether this is an app instance started by `node app run`.
     managed: bool,
 }
 
-/// The servers that have registered with other masters. Only these poll them, so their load is not known here. Also
-/// the ready instances of the group's services.
-fn remote(node: CoreView<'_>) -> impl Iterator<Item = Listed> {
+/// The servers registered with other masters, plus the ready instances of the group's apps. Only those masters poll the
+/// servers, so their load is unknown here.
+fn remote_endpoints(node: CoreView<'_>) -> impl Iterator<Item = HttpEndpoint> {
     let registered = node.remote_servers().map(|server| (&server.service, &server.address, false));
     let instances = node.ready_instances().map(|(service, instance)| (service, &instance.address, true));
-    registered.chain(instances).map(|(service, address, managed)| Listed {
+    registered.chain(instances).map(|(service, address, managed)| HttpEndpoint {
         url: format!("http://{address}"),
         ago: Duration::ZERO,
         service: Some(service.clone()),
@@ -165,34 +173,37 @@ fn remote(node: CoreView<'_>) -> impl Iterator<Item = Listed> {
 }
 
 /// The native masters that are alive, and the healthy servers.
-pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
+pub(super) fn other_endpoints(context: &RequestContext<'_>) -> Vec<HttpEndpoint> {
     let peers = context.view.node.registry(context.view.now).into_iter();
     let masters = peers.filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master));
     let runs_jobs = |peer: &NodeEntry| peer.group.as_deref() != Some(MEMBERS_GROUP) || peer.group_id.is_some();
-    let masters = masters.filter_map(|peer| Some((context.url_of(&peer.address)?, peer))).map(|(url, peer)| Listed {
-        url,
-        ago: peer.last_seen.unwrap_or_default(),
-        service: None,
-        load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),
-        saturated: peer.load.is_some_and(|load| load.saturated),
-        managed: false,
-    });
+    let masters =
+        masters.filter_map(|peer| Some((context.url_of(&peer.address)?, peer))).map(|(url, peer)| HttpEndpoint {
+            url,
+            ago: peer.last_seen.unwrap_or_default(),
+            service: None,
+            load: peer.load.map(|load| load.cpu).zip(peer.score).filter(|_| runs_jobs(&peer)),
+            saturated: peer.load.is_some_and(|load| load.saturated),
+            managed: false,
+        });
     masters.chain(web_servers(context)).collect()
 }
 
 /// The healthy servers that have registered here or at another master.
-pub(super) fn web_servers(context: &Context<'_>) -> Vec<Listed> {
-    context.api.servers.healthy(context.view.now).chain(remote(context.view.node)).collect()
+pub(super) fn web_servers(context: &RequestContext<'_>) -> Vec<HttpEndpoint> {
+    context.api.servers.healthy(context.view.now).chain(remote_endpoints(context.view.node)).collect()
 }
 
-pub(super) fn list(context: &mut Context<'_>) -> Handled {
+pub(super) fn list(context: &mut RequestContext<'_>) -> HandlerResult {
     let own = context.view.node.load();
     let load = Some((own.load.cpu, own.score));
     let saturated = own.load.saturated;
-    let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated, managed: false };
+    let own =
+        HttpEndpoint { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated, managed: false };
     let service = context.parameter("service").map(|name| rpc::name("service", &name)).transpose()?;
-    followers::note(context, service.as_ref())?;
-    let nodes = [own].into_iter().chain(others(context)).filter(|node| service.is_none() || node.service == service);
+    proxies::record_proxy(context, service.as_ref())?;
+    let nodes =
+        [own].into_iter().chain(other_endpoints(context)).filter(|node| service.is_none() || node.service == service);
     let entries = nodes.map(|node| {
         let entry = json!({
             "address": node.url,
@@ -208,7 +219,7 @@ pub(super) fn list(context: &mut Context<'_>) -> Handled {
     context.page(entries.collect(), false, Value::Array)
 }
 
-pub(super) fn register(context: &mut Context<'_>) -> Handled {
+pub(super) fn register(context: &mut RequestContext<'_>) -> HandlerResult {
     const URL: &str = "a URL such as http://host:8081";
     let fields: Map<String, Value> = context.object()?;
     // DiNC reads keys in any letter case.
@@ -219,7 +230,7 @@ pub(super) fn register(context: &mut Context<'_>) -> Handled {
     let missing = || Response::error(ErrorCode::MissingField, format!("`address` is missing; expected {URL}"));
     let url = text("address")?.ok_or_else(missing)?;
     let is_admin = context.caller.rights.claims().is_some_and(|claims| claims.role == TokenRole::Admin);
-    let registration = Registration {
+    let registration = ServerRegistration {
         address: address_of(url).ok_or_else(|| invalid("address", url, URL))?,
         from: (!is_admin).then_some(context.caller.ip),
         service: text("service")?.map(|name| rpc::name("service", name)).transpose()?,
@@ -227,10 +238,10 @@ pub(super) fn register(context: &mut Context<'_>) -> Handled {
     let known = context.api.servers.0.get_mut(&registration.address);
     match known.filter(|server| server.registration == registration) {
         Some(server) => {
-            server.seen = context.view.now;
+            server.last_seen = context.view.now;
             respond(done())
         }
-        None => Ok(Action::Wait(Need::Resolve(Box::new(registration)), Form::Done)),
+        None => Ok(RouteAction::Wait(PendingAction::Resolve(Box::new(registration)), AnswerFormat::Done)),
     }
 }
 
@@ -246,22 +257,22 @@ mod tests {
     #[test]
     fn a_server_is_polled_while_it_is_registered_and_listed_while_it_answers() {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let mut servers = Servers::default();
+        let mut servers = ServerRegistry::default();
         let address = address_of("http://127.0.0.1/").unwrap();
-        let registration = Registration { address: address.clone(), from: None, service: None };
-        servers.resolved(registration, Ok(address.socket().unwrap()), at(0));
-        let good = Some(Polled { cpu: Some(Permille::new(500)), rtt: Duration::from_millis(10) });
+        let registration = ServerRegistration { address: address.clone(), from: None, service: None };
+        servers.on_resolved(registration, Ok(address.socket().unwrap()), at(0));
+        let good = Some(PollResult { cpu: Some(Permille::new(500)), rtt: Duration::from_millis(10) });
         let scored = Some(Some(Score(38_000)));
         let unscored = Some(None);
         for (now, poll, listed) in
             [(0, good, scored), (2, None, unscored), (4, None, unscored), (6, None, None), (8, good, scored)]
         {
             assert_eq!(servers.deadline(), Some(at(now)));
-            assert!(servers.due(at(now)).is_some() && servers.due(at(now)).is_none());
-            servers.polled(&address, poll, at(now));
+            assert!(servers.take_due(at(now)).is_some() && servers.take_due(at(now)).is_none());
+            servers.on_polled(&address, poll, at(now));
             assert_eq!(servers.healthy(at(now)).next().map(|it| it.load.map(|load| load.1)), listed, "at {now} s");
         }
         assert_eq!(servers.healthy(at(15)).count(), 0);
-        assert_eq!((servers.due(at(15)), servers.deadline()), (None, None));
+        assert_eq!((servers.take_due(at(15)), servers.deadline()), (None, None));
     }
 }

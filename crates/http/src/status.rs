@@ -1,22 +1,24 @@
-//! Routes that describe a node and its cluster: probes, and the paths and fields of DiNC and P2P Core.
+//! Routes that describe a node and its cluster: health probes, and routes compatible with the DiNC and P2P Core
+//! programs.
 
 use std::time::Duration;
 
 use mutirao_wire::{Iso8601, Permille, Role, Score, Status};
 use serde_json::{Value, json};
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, respond};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, RouteAction, respond};
 use super::response::{JSON, TEXT};
-use super::{Api, Need, Response, View};
+use super::{Api, NodeView, PendingAction, Response};
 
-/// The body of `/health`, and the tenth of a second in which it was made. Load balancers ask for it very often.
+/// The cached body of `/health`, with the 100 ms interval in which it was generated. Load balancers request it very
+/// often.
 #[derive(Default)]
-pub(super) struct Health(Option<u64>, Vec<u8>);
+pub(super) struct CachedHealth(Option<u64>, Vec<u8>);
 
-/// All responses since the start.
+/// Counters over all responses since the node started.
 #[derive(Default)]
-pub(super) struct Totals {
+pub(super) struct ResponseTotals {
     requests: u64,
     successes: u64,
     time: Duration,
@@ -24,17 +26,17 @@ pub(super) struct Totals {
 
 impl Api {
     /// Counts a response for `/cluster/status`.
-    pub fn count(&mut self, status: u16, took: Duration) {
+    pub fn record_response(&mut self, status: u16, took: Duration) {
         self.totals.requests += 1;
         self.totals.successes += u64::from(status < 400);
         self.totals.time += took;
     }
 }
 
-/// The masters that this node knows, and the workers that they have last reported. A worker counts itself and its
+/// Counts of the known masters, and of the workers that they last reported. On a worker, it covers the worker and its
 /// master.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct NodeCounts {
     pub(super) masters: u64,
     pub(super) workers: u64,
     /// Peers that have never answered.
@@ -42,25 +44,25 @@ pub(super) struct Census {
     dead: u64,
 }
 
-impl Census {
-    pub(super) fn of(View { node, now, .. }: View<'_>) -> Census {
-        let mut census = Census { workers: node.load().load.workers, ..Census::default() };
+impl NodeCounts {
+    pub(super) fn of(NodeView { node, now, .. }: NodeView<'_>) -> NodeCounts {
+        let mut counts = NodeCounts { workers: node.load().load.workers, ..NodeCounts::default() };
         let peers = node.registry(now);
         if node.config().role == Role::Master {
             let loads = peers.iter().filter(|peer| peer.status == Status::Alive).filter_map(|peer| peer.load);
-            // No master has this many workers, but a peer may say anything.
-            census.workers += loads.map(|load| load.workers.min(u32::MAX.into())).sum::<u64>();
+            // Clamp the count: no master has this many workers, but a peer may report anything.
+            counts.workers += loads.map(|load| load.workers.min(u32::MAX.into())).sum::<u64>();
         }
         let peers = peers.iter().map(|peer| (peer.status, peer.role));
         for state in peers.chain([(Status::Alive, Some(node.config().role))]) {
             match state {
-                (Status::Alive, Some(Role::Worker)) => census.workers += 1,
-                (Status::Alive, _) => census.masters += 1,
-                (Status::Unknown, _) => census.suspected += 1,
-                (Status::Timeout | Status::Left, _) => census.dead += 1,
+                (Status::Alive, Some(Role::Worker)) => counts.workers += 1,
+                (Status::Alive, _) => counts.masters += 1,
+                (Status::Unknown, _) => counts.suspected += 1,
+                (Status::Timeout | Status::Left, _) => counts.dead += 1,
             }
         }
-        census
+        counts
     }
 
     fn live(&self) -> u64 {
@@ -80,21 +82,21 @@ pub(super) fn points(score: Score) -> f64 {
     score.0 as f64 / 1000.0
 }
 
-/// The date of what happened `ago`.
-pub(super) fn date(view: View<'_>, ago: Duration) -> String {
+/// The ISO 8601 timestamp of the moment that lies `ago` in the past.
+pub(super) fn date(view: NodeView<'_>, ago: Duration) -> String {
     Iso8601(view.wall.saturating_sub(ago)).to_string()
 }
 
-pub(super) fn health(context: &mut Context<'_>) -> Handled {
+pub(super) fn health(context: &mut RequestContext<'_>) -> HandlerResult {
     let view = context.view;
-    let Health(made, body) = &mut context.api.health;
-    if made.replace(view.now.as_micros() / 100_000) != *made {
+    let CachedHealth(generated_at, body) = &mut context.api.health;
+    if generated_at.replace(view.now.as_micros() / 100_000) != *generated_at {
         let health = json!({
             "status": "healthy",
             "node_id": view.node.identity().server_id.as_str(),
             "role": role_name(view.node.config().role),
             "timestamp": date(view, Duration::ZERO),
-            "active_nodes": Census::of(view).live(),
+            "active_nodes": NodeCounts::of(view).live(),
             "uptime_seconds": view.node.uptime(view.now).as_secs(),
         });
         *body = format!("{health}\n").into_bytes();
@@ -102,16 +104,16 @@ pub(super) fn health(context: &mut Context<'_>) -> Handled {
     respond(Response::new(JSON, body.clone()))
 }
 
-pub(super) fn live(context: &mut Context<'_>) -> Handled {
+pub(super) fn live(context: &mut RequestContext<'_>) -> HandlerResult {
     probe(context, &[("ping", true)])
 }
 
-pub(super) fn ready(context: &mut Context<'_>) -> Handled {
+pub(super) fn ready(context: &mut RequestContext<'_>) -> HandlerResult {
     probe(context, &context.view.node.readiness(context.view.now))
 }
 
-/// Reports checks as the components of Kubernetes do, with the parameters `verbose` and `exclude`.
-fn probe(context: &Context<'_>, checks: &[(&str, bool)]) -> Handled {
+/// Reports health checks in the format of Kubernetes components, supporting the `verbose` and `exclude` parameters.
+fn probe(context: &RequestContext<'_>, checks: &[(&str, bool)]) -> HandlerResult {
     let mut text = String::new();
     let mut passed = true;
     for (name, is_good) in checks {
@@ -131,15 +133,15 @@ fn probe(context: &Context<'_>, checks: &[(&str, bool)]) -> Handled {
     respond(Response::new(TEXT, text.into_bytes()).status(status))
 }
 
-pub(super) fn metrics(_: &mut Context<'_>) -> Handled {
-    Ok(Action::Wait(Need::Metrics, Form::Line))
+pub(super) fn metrics(_: &mut RequestContext<'_>) -> HandlerResult {
+    Ok(RouteAction::Wait(PendingAction::Metrics, AnswerFormat::Line))
 }
 
-pub(super) fn ping(context: &mut Context<'_>) -> Handled {
+pub(super) fn ping(context: &mut RequestContext<'_>) -> HandlerResult {
     respond(Response::json(&json!({ "status": "pong", "address": context.own_url() })))
 }
 
-pub(super) fn load(context: &mut Context<'_>) -> Handled {
+pub(super) fn load(context: &mut RequestContext<'_>) -> HandlerResult {
     let answer = context.view.node.load();
     respond(Response::json(&json!({
         "address": context.own_url(),
@@ -151,23 +153,23 @@ pub(super) fn load(context: &mut Context<'_>) -> Handled {
     })))
 }
 
-pub(super) fn cluster(context: &mut Context<'_>) -> Handled {
+pub(super) fn cluster(context: &mut RequestContext<'_>) -> HandlerResult {
     let view = context.view;
     let totals = &context.api.totals;
-    let census = Census::of(view);
+    let counts = NodeCounts::of(view);
     let requests = totals.requests.max(1) as f64;
-    let total = census.live() + census.suspected + census.dead;
+    let total = counts.live() + counts.suspected + counts.dead;
     let peers = view.node.registry(view.now).into_iter().filter(|peer| peer.status == Status::Alive);
     let loads = peers.filter_map(|peer| Some((peer.key, peer.load?.running)));
     let running: Value =
         loads.chain([(view.node.identity().server_id.to_string(), view.node.load().load.running)]).collect();
     respond(Response::json(&json!({
         "total_nodes": total,
-        "live_nodes": census.live(),
-        "suspected_nodes": census.suspected,
-        "dead_nodes": census.dead,
-        "coordinators": census.masters,
-        "workers": census.workers,
+        "live_nodes": counts.live(),
+        "suspected_nodes": counts.suspected,
+        "dead_nodes": counts.dead,
+        "coordinators": counts.masters,
+        "workers": counts.workers,
         "self_role": role_name(view.node.config().role),
         "uptime": view.node.uptime(view.now).as_secs(),
         "request_stats": {
@@ -178,9 +180,9 @@ pub(super) fn cluster(context: &mut Context<'_>) -> Handled {
             "active_request_counts": running,
         },
         "network_health": {
-            "live_node_ratio": census.live() as f64 / total as f64,
-            "coordinator_available": census.masters > 0,
-            "min_workers": census.workers > 0,
+            "live_node_ratio": counts.live() as f64 / total as f64,
+            "coordinator_available": counts.masters > 0,
+            "min_workers": counts.workers > 0,
         },
     })))
 }

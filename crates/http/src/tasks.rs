@@ -1,6 +1,7 @@
 //! Routes that send a task of the line protocol: `/tasks/{task}`, `/jobs`, `/values`, `/watch` and `/events`.
 //!
-//! The path alone chooses the task. The body is one JSON object with its fields, so lines in a body are never run.
+//! Only the path selects the task. The body is a single JSON object of fields, so protocol lines in a body are never
+//! executed.
 
 use std::time::Duration;
 
@@ -13,24 +14,25 @@ use mutirao_wire::{
 };
 use serde_json::value::RawValue;
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, ask, invalid};
-use super::{Need, Response, tokens};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, RouteAction, ask_core, invalid};
+use super::{PendingAction, Response, tokens};
 
-/// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
+/// The tasks that `at` can relay to another master. Each has a single answer and keeps no per-connection state.
 pub(super) const RELAYED: [&str; 15] = [
     "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
     "CONTROL", "TIMELINE", "RETRY",
 ];
 
-/// How long such a request may wait for its job. The other master does not learn that the client has gone.
+/// How long a relayed request may wait for its job. It is limited because the other master does not notice if the
+/// client disconnects.
 pub const MAX_RELAYED_WAIT: Duration = Duration::from_secs(20);
 
-pub(super) fn any(context: &mut Context<'_>) -> Handled {
+pub(super) fn any(context: &mut RequestContext<'_>) -> HandlerResult {
     let name = context.argument(0);
     let unknown = || format!("there is no task `{}` here; /docs lists them", quote(&name, MAX_QUOTE));
     let task = http_task(&name).ok_or_else(|| Response::error(ErrorCode::UnknownTask, unknown()))?;
-    // A caller without a token hears that first, not what is wrong with its fields.
+    // Report a missing token before any errors in the fields.
     let is_public = read(task, SortedMap::new()).is_ok_and(|bare| bare.permission() == Permission::Public);
     if !is_public && context.caller.rights.user().is_none() {
         tokens::authorize(context.caller, context.head, None)?;
@@ -38,46 +40,46 @@ pub(super) fn any(context: &mut Context<'_>) -> Handled {
     send(context, task, None)
 }
 
-pub(super) fn submit(context: &mut Context<'_>) -> Handled {
+pub(super) fn submit(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "SUBMIT", None)
 }
 
-pub(super) fn jobs(context: &mut Context<'_>) -> Handled {
+pub(super) fn jobs(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "JOBS", Some(("LIST", Json::trusted("true"))))
 }
 
-pub(super) fn result(context: &mut Context<'_>) -> Handled {
+pub(super) fn result(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "RESULT", Some(("JOB_ID", Json::string(&context.argument(0)))))
 }
 
-pub(super) fn cancel(context: &mut Context<'_>) -> Handled {
+pub(super) fn cancel(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "CANCEL", Some(("JOB_ID", Json::string(&context.argument(0)))))
 }
 
-pub(super) fn events(_: &mut Context<'_>) -> Handled {
-    ask(Body::Events, Form::Line)
+pub(super) fn events(_: &mut RequestContext<'_>) -> HandlerResult {
+    ask_core(Body::Events, AnswerFormat::Line)
 }
 
-pub(super) fn keys(context: &mut Context<'_>) -> Handled {
+pub(super) fn keys(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "KEYS", None)
 }
 
-pub(super) fn watch(context: &mut Context<'_>) -> Handled {
+pub(super) fn watch(context: &mut RequestContext<'_>) -> HandlerResult {
     send(context, "WATCH", None)
 }
 
-/// Whether every request of this task changes something. Except for `READ` and `BATCH`, the others are questions when
-/// they have no fields.
+/// Whether every request of this task changes state. All other tasks, except `READ` and `BATCH`, are valid read-only
+/// queries when sent without fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
     http_task(name).is_some_and(|task| !matches!(task, "READ" | "BATCH") && read(task, SortedMap::new()).is_err())
 }
 
-fn is_safe(context: &Context<'_>) -> bool {
+fn is_safe(context: &RequestContext<'_>) -> bool {
     matches!(context.head.method, "GET" | "HEAD")
 }
 
-/// Sends a task with the fields of the request. `fixed`: a field that the route sets.
-fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handled {
+/// Sends `task` with the request's fields, plus the `fixed` field that the route sets, if any.
+fn send(context: &RequestContext<'_>, task: &str, fixed: Option<(&str, Json)>) -> HandlerResult {
     let mut fields = fields(context, task)?;
     fields.extend(fixed.map(|(key, value)| (key.to_owned(), value)));
     let request = read(task, fields)?;
@@ -89,7 +91,8 @@ fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handl
             Err(Response::refusal(403, "this message belongs to a connection between nodes, not to HTTP"))
         }
         (Permission::Submit | Permission::Admin, _) if is_safe => {
-            Err(Response::refusal(405, "this request changes something; use POST").with("Allow", "POST, OPTIONS"))
+            Err(Response::refusal(405, "this request changes something; use POST")
+                .with_header("Allow", "POST, OPTIONS"))
         }
         (_, Body::Login(_)) => Err(Response::error(ErrorCode::BadField, "over HTTP, the token goes in Authorization")),
         (_, Body::Usage(_)) if !is_safe => {
@@ -98,20 +101,21 @@ fn send(context: &Context<'_>, task: &str, fixed: Option<(&str, Json)>) -> Handl
         }
         (_, request) if request.as_submit().is_some_and(|submit| submit.output.is_wanted()) => Err(no_output()),
         (_, Body::Result(query)) if query.output.is_wanted() => Err(no_output()),
-        (_, request) => {
-            Ok(Action::Wait(receiver(context, task, request)?, if is_safe { Form::Page } else { Form::Line }))
-        }
+        (_, request) => Ok(RouteAction::Wait(
+            choose_destination(context, task, request)?,
+            if is_safe { AnswerFormat::Page } else { AnswerFormat::Line },
+        )),
     }
 }
 
-/// Addresses a request to this node, or to the master that `at` names.
-fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Response> {
-    let at = context.read("at", "the id of a master", |id| ServerId::new(id))?;
+/// Routes a request to this node's core, or to the master given by the `at` parameter.
+fn choose_destination(context: &RequestContext<'_>, task: &str, request: Body) -> Result<PendingAction, Response> {
+    let at = context.parse_parameter("at", "the id of a master", |id| ServerId::new(id))?;
     let Some(master) = at.filter(|id| *id != context.view.node.identity().server_id) else {
-        return Ok(Need::Core(request));
+        return Ok(PendingAction::Core(request));
     };
     if context.caller.rights.user().is_some() {
-        // The other master would take the request for one of this node.
+        // The other master would treat the request as coming from this node.
         return Err(forbidden("a token with the role user cannot use `at`; ask that master directly").into());
     }
     let wait = match &request {
@@ -120,17 +124,17 @@ fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Re
         Body::Result(query) => query.wait,
         _ => None,
     };
-    // The other master names its callers to this node, so only a caller that may read gets that answer.
+    // The other master's answer to this node names its callers, so relay it only to a caller with read permission.
     let asks_expiry = matches!(&request, Body::Expiry(it) if it.expiry) && context.caller.rights.has(Permission::Read);
     if !(RELAYED.contains(&task) || asks_expiry) || wait > Some(MAX_RELAYED_WAIT) {
         let detail = format!("`at` works only with {}, and with waits of at most 20 s", RELAYED.join(", "));
         return Err(Response::error(ErrorCode::BadField, detail));
     }
-    Ok(Need::Peer(master, request))
+    Ok(PendingAction::Peer(master, request))
 }
 
-/// The fields of the body and of the query, with keys in upper case. The query wins.
-fn fields(context: &Context<'_>, task: &str) -> Result<SortedMap<String, Json>, Response> {
+/// Merges the fields of the body and the query, with upper-cased keys. The query takes precedence.
+fn fields(context: &RequestContext<'_>, task: &str) -> Result<SortedMap<String, Json>, Response> {
     let mut fields = SortedMap::new();
     for (key, value) in context.object::<SortedMap<String, &RawValue>>()? {
         if fields.insert(key.to_ascii_uppercase(), Json::trusted(value.get())).is_some() {
@@ -142,7 +146,7 @@ fn fields(context: &Context<'_>, task: &str) -> Result<SortedMap<String, Json>, 
         let typed = Json::new(&*value).filter(|_| !is_text_field(task, &key) && (value != "null" || !is_safe(context)));
         fields.insert(key.to_ascii_uppercase(), typed.unwrap_or_else(|| Json::string(&value)));
     }
-    if let Some(wait) = context.read("wait", "a duration such as 5s or 500ms", parse_duration)? {
+    if let Some(wait) = context.parse_parameter("wait", "a duration such as 5s or 500ms", parse_duration)? {
         fields.insert("WAIT_MS".to_owned(), Json::trusted(wait.as_millis().to_string()));
     }
     Ok(fields)

@@ -10,34 +10,35 @@ use serde::Deserialize;
 use serde_json::json;
 use subtle::ConstantTimeEq;
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, ask, respond};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, RouteAction, ask_core, respond};
 use super::response::accepts;
-use super::{Caller, Need, Response, View};
+use super::{HttpCaller, NodeView, PendingAction, Response};
 
-/// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
-/// requests of many users on one connection.
-pub(super) fn authenticate(caller: &mut Caller, head: &Head<'_>, view: View<'_>) -> Result<(), Response> {
+/// Authenticates the current request. Rights do not carry over from earlier requests, because a proxy may multiplex
+/// many users on one connection.
+pub(super) fn authenticate(caller: &mut HttpCaller, head: &Head<'_>, view: NodeView<'_>) -> Result<(), Response> {
     let now = view.wall.as_secs();
     let takes_tokens = matches!(caller.basic_rights, Rights::Anonymous | Rights::Open) && view.authority.is_protected();
-    let shown = head.field("authorization").filter(|_| takes_tokens);
-    if let (Some(shown), Some(known)) = (shown, &caller.credential)
-        && bool::from(shown.as_bytes().ct_eq(known.expose().as_bytes()))
+    let presented = head.field("authorization").filter(|_| takes_tokens);
+    if let (Some(presented), Some(known)) = (presented, &caller.credential)
+        && bool::from(presented.as_bytes().ct_eq(known.expose().as_bytes()))
     {
         return view.authority.recheck(&caller.rights, now).map_err(|error| refuse(head, error));
     }
     caller.rights = caller.basic_rights.clone();
     caller.credential = None;
-    if let Some(shown) = shown {
-        let token = token_of(shown).ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
+    if let Some(presented) = presented {
+        let token = parse_authorization(presented)
+            .ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
         caller.rights = token.and_then(|token| view.authority.check(&token, now)).map_err(|it| refuse(head, it))?;
-        caller.credential = Some(Token::new(shown));
+        caller.credential = Some(Token::new(presented));
     }
     Ok(())
 }
 
 /// A bearer token, or the password of basic authentication.
-pub(super) fn token_of(authorization: &str) -> Option<Token> {
+pub(super) fn parse_authorization(authorization: &str) -> Option<Token> {
     let (scheme, value) = authorization.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("basic") {
         let pair = String::from_utf8(BASE64_STANDARD.decode(value.trim()).ok()?).ok()?;
@@ -46,23 +47,24 @@ pub(super) fn token_of(authorization: &str) -> Option<Token> {
     scheme.eq_ignore_ascii_case("bearer").then(|| Token::new(value))
 }
 
-/// Checks that the caller has the permission of a route. `None`: any token will do.
-pub(super) fn authorize(caller: &Caller, head: &Head<'_>, permission: Option<Permission>) -> Result<(), Response> {
+/// Checks that the caller has a route's permission. With `None`, any token suffices.
+pub(super) fn authorize(caller: &HttpCaller, head: &Head<'_>, permission: Option<Permission>) -> Result<(), Response> {
     let any = if caller.rights.claims().is_some() { Permission::Public } else { Permission::Read };
     caller.rights.require(permission.unwrap_or(any)).map_err(|error| refuse(head, error))
 }
 
-/// A browser cannot send a bearer token when it opens a page, so it is told to ask its user for a password.
+/// Builds the response for an authentication error. A browser cannot send a bearer token when it opens a page, so it
+/// gets a Basic challenge, which prompts for a password.
 pub(super) fn refuse(head: &Head<'_>, error: ErrorAnswer) -> Response {
     let response = Response::from(error);
     if response.status == 401 && (accepts(head, "accept", "text/html") || head.path.contains("/assets/")) {
-        return response.with("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
+        return response.with_header("WWW-Authenticate", "Basic realm=\"Enter a token as the password\"");
     }
     response
 }
 
 /// The secret of this node, and the claims of the caller.
-fn credentials<'a>(context: &Context<'a>) -> Result<(&'a Secret, &'a Claims), Response> {
+fn credentials<'a>(context: &RequestContext<'a>) -> Result<(&'a Secret, &'a Claims), Response> {
     let detail = "this node has no secret, so it needs no tokens; --secret-file protects it";
     let secret =
         context.view.authority.secret.as_ref().ok_or_else(|| Response::error(ErrorCode::WrongState, detail))?;
@@ -74,19 +76,19 @@ fn bad_field(error: TokenError) -> Response {
     Response::error(ErrorCode::BadField, error.to_string())
 }
 
-pub(super) fn exchange(context: &mut Context<'_>) -> Handled {
-    // A misspelt restriction must not give a token without it.
+pub(super) fn exchange(context: &mut RequestContext<'_>) -> HandlerResult {
+    // Unknown fields are refused, so that a misspelt restriction does not yield an unrestricted token.
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Request {
+    struct TokenBody {
         node_id: Option<String>,
         role: Option<TokenRole>,
-        /// Seconds.
+        /// The lifetime in seconds.
         ttl: Option<u64>,
         methods: Option<Vec<String>>,
     }
     let (secret, held) = credentials(context)?;
-    let Request { node_id, role, ttl, methods } = context.object()?;
+    let TokenBody { node_id, role, ttl, methods } = context.object()?;
     let mut request = TokenRequest::new(role.unwrap_or(held.role));
     request.subject = node_id.or_else(|| held.subject.clone());
     request.ttl = ttl.map_or(request.ttl, Duration::from_secs);
@@ -101,26 +103,26 @@ pub(super) fn exchange(context: &mut Context<'_>) -> Handled {
     })))
 }
 
-pub(super) fn revoke(context: &mut Context<'_>) -> Handled {
+pub(super) fn revoke(context: &mut RequestContext<'_>) -> HandlerResult {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Request {
+    struct TokenBody {
         token: Option<String>,
         token_id: Option<String>,
     }
     credentials(context)?;
     let (token_id, expires) = match context.object()? {
-        Request { token: Some(token), token_id: None } => {
+        TokenBody { token: Some(token), token_id: None } => {
             let claims = AnyClaims::inspect(&Token::new(token)).map_err(bad_field)?;
             (claims.id().to_owned(), Some(claims.expires()))
         }
-        Request { token: None, token_id: Some(id) } if ServerId::new(&*id).is_some() => (id, None),
+        TokenBody { token: None, token_id: Some(id) } if ServerId::new(&*id).is_some() => (id, None),
         _ => return Err(Response::error(ErrorCode::BadField, "expected `token`, or `token_id` with 1 to 128 bytes")),
     };
-    ask(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), Form::Done)
+    ask_core(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), AnswerFormat::Done)
 }
 
-pub(super) fn join(context: &mut Context<'_>) -> Handled {
+pub(super) fn join(context: &mut RequestContext<'_>) -> HandlerResult {
     let body = context.object()?;
     if !context.caller.encrypted {
         return Err(Response::error(
@@ -128,5 +130,5 @@ pub(super) fn join(context: &mut Context<'_>) -> Handled {
             "joining needs TLS, and a master that `node up` has started",
         ));
     }
-    Ok(Action::Wait(Need::Lab(body), Form::Done))
+    Ok(RouteAction::Wait(PendingAction::Lab(body), AnswerFormat::Done))
 }

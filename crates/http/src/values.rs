@@ -8,19 +8,19 @@ use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Body, ErrorCode};
 
 use super::Response;
-use super::answers::Form;
-use super::context::{Context, Handled, ask, invalid};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, RequestContext, ask_core, invalid};
 use super::response::BYTES;
 
-/// Long bodies that are collected or stored at the same time, each of at most 1 MiB.
+/// The maximum number of long bodies being received or stored at a time, each of at most 1 MiB.
 const MAX_UPLOADS: usize = 32;
 
-/// Counts the uploads. Each holds a clone, so it is counted no longer however its connection ends.
+/// Counts the uploads in progress. Each holds a clone, so the count drops however its connection ends.
 #[derive(Clone, Default)]
-pub(super) struct Uploads(Arc<()>);
+pub(super) struct UploadCounter(Arc<()>);
 
-impl Uploads {
-    pub(super) fn begin(&self) -> Result<Uploads, Response> {
+impl UploadCounter {
+    pub(super) fn begin(&self) -> Result<UploadCounter, Response> {
         let busy = || format!("{MAX_UPLOADS} long values are being uploaded already; nothing was stored");
         (Arc::strong_count(&self.0) <= MAX_UPLOADS)
             .then(|| self.clone())
@@ -28,33 +28,37 @@ impl Uploads {
     }
 }
 
-pub(super) fn put(context: &mut Context<'_>) -> Handled {
+pub(super) fn put(context: &mut RequestContext<'_>) -> HandlerResult {
     if context.head.field("content-range").is_some() {
         return Err(Response::refusal(400, "a value is replaced as a whole; expected no Content-Range"));
     }
     let ttl = |text: &str| parse_duration(text).filter(|ttl| (Duration::from_millis(1)..=MAX_TTL).contains(ttl));
-    write(context, Some(context.body.into()), context.read("ttl", "a duration from 1ms to 8760h", ttl)?)
+    write(context, Some(context.body.into()), context.parse_parameter("ttl", "a duration from 1ms to 8760h", ttl)?)
 }
 
-pub(super) fn delete(context: &mut Context<'_>) -> Handled {
+pub(super) fn delete(context: &mut RequestContext<'_>) -> HandlerResult {
     write(context, None, None)
 }
 
-pub(super) fn get(context: &mut Context<'_>) -> Handled {
-    ask(Body::Read(Box::new(Read { key: key(context)?, offset: 0, whole: true })), Form::Value)
+pub(super) fn get(context: &mut RequestContext<'_>) -> HandlerResult {
+    ask_core(Body::Read(Box::new(Read { key: key(context)?, offset: 0, whole: true })), AnswerFormat::Value)
 }
 
-/// The response to GET. Its type is fixed, so that a browser never runs a value as a page or script of this node.
+/// The response to GET. Its content type is fixed, so that a browser never runs a value as a page or script from this
+/// origin.
 pub(super) fn response(entry: &Entry) -> Response {
     let response = Response::new(BYTES, entry.value.as_deref().unwrap_or_default().to_vec());
-    response.with("Value-Version", &entry.version.to_string())
+    response.with_header("Value-Version", &entry.version.to_string())
 }
 
-fn write(context: &Context<'_>, value: Option<Arc<[u8]>>, ttl: Option<Duration>) -> Handled {
-    ask(Body::Publish(Box::new(Publish { key: key(context)?, value, ttl, offset: 0, more: false })), Form::Line)
+fn write(context: &RequestContext<'_>, value: Option<Arc<[u8]>>, ttl: Option<Duration>) -> HandlerResult {
+    ask_core(
+        Body::Publish(Box::new(Publish { key: key(context)?, value, ttl, offset: 0, more: false })),
+        AnswerFormat::Line,
+    )
 }
 
-fn key(context: &Context<'_>) -> Result<String, Response> {
+fn key(context: &RequestContext<'_>) -> Result<String, Response> {
     let encoded = context.arguments[0];
     let key = percent_encoding::percent_decode_str(encoded).decode_utf8().ok().filter(|key| is_valid_key(key));
     key.map(Into::into).ok_or_else(|| invalid("key", encoded, "1 to 128 bytes of UTF-8 without control characters"))

@@ -8,7 +8,7 @@ use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, parse_port};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_http::Sites;
+use mutirao_http::AllowedSites;
 use mutirao_runtime as runtime;
 
 use crate::cli::node::console::Console;
@@ -82,7 +82,7 @@ fn serve(args: SupervisorArgs) -> Result<u8, NodeRunError> {
         log::warn!("--insecure: {risk}");
     }
     let hosts = args.http_host.into_iter().chain(sysinfo::System::host_name()).collect();
-    let sites = Sites { hosts, origins: Vec::new(), local_names: open };
+    let sites = AllowedSites { hosts, origins: Vec::new(), local_names: open };
     let ended = runtime::class::run(listener, sites, certificates, files, &stop);
     console.finish();
     Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))

@@ -11,7 +11,7 @@ use std::{env, process, thread};
 use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::connection::Connection;
-use mutirao_http::{Delivery, Response};
+use mutirao_http::{Response, ResponseOptions};
 use mutirao_http_framing::{Head, Reader};
 use mutirao_wire::time::Time;
 use serde_json::{Map, Value, json};
@@ -71,14 +71,15 @@ fn serve(mut stream: TcpStream, id: &str, url: &str) -> io::Result<()> {
         let mut input = &buffer[..count];
         let mut out = Vec::new();
         while open {
-            let handle = |head: &Head<'_>, _: &[u8]| (respond(head, id, url), Delivery::of(head));
+            let handle = |head: &Head<'_>, _: &[u8]| (respond(head, id, url), ResponseOptions::from_request(head));
             let (response, delivery) = match reader.read(&mut input, Time::ZERO, &mut out, handle) {
                 Ok(Some(answer)) => answer,
                 Ok(None) => break,
-                Err(violation) => (violation.into(), Delivery::default()),
+                Err(violation) => (violation.into(), ResponseOptions::default()),
             };
-            let response = response.with("X-Server-ID", id).with("Server", &format!("mutirao-{id}"));
-            let mut response = response.with("X-Frame-Options", "SAMEORIGIN").with("X-XSS-Protection", "1; mode=block");
+            let response = response.with_header("X-Server-ID", id).with_header("Server", &format!("mutirao-{id}"));
+            let mut response =
+                response.with_header("X-Frame-Options", "SAMEORIGIN").with_header("X-XSS-Protection", "1; mode=block");
             response.write(&delivery, &httpdate::fmt_http_date(SystemTime::now()), &mut out);
             open = delivery.keep_alive;
         }

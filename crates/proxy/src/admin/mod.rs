@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_auth::Secret;
-use mutirao_http::gate::{Gate, write_last};
+use mutirao_http::gate::{ProxyGate, write_last};
 use mutirao_http::{JSON, Response, asset, proxy_page};
 use mutirao_http_framing::Head;
 use mutirao_os::wall_clock;
@@ -21,7 +21,7 @@ use super::{ChangeError, LocalRoutes, ProxyState};
 
 pub struct AdminRoutes {
     shared: Arc<ProxyState>,
-    gate: Gate,
+    gate: ProxyGate,
     more_metrics: Box<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -57,7 +57,7 @@ struct BackendChange {
 impl AdminRoutes {
     /// Creates the routes. Without a secret, they serve only callers on this machine.
     pub fn new(shared: Arc<ProxyState>, secret: Option<Secret>) -> AdminRoutes {
-        AdminRoutes { shared, gate: Gate::new(secret), more_metrics: Box::new(String::new) }
+        AdminRoutes { shared, gate: ProxyGate::new(secret), more_metrics: Box::new(String::new) }
     }
 
     /// Appends the output of `more_metrics` to each scrape. The function must not block.
@@ -74,7 +74,9 @@ impl AdminRoutes {
         };
         self.gate.admit(head, peer, permission, wall_clock())?;
         if methods.split(", ").all(|method| method != head.method) {
-            return Err(Response::refusal(405, format!("`{}` allows only {methods}", head.path)).with("Allow", methods));
+            return Err(
+                Response::refusal(405, format!("`{}` allows only {methods}", head.path)).with_header("Allow", methods)
+            );
         }
         let now = Instant::now();
         Ok(match resource {

@@ -14,8 +14,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_dashboard::Feed;
 use mutirao_dashboard::class::{Class, counters};
-use mutirao_http::Sites;
-use mutirao_http::class::{Backend, Exchange};
+use mutirao_http::AllowedSites;
+use mutirao_http::class::{SupervisorBackend, SupervisorExchange};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_transport::Certificates;
@@ -36,7 +36,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The state that the threads share.
 struct ClassServer {
     board: Mutex<ClassBoard>,
-    sites: Sites,
+    sites: AllowedSites,
     certificates: Option<Certificates>,
 }
 
@@ -65,7 +65,7 @@ pub fn open_files(dir: &Path) -> io::Result<[File; 2]> {
 /// Serves until `stop` gets a message. The other threads end with the process.
 pub fn run(
     listener: Listener,
-    sites: Sites,
+    sites: AllowedSites,
     tls: Option<Certificates>,
     files: Option<[File; 2]>,
     stop: &Receiver<()>,
@@ -195,7 +195,7 @@ impl ClassConnection<'_> {
         if judge(&input) != Opening::Http {
             return self.read_reports(stream, input);
         }
-        let mut exchange = Exchange { reader: Default::default(), sites: &self.server.sites, encrypted };
+        let mut exchange = SupervisorExchange { reader: Default::default(), sites: &self.server.sites, encrypted };
         let mut out = Vec::new();
         while !exchange.read(&input, self.now(), self, &mut out) {
             stream.write_all(&std::mem::take(&mut out))?;
@@ -237,7 +237,7 @@ impl ClassConnection<'_> {
     }
 }
 
-impl Backend for ClassConnection<'_> {
+impl SupervisorBackend for ClassConnection<'_> {
     fn state(&mut self) -> String {
         self.server.board().feed.json().to_owned()
     }

@@ -196,7 +196,7 @@ impl DashboardPublisher<'_> {
         dashboard.collector.is_lab = self.access.batch_names.is_lab;
         dashboard.collector.attendance = self.web.presence.clone();
         let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
-        state.proxies = self.web.api.followers.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
+        state.proxies = self.web.api.proxies.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
         dashboard.patch = dashboard.feed.advance(&state);
         // The first patch contains the whole state and is never sent, so its size does not count.
         dashboard.to_skip =

@@ -96,7 +96,7 @@ impl NodeControls {
             for request in requests {
                 let response = match answer(&request) {
                     Ok(json) => Response::json(&json),
-                    Err((error, cause)) => Response::from(error).because(cause),
+                    Err((error, cause)) => Response::from(error).with_cause(cause),
                 };
                 mailbox.run_on_loop(move |reactor| reactor.http().respond(request.link, response));
             }

@@ -2,7 +2,7 @@
 //! answer them.
 
 use mutirao_core::CoreInput;
-use mutirao_http::{Need, Response, RollCall};
+use mutirao_http::{NodeListing, PendingAction, Response};
 use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::{Address, Body, Message, ServerId, Turn};
 
@@ -43,21 +43,21 @@ impl Reactor {
                 self.http().with_session(slot, |session, api, view, out| session.poll(api, view, &mut input, out));
             match need.flatten() {
                 None => {}
-                Some(Need::Core(request)) => self.serve_task(slot, link, None, request),
-                Some(Need::Peer(master, request)) => self.serve_task(slot, link, Some(&master), request),
-                Some(Need::Board { streams }) => self.publisher().add_viewer(slot, link, streams),
-                Some(Need::RollCall(call)) => self.poll_peers(link, call),
-                Some(Need::Master(request)) => self.http().forward_to_master(link, *request),
-                Some(Need::Resolve(registration)) => {
+                Some(PendingAction::Core(request)) => self.serve_task(slot, link, None, request),
+                Some(PendingAction::Peer(master, request)) => self.serve_task(slot, link, Some(&master), request),
+                Some(PendingAction::Dashboard { streams }) => self.publisher().add_viewer(slot, link, streams),
+                Some(PendingAction::NodeListing(call)) => self.poll_peers(link, call),
+                Some(PendingAction::Master(request)) => self.http().forward_to_master(link, *request),
+                Some(PendingAction::Resolve(registration)) => {
                     let is_resolved = self.http().register(link, *registration);
                     if is_resolved {
                         self.maintain_servers();
                     }
                 }
-                Some(Need::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
-                Some(Need::Lab(body)) => self.pass_to_lab(link, *body),
-                Some(Need::Attendance) => self.request_presence(link),
-                Some(Need::Metrics) => {
+                Some(PendingAction::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
+                Some(PendingAction::Lab(body)) => self.pass_to_lab(link, *body),
+                Some(PendingAction::Presence) => self.request_presence(link),
+                Some(PendingAction::Metrics) => {
                     let text = self.render_metrics();
                     self.http().respond(link, Response::new(Metrics::CONTENT_TYPE, text.into_bytes()));
                 }
@@ -100,9 +100,9 @@ impl Reactor {
         self.http().start_polls();
     }
 
-    fn poll_peers(&mut self, client: LinkId, call: Box<RollCall>) {
+    fn poll_peers(&mut self, client: LinkId, call: Box<NodeListing>) {
         let masters = call.awaited().to_vec();
-        let query = call.question();
+        let query = call.request();
         let Some(number) = self.relay().start_peer_poll(client, call) else { return };
         for master in masters {
             let purpose = QueryPurpose::PeerPoll(number, master.key);

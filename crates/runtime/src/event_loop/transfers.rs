@@ -9,7 +9,7 @@ use std::io;
 
 use mutirao_core::CoreInput;
 use mutirao_files::link::cut;
-use mutirao_http::Transfer;
+use mutirao_http::FileRequest;
 use mutirao_state_machine::{LinkId, Outcome, RunId};
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, Turn};
@@ -29,7 +29,7 @@ impl Reactor {
 
     /// Detaches a connection from the event loop, and serves its file request. `input` holds the bytes received after
     /// the HTTP head.
-    pub(super) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<Transfer>, input: &[u8]) {
+    pub(super) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<FileRequest>, input: &[u8]) {
         let parking = match self.transfers().admit(&transfer) {
             Ok(parking) => parking,
             Err(refusal) => return self.http().respond(link, refusal),

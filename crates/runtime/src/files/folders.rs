@@ -275,7 +275,7 @@ impl SharedFiles {
     fn build_layout(&self, job: JobId, keepalive: Pulse<'_>) -> io::Result<(Layout, Pin)> {
         let found = self.mailbox.query_transfers(move |transfers| {
             let view = transfers.core.view();
-            view.after_of(&job).map(|_| mutirao_http::predecessors_of(view, &job, transfers.scheduler.now))
+            view.after_of(&job).map(|_| mutirao_http::dependencies_of(view, &job, transfers.scheduler.now))
         })?;
         // A removed job has no dependencies, and the other jobs with its tag must not get that empty layout.
         let found = found.ok_or_else(|| refused("the job has been removed"))?;

@@ -14,7 +14,7 @@ use mutirao_files::sets::Unpacker;
 use mutirao_files::sets::bundle::Bundle;
 use mutirao_files::store::Pin;
 use mutirao_files::{BUFFER, STALLED, pass_on};
-use mutirao_http::{Operation, Response, Transfer};
+use mutirao_http::{FileOperation, FileRequest, Response};
 use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
@@ -86,8 +86,8 @@ type DetachFn = Box<dyn FnOnce() -> io::Result<DetachedStream> + Send>;
 impl Transfers<'_> {
     /// Accepts or rejects a request. If it opens a link that should be kept idle for later use, returns that link's
     /// pool.
-    pub(crate) fn admit(&mut self, transfer: &Transfer) -> Result<Option<Arc<Pool>>, Response> {
-        if let Operation::Link { pass: token, ticket, .. } = &transfer.operation {
+    pub(crate) fn admit(&mut self, transfer: &FileRequest) -> Result<Option<Arc<Pool>>, Response> {
+        if let FileOperation::Link { token, ticket, .. } = &transfer.operation {
             return self.admit_link(token.as_deref(), ticket.as_deref());
         }
         if self.files.active_requests >= MAX_PLAIN_REQUESTS {
@@ -100,11 +100,11 @@ impl Transfers<'_> {
     }
 
     /// Serves a request on a background thread. `parking` is the pool returned by [`Self::admit`].
-    pub(crate) fn serve_request(&mut self, take: DetachFn, transfer: Box<Transfer>, parking: Option<Arc<Pool>>) {
-        if let Operation::Link { rights, .. } = transfer.operation {
+    pub(crate) fn serve_request(&mut self, take: DetachFn, transfer: Box<FileRequest>, parking: Option<Arc<Pool>>) {
+        if let FileOperation::Link { rights, .. } = transfer.operation {
             return self.serve_link(take, rights, parking);
         }
-        let claimed = transfer.claims.then(|| transfer.set.clone());
+        let claimed = transfer.claims_set.then(|| transfer.set.clone());
         let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
         let shared = Arc::clone(&self.files.shared);
         let view = self.core.view();
@@ -116,7 +116,8 @@ impl Transfers<'_> {
         let result = attempt_of(&transfer.folder)
             .filter(|it| is_last(&it.job_id))
             .and_then(|it| view.result_of(&it.job_id, now));
-        let released = ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, Operation::Hold(false)));
+        let released =
+            ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, FileOperation::Hold(false)));
         let serve = move || {
             let mut detached = take()?;
             if let Some(deleted) = deleted {
@@ -189,23 +190,23 @@ impl Transfers<'_> {
 fn serve(
     shared: &SharedFiles,
     backup: &BackupSource,
-    transfer: &Transfer,
+    transfer: &FileRequest,
     result: Option<Json>,
     stream: &mut DetachedStream,
 ) -> io::Result<()> {
-    let Transfer { set, folder, name, .. } = transfer;
+    let FileRequest { set, folder, name, .. } = transfer;
     let store = &*shared.sets;
     let respond = |stream: &mut DetachedStream, response: io::Result<Response>| {
         stream.write_all(&transfer.render(response.unwrap_or_else(|error| refusal(name, &error)), wall_clock()))
     };
     let plain = || shared.plain_folder(FolderRef { set: set.clone(), folder: folder.clone(), result });
     let response = match transfer.operation {
-        Operation::Link { .. } => unreachable!("a link is served by itself"),
-        Operation::Backup => match backup.send(stream, || cached_files(shared))? {
+        FileOperation::Link { .. } => unreachable!("a link is served by itself"),
+        FileOperation::Backup => match backup.send(stream, || cached_files(shared))? {
             Some(refusal) => Ok(refusal),
             None => return Ok(()),
         },
-        Operation::List => plain().map(|PlainFolder { mut listing, .. }| {
+        FileOperation::List => plain().map(|PlainFolder { mut listing, .. }| {
             listing.executables = listing.files.remove(EXECUTABLES);
             let mut listing = json!(listing);
             if let Ok(owner) =
@@ -215,7 +216,7 @@ fn serve(
             }
             Response::json(&listing)
         }),
-        Operation::ListInputs => shared.inputs(set, &|| Ok(())).and_then(|roots| {
+        FileOperation::ListInputs => shared.inputs(set, &|| Ok(())).and_then(|roots| {
             let tree = shared.store.tree(&roots, mutirao_files::MAX_ENTRIES)?;
             let bundle = mutirao_files::Name::default().child(mutirao_wire::conda::BUNDLE.as_ref());
             let (bundled, own): (Vec<_>, Vec<_>) = tree.files().partition(|(name, _)| name.is_below(&bundle));
@@ -226,9 +227,9 @@ fn serve(
             }
             Ok(Response::json(&answer))
         }),
-        Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
-        Operation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),
-        Operation::Get { range, head_only } => match plain() {
+        FileOperation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
+        FileOperation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),
+        FileOperation::Get { range, head_only } => match plain() {
             Err(error) => Err(error),
             Ok(folder) => {
                 let opened = folder.open(name).and_then(|mut file| {
@@ -243,7 +244,7 @@ fn serve(
                 return pass_on(content, |piece| stream.write_all(piece))?;
             }
         },
-        Operation::GetOutputs { range, predecessors: ref dependencies } => match bundle(shared, folder, dependencies) {
+        FileOperation::GetOutputs { range, ref dependencies } => match bundle(shared, folder, dependencies) {
             Err(error) if error.kind() == ErrorKind::InvalidInput => {
                 Ok(Response::error(ErrorCode::WrongState, error.to_string()))
             }
@@ -257,7 +258,7 @@ fn serve(
                 return if bytes > 0 { bundle.send(&open, from, stream) } else { Ok(()) };
             }
         },
-        Operation::Put { body, from, total, expects_continue } => {
+        FileOperation::Put { body, from, total, expects_continue } => {
             let response = begin_upload(shared, transfer, from, total).and_then(|upload| {
                 if expects_continue {
                     stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").and_then(|()| stream.flush())?;
@@ -325,11 +326,11 @@ fn bundle<'a>(
 
 fn begin_upload<'a>(
     shared: &'a SharedFiles,
-    transfer: &Transfer,
+    transfer: &FileRequest,
     from: u64,
     total: Option<u64>,
 ) -> io::Result<Upload<'a>> {
-    let Transfer { set, folder, name, .. } = transfer;
+    let FileRequest { set, folder, name, .. } = transfer;
     if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
         return Err(io::Error::new(ErrorKind::AlreadyExists, "this set was made over a link, and cannot change"));
     }
@@ -375,10 +376,10 @@ fn resolve_range(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64
     };
     if from >= end {
         let response = Response::refusal(416, format!("the file has {size} bytes"));
-        return (response.with("Content-Range", &format!("bytes */{size}")), 0, 0);
+        return (response.with_header("Content-Range", &format!("bytes */{size}")), 0, 0);
     }
     let range = format!("bytes {from}-{}/{size}", end - 1);
-    (Response::file(end - from).status(206).with("Content-Range", &range), from, end - from)
+    (Response::file(end - from).status(206).with_header("Content-Range", &range), from, end - from)
 }
 
 fn receive(mut upload: Upload<'_>, body: Length, from: impl Read) -> io::Result<Response> {
@@ -410,7 +411,7 @@ fn refusal(name: &str, error: &io::Error) -> Response {
         ErrorKind::AlreadyExists => Response::error(ErrorCode::WrongState, error.to_string()),
         ErrorKind::InvalidInput => Response::refusal(416, error.to_string()),
         ErrorKind::ResourceBusy => Response::error(ErrorCode::Busy, error.to_string()),
-        ErrorKind::StorageFull => Response::refusal(507, error.to_string()).because(Cause::DiskFull),
+        ErrorKind::StorageFull => Response::refusal(507, error.to_string()).with_cause(Cause::DiskFull),
         ErrorKind::InvalidData => Response::refusal(507, format!("a stored file is damaged: {error}")),
         _ => Response::refusal(507, format!("the master cannot use its disk: {error}")),
     }

@@ -27,7 +27,7 @@ pub(crate) struct SocketConnection {
     /// Converts bytes to messages and back.
     pub(crate) session: Session,
     /// Used instead of `session` on an HTTP connection.
-    pub(crate) http: Option<Box<http::Session>>,
+    pub(crate) http: Option<Box<http::HttpSession>>,
     /// The authentication state and permissions of a line-protocol connection on a secured node.
     pub(crate) access: Option<Box<ConnectionAuth>>,
     /// Output that is not written yet.

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
-use mutirao_http::{JSON, Response, Upward};
+use mutirao_http::{ForwardedRequest, JSON, Response};
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::{Stream, http, is_timeout};
@@ -53,7 +53,7 @@ impl ForwardSafety {
 }
 
 impl HttpServer<'_> {
-    pub(crate) fn forward_to_master(&mut self, client: LinkId, request: Upward) {
+    pub(crate) fn forward_to_master(&mut self, client: LinkId, request: ForwardedRequest) {
         let Some((socket, safety, tls)) = self.route_to_master(&request).filter(|(_, it, _)| it.is_safe()) else {
             return self.respond(client, request.redirect);
         };
@@ -81,7 +81,10 @@ impl HttpServer<'_> {
 
     /// Returns the master's socket address, the conditions for forwarding safely, and the worker's certificates if the
     /// link uses TLS.
-    fn route_to_master(&mut self, request: &Upward) -> Option<(SocketAddr, ForwardSafety, Option<Certificates>)> {
+    fn route_to_master(
+        &mut self,
+        request: &ForwardedRequest,
+    ) -> Option<(SocketAddr, ForwardSafety, Option<Certificates>)> {
         let slot = self.sockets.connections.find(self.core.view().native_master_link()?)?;
         let trusts_master = self.access.rights(&mut self.sockets.connections, slot) == Rights::All;
         let stream = &mut self.sockets.connections.get(slot)?.stream;
@@ -102,7 +105,7 @@ impl HttpServer<'_> {
 }
 
 /// Sends the request and returns the master's response, keeping only the headers that the API uses.
-fn exchange(request: &Upward, socket: SocketAddr, tls: Option<Certificates>) -> io::Result<Response> {
+fn exchange(request: &ForwardedRequest, socket: SocketAddr, tls: Option<Certificates>) -> io::Result<Response> {
     let mut stream = Stream::connect(socket, TIMEOUT)?.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
     stream.until = Some(Instant::now() + request.timeout + TIMEOUT);
     let fields = format!("{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
@@ -116,7 +119,7 @@ fn exchange(request: &Upward, socket: SocketAddr, tls: Option<Certificates>) -> 
     let mut response = Response::new(JSON, body).with_error_fields(head.status);
     for (name, value) in [("Location", head.location), ("Link", head.link)] {
         if let Some(value) = value {
-            response = response.with(name, &value);
+            response = response.with_header(name, &value);
         }
     }
     Ok(response)

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use mutirao_http::{Api, Caller, Response, Session, Sites, View};
+use mutirao_http::{AllowedSites, Api, HttpCaller, HttpSession, NodeView, Response};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_wire::time::Time;
@@ -63,7 +63,7 @@ pub(crate) struct Web {
 impl Web {
     pub(crate) fn new(security: &Security, config: &Config) -> Web {
         let advertised = config.advertise.as_ref().map(|address| address.host.to_string());
-        let sites = Sites {
+        let sites = AllowedSites {
             hosts: security.hosts.iter().cloned().chain(advertised).chain(sysinfo::System::host_name()).collect(),
             origins: security.origins.clone(),
             local_names: !config.bind.ip().to_canonical().is_loopback(),
@@ -88,8 +88,8 @@ impl HttpServer<'_> {
         let remote = canonical(connection.stream.socket().peer_addr()?);
         let link = connection.link;
         let encrypted = connection.stream.is_encrypted();
-        let caller = Caller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
-        connection.http = Some(Box::new(Session::new(caller, self.scheduler.now)));
+        let caller = HttpCaller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
+        connection.http = Some(Box::new(HttpSession::new(caller, self.scheduler.now)));
         self.web.connections += 1;
         // A quarter of the connections is reserved for workers and peers.
         let limit = self.sockets.accept_gate.max_accepted - self.sockets.accept_gate.max_accepted / 4;
@@ -180,22 +180,22 @@ impl HttpServer<'_> {
     pub(crate) fn with_session<T>(
         &mut self,
         slot: usize,
-        step: impl FnOnce(&mut Session, &mut Api, View<'_>, &mut Vec<u8>) -> T,
+        step: impl FnOnce(&mut HttpSession, &mut Api, NodeView<'_>, &mut Vec<u8>) -> T,
     ) -> Option<T> {
         let connection =
             self.sockets.connections.get(slot).filter(|connection| connection.phase == ConnectionPhase::Open)?;
         let session = connection.http.as_mut()?;
-        let view = View {
+        let view = NodeView {
             node: self.core.view(),
             authority: &self.access.authority,
-            passes: self.access.transfer_key.as_ref(),
+            transfer_key: self.access.transfer_key.as_ref(),
             now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };
         let result = step(session, &mut self.web.api, view, connection.out.buffer(&mut self.sockets.pool));
         if let Some(served) = session.served.take() {
-            let took = self.scheduler.clock.now().since(served.begun);
-            self.web.api.count(served.status, took);
+            let took = self.scheduler.clock.now().since(served.started_at);
+            self.web.api.record_response(served.status, took);
             self.metrics.http(served.route, served.path, served.status, took);
             if let Some(code) = &served.code {
                 self.metrics.error(code);

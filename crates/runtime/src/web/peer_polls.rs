@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_http::{Response, RollCall, View};
+use mutirao_http::{NodeListing, NodeView, Response};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
@@ -21,7 +21,7 @@ const MAX_PEER_POLLS: usize = 64;
 #[derive(Default)]
 pub(crate) struct PeerPolls {
     /// The pending polls by number, each with its client and deadline. The first entry expires first.
-    open: SortedMap<u64, (LinkId, Time, Box<RollCall>)>,
+    open: SortedMap<u64, (LinkId, Time, Box<NodeListing>)>,
     count: u64,
 }
 
@@ -33,7 +33,7 @@ impl PeerPolls {
 
 impl QueryRelay<'_> {
     /// Registers a peer poll and returns its number. If too many are pending, sends the client an error instead.
-    pub(crate) fn start_peer_poll(&mut self, client: LinkId, poll: Box<RollCall>) -> Option<u64> {
+    pub(crate) fn start_peer_poll(&mut self, client: LinkId, poll: Box<NodeListing>) -> Option<u64> {
         let polls = &mut self.queries.peer_polls;
         if polls.open.len() >= MAX_PEER_POLLS {
             let detail = "too many lists of all nodes are being made; try again later";
@@ -46,15 +46,15 @@ impl QueryRelay<'_> {
     }
 
     pub(crate) fn on_peer_poll_answer(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
-        let view = View {
+        let view = NodeView {
             node: self.core.view(),
             authority: &self.access.authority,
-            passes: self.access.transfer_key.as_ref(),
+            transfer_key: self.access.transfer_key.as_ref(),
             now: self.scheduler.now,
             wall: wall_clock(),
         };
         let Some((_, _, poll)) = self.queries.peer_polls.open.get_mut(&number) else { return };
-        poll.answered(master, answer, view);
+        poll.on_answer(master, answer, view);
         if poll.is_complete() {
             self.finish_peer_poll(number);
         }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
 use mutirao_core::CoreInput;
-use mutirao_http::{Polled, Registration, Response};
+use mutirao_http::{PollResult, Response, ServerRegistration};
 use mutirao_sorted::Order;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::blocking::{Stream, http};
@@ -34,7 +34,7 @@ pub(super) struct ServerPolls {
 impl HttpServer<'_> {
     /// Resolves a registering server's address, and responds to it. Returns whether that finished synchronously, in
     /// which case the server list may have changed.
-    pub(crate) fn register(&mut self, link: LinkId, registration: Registration) -> bool {
+    pub(crate) fn register(&mut self, link: LinkId, registration: ServerRegistration) -> bool {
         if let Some(socket) = registration.address.socket() {
             self.on_resolved(link, registration, Ok(vec![socket]));
             return true;
@@ -56,9 +56,9 @@ impl HttpServer<'_> {
         false
     }
 
-    fn on_resolved(&mut self, link: LinkId, registration: Registration, found: io::Result<Vec<SocketAddr>>) {
+    fn on_resolved(&mut self, link: LinkId, registration: ServerRegistration, found: io::Result<Vec<SocketAddr>>) {
         let socket = choose_address(&registration.address, registration.from, found.unwrap_or_default());
-        let response = self.web.api.servers.resolved(registration, socket, self.scheduler.now);
+        let response = self.web.api.servers.on_resolved(registration, socket, self.scheduler.now);
         self.respond(link, response);
     }
 
@@ -76,7 +76,7 @@ impl HttpServer<'_> {
     pub(crate) fn start_polls(&mut self) {
         self.scheduler.timers.cancel(self.web.polls.timer_at, TimerOwner::Polls);
         while self.web.polls.running < MAX_CONCURRENT {
-            let Some((address, socket)) = self.web.api.servers.due(self.scheduler.now) else {
+            let Some((address, socket)) = self.web.api.servers.take_due(self.scheduler.now) else {
                 self.web.polls.timer_at = self.web.api.servers.deadline().unwrap_or(Time::FAR);
                 return self.scheduler.timers.arm(self.web.polls.timer_at, TimerOwner::Polls);
             };
@@ -88,7 +88,7 @@ impl HttpServer<'_> {
                     let polled =
                         polled.inspect_err(|it| log::debug!(target: crate::LOG, "cannot poll {address}: {it}"));
                     reactor.web.polls.running -= 1;
-                    reactor.web.api.servers.polled(&address, polled.ok(), reactor.scheduler.now);
+                    reactor.web.api.servers.on_polled(&address, polled.ok(), reactor.scheduler.now);
                     reactor.maintain_servers();
                 },
             );
@@ -111,7 +111,7 @@ fn choose_address(address: &Address, from: Option<IpAddr>, mut found: Vec<Socket
 }
 
 /// Requests a server's load. Any status below 500 counts as healthy.
-fn poll(host: &Address, socket: SocketAddr) -> io::Result<Polled> {
+fn poll(host: &Address, socket: SocketAddr) -> io::Result<PollResult> {
     let started = Instant::now();
     let stream = TcpStream::connect_timeout(&socket, POLL_TIMEOUT)?;
     let rtt = started.elapsed();
@@ -121,7 +121,7 @@ fn poll(host: &Address, socket: SocketAddr) -> io::Result<Polled> {
         return Err(io::Error::other(format!("status {status}")));
     }
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-    Ok(Polled { cpu: body["cpuLoad"].as_f64().map(|percent| Permille::new((percent * 10.0).round() as u64)), rtt })
+    Ok(PollResult { cpu: body["cpuLoad"].as_f64().map(|percent| Permille::new((percent * 10.0).round() as u64)), rtt })
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
-//! A worker knows only its master, so it passes requests about the whole cluster on to that one.
+//! Forwards cluster-wide HTTP requests from a worker to its master, since a worker knows only that master.
 //!
-//! The request goes there over HTTP with the caller's own token, and the master checks it as it would any other. That
-//! also works on a worker that has no secret to check tokens. The event loop decides whether the worker may act for the
-//! caller.
+//! The request is forwarded over HTTP with the caller's own token, which the master checks as usual. This works even if
+//! the worker has no secret to check tokens with. The event loop decides whether the worker may act for the caller.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,22 +11,22 @@ use mutirao_http_framing::Head;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName};
 
-use super::context::Context;
-use super::routes::Route;
-use super::{Caller, Response, View};
+use super::context::RequestContext;
+use super::routes::HttpRoute;
+use super::{HttpCaller, NodeView, Response};
 
 const CALL: &str = "/rpc/{service}/{method}";
 
-/// The routes that a worker passes on.
-const PASSED_ON: [&str; 4] = [CALL, "/admin/broadcast", "/cache", "/cluster/nodes"];
+/// The routes that a worker forwards.
+const FORWARDED_ROUTES: [&str; 4] = [CALL, "/admin/broadcast", "/cache", "/cluster/nodes"];
 
 /// A request for the master of this worker.
-pub struct Upward {
+pub struct ForwardedRequest {
     pub master: Address,
     pub method: &'static str,
     /// The path and the query.
     pub target: String,
-    /// The fields that are passed on, each with its CR LF.
+    /// The header fields to forward, each with its CR LF.
     pub fields: String,
     pub body: Vec<u8>,
     /// How long the master may wait for services.
@@ -35,28 +34,37 @@ pub struct Upward {
     pub caller: IpAddr,
     /// Whether the caller has used TLS.
     pub is_encrypted: bool,
-    /// Whether the caller has shown a token, which need not be valid.
+    /// Whether the caller presented a token, valid or not.
     pub has_token: bool,
-    /// The response that sends the caller to the master instead.
+    /// The fallback response, which redirects the caller to the master.
     pub redirect: Response,
 }
 
-/// The master to which requests on this route can be passed on now.
-fn master_for(route: &Route, view: View<'_>) -> Option<Address> {
-    view.node.native_master_link().filter(|_| PASSED_ON.contains(&route.path)).and_then(|_| view.node.master_address())
+/// The master to forward this route to, if the route is forwarded and a native master is connected.
+fn master_for(route: &HttpRoute, view: NodeView<'_>) -> Option<Address> {
+    view.node
+        .native_master_link()
+        .filter(|_| FORWARDED_ROUTES.contains(&route.path))
+        .and_then(|_| view.node.master_address())
 }
 
-/// Whether only the master can check the token of this request. It must then be passed on, with [`Rights::Anonymous`].
-pub(super) fn needs_check_by_master(route: &Route, head: &Head<'_>, caller: &Caller, view: View<'_>) -> bool {
+/// Whether only the master can check this request's token. If so, the request must be forwarded, and counts as
+/// [`Rights::Anonymous`] here.
+pub(super) fn needs_check_by_master(
+    route: &HttpRoute,
+    head: &Head<'_>,
+    caller: &HttpCaller,
+    view: NodeView<'_>,
+) -> bool {
     view.authority.has_token
         && matches!(caller.basic_rights, Rights::Anonymous | Rights::Open)
         && head.field("authorization").is_some()
         && master_for(route, view).is_some()
 }
 
-/// What to send to the master. `None` if this node serves the request itself.
-pub(super) fn request(route: &Route, context: &Context<'_>) -> Option<Upward> {
-    let Context { view, caller, head, .. } = *context;
+/// Builds the request to forward to the master. `None` if this node serves the request itself.
+pub(super) fn request(route: &HttpRoute, context: &RequestContext<'_>) -> Option<ForwardedRequest> {
+    let RequestContext { view, caller, head, .. } = *context;
     let master = master_for(route, view)?;
     if route.path == CALL && caller.rights != Rights::Anonymous && can_serve_call(context) {
         return None;
@@ -64,8 +72,8 @@ pub(super) fn request(route: &Route, context: &Context<'_>) -> Option<Upward> {
     let target = if head.query.is_empty() { head.path.to_owned() } else { format!("{}?{}", head.path, head.query) };
     let passed = |name| head.field(name).map(|value| format!("{name}: {value}\r\n"));
     let timeout = context.parameter("timeout").and_then(|timeout| parse_duration(&timeout));
-    Some(Upward {
-        redirect: context.to_master(&master, &target),
+    Some(ForwardedRequest {
+        redirect: context.redirect_to_master(&master, &target),
         master,
         method: route.method,
         target,
@@ -78,8 +86,9 @@ pub(super) fn request(route: &Route, context: &Context<'_>) -> Option<Upward> {
     })
 }
 
-/// Whether this worker offers the method in the path. The handler refuses invalid names.
-fn can_serve_call(context: &Context<'_>) -> bool {
+/// Whether this worker offers the requested method. Also true for an invalid method name, which the local handler
+/// rejects.
+fn can_serve_call(context: &RequestContext<'_>) -> bool {
     let Some(method) = ServiceName::new(context.argument(1)) else { return true };
     let service = context.argument(0);
     context.view.node.local_services().iter().any(|offer| offer.name.as_str() == service && offer.has(&method))

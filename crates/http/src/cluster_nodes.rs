@@ -1,7 +1,7 @@
-//! `GET /cluster/nodes`: the masters in the registry and the workers of all of them, with the fields of P2P Core.
+//! `GET /cluster/nodes`: lists all known masters and their workers, in a format compatible with the P2P Core program.
 //!
-//! The event loop asks each other master for one page of its workers. A master that does not answer is named in the
-//! response.
+//! The event loop requests one page of workers from every other master. Masters that do not answer are listed as
+//! unreachable.
 
 use std::time::Duration;
 
@@ -9,24 +9,24 @@ use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::{Address, Body, MAX_QUOTE, NodeEntry, Role, ServerId, Status, WorkerState, WorkerView, quote};
 use serde_json::{Value, json};
 
-use super::answers::Form;
-use super::context::{Action, Context, Handled, Paging, respond};
-use super::status::{Census, date, role_name};
-use super::{Need, Response, View};
+use super::answers::AnswerFormat;
+use super::context::{HandlerResult, Paging, RequestContext, RouteAction, respond};
+use super::status::{NodeCounts, date, role_name};
+use super::{NodeView, PendingAction, Response};
 
-/// A list of all nodes, while the workers of some masters are missing.
-pub struct RollCall {
+/// A listing of all nodes that is being assembled from the masters' answers.
+pub struct NodeListing {
     paging: Paging,
     entries: Vec<(String, Value)>,
-    /// The masters whose answers have not come.
+    /// The masters that have not answered yet.
     awaited: Vec<NodeEntry>,
     unreachable: Vec<Value>,
-    /// The smallest key after which a master has more workers than it has told. The page must end there.
+    /// The smallest key after which some master has more workers than it listed. The page must end there.
     complete_up_to: Option<String>,
 }
 
-pub(super) fn nodes(context: &mut Context<'_>) -> Handled {
-    let view @ View { node, now, .. } = context.view;
+pub(super) fn nodes(context: &mut RequestContext<'_>) -> HandlerResult {
+    let view @ NodeView { node, now, .. } = context.view;
     let me = node.identity();
     let role = node.config().role;
     let mut own =
@@ -34,50 +34,51 @@ pub(super) fn nodes(context: &mut Context<'_>) -> Handled {
     own.1["metadata"]["started_at"] = date(view, node.uptime(now)).into();
     own.1["metadata"]["version"] = env!("CARGO_PKG_VERSION").into();
     let paging = context.paging()?;
-    let mut call = RollCall { paging, entries: vec![own], awaited: vec![], unreachable: vec![], complete_up_to: None };
+    let mut listing =
+        NodeListing { paging, entries: vec![own], awaited: vec![], unreachable: vec![], complete_up_to: None };
     for peer in node.registry(now) {
         match peer.status {
             Status::Left => {}
-            Status::Unknown | Status::Timeout => call.miss(&peer, &peer.reason),
+            Status::Unknown | Status::Timeout => listing.mark_unreachable(&peer, &peer.reason),
             Status::Alive => {
                 let ago = peer.last_seen.unwrap_or_default();
-                call.entries.push(entry(view, &peer.key, peer.name.as_deref(), Some(&peer.address), peer.role, ago));
+                listing.entries.push(entry(view, &peer.key, peer.name.as_deref(), Some(&peer.address), peer.role, ago));
                 if role == Role::Worker {
-                    call.miss(&peer, "this worker cannot pass the request on to it");
+                    listing.mark_unreachable(&peer, "this worker cannot pass the request on to it");
                 } else if peer.role == Some(Role::Master) {
-                    call.awaited.push(peer);
+                    listing.awaited.push(peer);
                 }
             }
         }
     }
-    let (workers, more) = node.workers_after(ServerId::new(call.paging.after.as_str()).as_ref(), now);
-    call.add(&workers, more, view);
-    if call.is_complete() {
-        return respond(call.response(view));
+    let (workers, more) = node.workers_after(ServerId::new(listing.paging.after.as_str()).as_ref(), now);
+    listing.add(&workers, more, view);
+    if listing.is_complete() {
+        return respond(listing.response(view));
     }
-    Ok(Action::Wait(Need::RollCall(Box::new(call)), Form::Line))
+    Ok(RouteAction::Wait(PendingAction::NodeListing(Box::new(listing)), AnswerFormat::Line))
 }
 
-impl RollCall {
-    /// The masters to ask.
+impl NodeListing {
+    /// The masters whose answers are still needed.
     pub fn awaited(&self) -> &[NodeEntry] {
         &self.awaited
     }
 
-    /// What to ask them.
-    pub fn question(&self) -> Body {
+    /// The request to send to each awaited master.
+    pub fn request(&self) -> Body {
         Body::Workers { after: ServerId::new(self.paging.after.as_str()) }
     }
 
-    /// Takes the answer of the master with this key, or the reason why there is none.
-    pub fn answered(&mut self, master: &str, answer: Result<Body, String>, view: View<'_>) {
+    /// Records a master's answer, or the reason why it failed to answer.
+    pub fn on_answer(&mut self, master: &str, answer: Result<Body, String>, view: NodeView<'_>) {
         let Some(at) = self.awaited.iter().position(|peer| peer.key == master) else { return };
         let master = self.awaited.swap_remove(at);
         match answer {
             Ok(Body::WorkersAnswer(page)) => self.add(&page.workers, page.more, view),
-            Ok(Body::Error(error)) => self.miss(&master, &quote(&error.detail, MAX_QUOTE)),
-            Ok(_) => self.miss(&master, "its answer is not a list of workers"),
-            Err(reason) => self.miss(&master, &reason),
+            Ok(Body::Error(error)) => self.mark_unreachable(&master, &quote(&error.detail, MAX_QUOTE)),
+            Ok(_) => self.mark_unreachable(&master, "its answer is not a list of workers"),
+            Err(reason) => self.mark_unreachable(&master, &reason),
         }
     }
 
@@ -85,20 +86,22 @@ impl RollCall {
         self.awaited.is_empty()
     }
 
-    /// The response. Masters that are still awaited count as unreachable.
-    pub fn response(mut self, view: View<'_>) -> Response {
+    /// Builds the response. Masters that have not answered are reported as unreachable.
+    pub fn response(mut self, view: NodeView<'_>) -> Response {
         for master in std::mem::take(&mut self.awaited) {
-            self.miss(&master, "it did not list its workers in time");
+            self.mark_unreachable(&master, "it did not list its workers in time");
         }
-        let Census { masters, mut workers, .. } = Census::of(view);
-        // Reports of the load are some seconds old, so they count only if this page does not have all workers.
+        let NodeCounts { masters, mut workers, .. } = NodeCounts::of(view);
+        // The worker counts in load reports are a few seconds old, so count the entries instead if this page has all
+        // workers.
         if let Some(last) = &self.complete_up_to {
             self.entries.retain(|(key, _)| key <= last);
         } else if self.paging.after.is_empty() {
             let alive = self.entries.iter().filter(|(_, node)| node["role"] == "worker" && node["status"] == "alive");
             workers = alive.map(|(key, _)| key).collect::<SortedSet<_>>().len() as u64;
         }
-        // A worker that changes its master is away at one and alive at the other. The first entry of a key stays.
+        // A worker that is switching masters is listed by both. Sort its live entry first, so that deduplication keeps
+        // it.
         self.entries.order_by_key(|(_, node)| node["status"] != "alive");
         self.paging.respond(self.entries, self.complete_up_to.is_some(), |nodes| {
             json!({
@@ -111,7 +114,7 @@ impl RollCall {
         })
     }
 
-    fn add(&mut self, workers: &[WorkerView], more: bool, view: View<'_>) {
+    fn add(&mut self, workers: &[WorkerView], more: bool, view: NodeView<'_>) {
         for worker in workers {
             let mut node =
                 entry(view, worker.worker.as_str(), Some(&worker.name), None, Some(Role::Worker), worker.last_seen);
@@ -124,7 +127,7 @@ impl RollCall {
         self.complete_up_to = self.complete_up_to.take().into_iter().chain(last).min();
     }
 
-    fn miss(&mut self, master: &NodeEntry, reason: &str) {
+    fn mark_unreachable(&mut self, master: &NodeEntry, reason: &str) {
         self.unreachable.push(json!({
             "node_id": master.key,
             "name": master.name,
@@ -135,9 +138,9 @@ impl RollCall {
     }
 }
 
-/// A node that is alive, with its key. `ago`: when it was last heard.
+/// The key and JSON entry of a live node. `ago` is the time since it was last seen.
 fn entry(
-    view: View<'_>,
+    view: NodeView<'_>,
     id: &str,
     name: Option<&str>,
     address: Option<&Address>,

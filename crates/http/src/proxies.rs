@@ -1,7 +1,8 @@
-//! The proxies that use this node as their registry, for the dashboard.
+//! Tracks the proxies that use this node as their registry, so that the dashboard can list them.
 //!
-//! A proxy names its scheme and port when it asks for servers: `GET /nodes?service=web&proxy=http:8000`. It does not
-//! register as a server, because the polls would reach its backends, and it would vanish from the list when they fail.
+//! A proxy reports its scheme and port when it requests servers: `GET /nodes?service=web&proxy=http:8000`. It does not
+//! register as a server, because health polls would be forwarded to its backends, and their failure would remove it
+//! from the list.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,24 +12,24 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
-use super::context::Context;
-use super::{Response, Servers};
+use super::context::RequestContext;
+use super::{Response, ServerRegistry};
 
 /// A proxy is listed this long after its last request.
 const LIFETIME: Duration = Duration::from_secs(15);
 
-/// Further pairs of proxy and service are served, but not listed.
+/// The maximum number of (proxy, service) pairs listed. Further ones are served but not listed.
 const MAX_LISTED: usize = 256;
 
-/// When each pair of a proxy's URL and a service expires.
+/// The expiry time of each (proxy URL, service) pair.
 #[derive(Default)]
-pub struct Followers(SortedMap<(String, ServiceName), Time>);
+pub struct ProxyRegistry(SortedMap<(String, ServiceName), Time>);
 
-impl Followers {
+impl ProxyRegistry {
     /// The services of each proxy, with their numbers of healthy servers.
     pub fn list(
         &self,
-        servers: &Servers,
+        servers: &ServerRegistry,
         node: CoreView<'_>,
         now: Time,
     ) -> SortedMap<String, SortedMap<String, usize>> {
@@ -43,14 +44,15 @@ impl Followers {
     }
 }
 
-/// Lists the caller if it is a proxy. The host is always its own, so nobody can put a link to another site on the page.
-pub(super) fn note(context: &mut Context<'_>, service: Option<&ServiceName>) -> Result<(), Response> {
-    let url = context.read("proxy", "http:PORT or https:PORT", |text| {
+/// Records the caller if it is a proxy. The host is always the caller's own address, so nobody can put a link to
+/// another site on the dashboard.
+pub(super) fn record_proxy(context: &mut RequestContext<'_>, service: Option<&ServiceName>) -> Result<(), Response> {
+    let url = context.parse_parameter("proxy", "http:PORT or https:PORT", |text| {
         let (scheme, port) = text.split_once(':').filter(|(scheme, _)| matches!(*scheme, "http" | "https"))?;
         Some(format!("{scheme}://{}", SocketAddr::new(context.caller.ip, port.parse().ok()?)))
     })?;
     let Some(key) = url.zip(service.cloned()) else { return Ok(()) };
-    let listed = &mut context.api.followers.0;
+    let listed = &mut context.api.proxies.0;
     let now = context.view.now;
     listed.retain(|other, until| now < *until && *other != key);
     if listed.len() < MAX_LISTED {
