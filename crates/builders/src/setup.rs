@@ -306,7 +306,7 @@ impl Setup {
             Some(dir) => open_jobs(dir, config.queue.durability, &identity.server_id)?,
             None => (None, None),
         };
-        let storage = storage.restore_history(jobs.as_ref().map(JobStore::lineage).unwrap_or_default());
+        let storage = storage.restore_history(jobs.as_ref().map(JobStore::restore_history).unwrap_or_default());
         let jobs = jobs.filter(|_| config.queue.durability != Durability::Memory);
         let (boot, stored) = recovered.map_or((1, Vec::new()), |found| (found.boot, found.jobs));
         let directory = dir.as_ref().map_or_else(|| ".".into(), |dir| dir.path().to_owned());
@@ -422,7 +422,7 @@ fn open_jobs(
     for text in recovered.rolled_back.iter().chain(&recovered.left_alone) {
         log::warn!("jobs: {text}");
     }
-    if store.lineage().restored == recovered.boot {
+    if store.restore_history().restored == recovered.boot {
         log::warn!(
             "state: this is a restored copy; job ids skip ahead, and newer copies of jobs come back from other masters"
         );

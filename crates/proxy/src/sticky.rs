@@ -56,7 +56,7 @@ pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> Result<
         keyring.store().map(|()| keyring)
     };
     let mut keyring = found.map_or_else(convert, Ok).map_err(|error| failed(&error))?;
-    keyring.follow(encryption_key).map_err(|error| failed(&error))?;
+    keyring.watch_key(encryption_key).map_err(|error| failed(&error))?;
     Ok((key, Some(keyring)))
 }
 

@@ -6,7 +6,7 @@ use std::thread;
 use mutirao_loans::course;
 use mutirao_loans::slots::SlotConfig;
 use mutirao_state_machine::Lineage;
-use mutirao_store::Dir;
+use mutirao_store::DataDir;
 use mutirao_wire::Address;
 
 use crate::event_loop::reactor::Reactor;
@@ -16,7 +16,7 @@ use crate::{Listener, NeighbourLogin, ReportOptions, RunError, Running, Security
 /// The storage settings of a node. By default nothing survives the process.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
-    pub(crate) dir: Option<Dir>,
+    pub(crate) dir: Option<DataDir>,
     pub(crate) replicas: u32,
     pub(crate) max_file_bytes: u64,
     pub(crate) max_cache_bytes: u64,
@@ -39,7 +39,7 @@ impl Default for StorageConfig {
 
 impl StorageConfig {
     /// Sets the state directory. With `None`, nothing is persisted.
-    pub fn dir(self, dir: Option<Dir>) -> StorageConfig {
+    pub fn dir(self, dir: Option<DataDir>) -> StorageConfig {
         StorageConfig { dir, ..self }
     }
 

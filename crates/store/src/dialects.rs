@@ -1,4 +1,4 @@
-//! The dialect that each peer speaks: `dialects.json`. It is a cache; losing it costs one exchange with each peer.
+//! Caches the protocol dialect of each peer in `dialects.json`. Losing the file costs one exchange with each peer.
 
 use std::fs;
 use std::io;
@@ -7,21 +7,20 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Dialect, DialectMemory};
 use serde::{Deserialize, Serialize};
 
-use super::{Dir, StateDir};
+use super::{DataDir, StateDir};
 
-/// Name of the file.
 pub(super) const DIALECTS: &str = "dialects.json";
 
 /// The format version that this program writes and reads.
 const FORMAT: u64 = 1;
 
-/// Peer address to dialect name, as in the file.
-pub(super) type Snapshot = SortedMap<String, String>;
+/// Maps peer addresses to dialect names.
+pub(super) type DialectSnapshot = SortedMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
 struct DialectsFile {
     format: u64,
-    dialects: Snapshot,
+    dialects: DialectSnapshot,
 }
 
 impl StateDir {
@@ -46,13 +45,12 @@ impl StateDir {
     }
 }
 
-/// The content to store for `memory`.
-pub(super) fn snapshot(memory: &DialectMemory) -> Snapshot {
+/// Converts `memory` to its stored form.
+pub(super) fn snapshot(memory: &DialectMemory) -> DialectSnapshot {
     memory.known().map(|(address, dialect)| (address.to_string(), dialect.as_str().to_owned())).collect()
 }
 
-/// Stores a snapshot.
-pub(super) fn write(dir: &Dir, dialects: &Snapshot) -> io::Result<()> {
+pub(super) fn write(dir: &DataDir, dialects: &DialectSnapshot) -> io::Result<()> {
     dir.replace_json(DIALECTS, &DialectsFile { format: FORMAT, dialects: dialects.clone() })
 }
 
@@ -98,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_set_aside_and_the_node_goes_on() {
+    fn a_damaged_file_is_set_aside_and_the_node_continues() {
         let (_base, dir) = dir();
         for text in [
             "{",

@@ -1,9 +1,9 @@
-//! Works on files that may not exist.
+//! Operations on files that may not exist.
 
 use std::path::Path;
 use std::{fs, io};
 
-/// The result of an operation on a file; `None` if the file does not exist.
+/// Converts a `NotFound` error to `Ok(None)`.
 pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -12,7 +12,7 @@ pub enum StateError {
         holder(*pid), dir.display()
     )]
     InUse {
-        /// The directory.
+        /// The locked state directory.
         dir: PathBuf,
         /// The process that holds the lock, if its pid could be read.
         pid: Option<u32>,
@@ -23,37 +23,36 @@ pub enum StateError {
         machine.as_ref().map(|name| format!(" ({name})")).unwrap_or_default(), dir.display()
     )]
     InUseElsewhere {
-        /// The directory.
+        /// The shared state directory.
         dir: PathBuf,
         /// The name of the other machine, if it is known.
         machine: Option<String>,
     },
-    /// Several unused directories match this node, and nothing says which one is meant.
+    /// Several unused state directories match this node, so the choice is ambiguous.
     #[error(
         "state ambiguous: these directories all match this node: {}; choose one with --data-dir",
         dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(", ")
     )]
     Several {
-        /// The directories.
+        /// The matching directories.
         dirs: Vec<PathBuf>,
     },
-    /// A file has content that this program does not write. The operator repairs it, or discards the state with
-    /// `--fresh`.
-    #[error("state damaged: {}: {what}; {}repair the file, or start once with --fresh to discard all state and get a new id", file.display(), newer(what))]
+    /// A file has invalid content. The operator must repair it, or discard the state with `--fresh`.
+    #[error("state damaged: {}: {what}; {}repair the file, or start once with --fresh to discard all state and get a new id", file.display(), newer_version_advice(what))]
     Damaged {
-        /// The file.
+        /// The path of the damaged file.
         file: PathBuf,
         /// What is wrong with the file, and what was expected.
         what: String,
     },
     /// The operating system reported an error.
-    #[error("state unusable: cannot {action} {}: {error}; {}choose another directory with --data-dir, or store nothing with --ephemeral", path.display(), access(error))]
+    #[error("state unusable: cannot {action} {}: {error}; {}choose another directory with --data-dir, or store nothing with --ephemeral", path.display(), permission_advice(error))]
     Io {
         /// The operation that failed, such as `read`.
         action: &'static str,
-        /// The file or directory.
+        /// The path on which the operation failed.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying OS error.
         error: io::Error,
     },
     /// There is no home directory from which to derive the default directory.
@@ -66,13 +65,13 @@ pub enum StateError {
     },
 }
 
-/// Extra advice for an unknown format, because such a file is probably whole.
-fn newer(what: &str) -> &'static str {
+/// Extra advice for an unknown format, because such a file is probably intact.
+fn newer_version_advice(what: &str) -> &'static str {
     if what.contains("this version reads") { "if a newer version wrote it, start that version; otherwise " } else { "" }
 }
 
 /// Extra advice for a missing permission, because another directory would not contain this state.
-fn access(error: &io::Error) -> &'static str {
+fn permission_advice(error: &io::Error) -> &'static str {
     if error.kind() == io::ErrorKind::PermissionDenied { "give this user read and write access to it, " } else { "" }
 }
 

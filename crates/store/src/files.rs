@@ -1,11 +1,11 @@
-//! The files on the disk of a node that belong to jobs: the plain files of sets, and those in which the crate `files`
-//! keeps its objects. Only [`FileStore`] knows where they are, and seals them. Its methods block.
+//! The files of jobs on a node's disk: the plain files of sets, and the files in which the crate `files` keeps its
+//! objects. Only [`FileStore`] knows where they are, and encrypts them. Its methods block.
 //!
-//! A file is `files/SET/FOLDER.NAME.part` while it grows, and ends with `.file` once it is complete and durable.
-//! Callers check the names; those of sets and folders have no dot.
+//! A file is named `files/SET/FOLDER.NAME.part` while it is being written, and ends in `.file` once it is complete and
+//! durable. Callers validate the names. Set and folder names contain no dots.
 //!
-//! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see
-//! `seal::content`.
+//! With encryption, each of the three names is replaced by a keyed hash, and the real names are stored inside the file;
+//! see `encryption::content`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,70 +22,70 @@ use mutirao_wire::spelling::spelled;
 use uuid::Uuid;
 
 use super::disk::if_found;
-use super::seal::content::Content;
+use super::encryption::content::ContentFile;
 use super::state_dir::{io_error, unreadable};
-use super::{Dir, Seal, StateError};
+use super::{Cipher, DataDir, StateError};
 
-/// The year 1970 as Windows counts it: in units of 100 ns since 1601.
+/// The Unix epoch as a Windows timestamp, in units of 100 ns since 1601.
 const WINDOWS_1970: u64 = 116_444_736_000_000_000;
 
-/// The directory of the files in the state directory.
+/// The subdirectory of the state directory that holds job files.
 pub const FILES: &str = "files";
 
-/// The directory of the files of running jobs. They are never sealed, because other programs use them.
+/// The directory of the files of running jobs. They are never encrypted, because other programs use them.
 pub const WORK: &str = "work";
 
-/// The directory with what the setups of commands have made. A sealed worker has none.
+/// The directory for the results of commands' setups. A worker with encrypted state has none.
 pub const SETUPS: &str = "setups";
 
-/// The directory with the files of datasets. A sealed worker has none.
+/// The directory for the files of datasets. A worker with encrypted state has none.
 pub const DATASETS: &str = "datasets";
 
-/// An upload is synced after this many bytes, because the sync of the job log may have to wait for them.
+/// An upload is synced every this many bytes, because syncing the job log may have to wait for unsynced data.
 const SYNC_EVERY: u64 = 1 << 20;
 
 /// A set with more files than this gets an index, so that a request for one job does not visit the files of all others.
-const INDEX_FROM: usize = 200;
+const INDEX_THRESHOLD: usize = 200;
 
-/// The most sets that have an index at a time.
+/// The maximum number of sets that are indexed at a time.
 const MAX_INDEXES: usize = 32;
 
-/// The stored files.
+/// The job files in a node's state directory.
 pub struct FileStore {
     dir: PathBuf,
-    seal: Seal,
-    /// The size of the largest file.
+    cipher: Cipher,
+    /// The size limit for a file.
     pub max_bytes: u64,
     syncs: bool,
-    /// The running uploads, each with the bytes that it has announced and not written yet.
+    /// The active uploads, each with the number of announced bytes that remain to be written.
     uploads: Mutex<SortedMap<PathBuf, u64>>,
-    /// For the directories of large sets: `FOLDER.NAME` as on disk, of every file that may exist.
+    /// For each large set's directory, the on-disk `FOLDER.NAME` stems of all files that may exist.
     indexes: Mutex<SortedMap<PathBuf, BTreeSet<String>>>,
 }
 
-/// A file of a set.
-pub struct Found {
+/// The metadata of a file in a set.
+pub struct SetFileInfo {
     pub folder: String,
     pub name: String,
     pub is_complete: bool,
-    /// The size of its content.
+    /// The size of the file's content.
     pub bytes: u64,
     pub written: SystemTime,
 }
 
-/// A file that is being written. Dropping it keeps what has arrived.
-pub struct Upload<'a> {
+/// An upload in progress. Dropping it keeps the data received so far.
+pub struct FileUpload<'a> {
     store: &'a FileStore,
     path: PathBuf,
-    file: Content,
+    file: ContentFile,
     bytes: u64,
     total: Option<u64>,
 }
 
 impl FileStore {
-    /// `dir` is created with the first file. `syncs`: whether complete files must survive a power cut.
-    pub fn new(dir: PathBuf, seal: Seal, max_bytes: u64, syncs: bool) -> FileStore {
-        FileStore { dir, seal, max_bytes, syncs, uploads: Mutex::default(), indexes: Mutex::default() }
+    /// Creates a store. `dir` is created with the first file. If `syncs`, complete files survive a power failure.
+    pub fn new(dir: PathBuf, cipher: Cipher, max_bytes: u64, syncs: bool) -> FileStore {
+        FileStore { dir, cipher, max_bytes, syncs, uploads: Mutex::default(), indexes: Mutex::default() }
     }
 
     fn uploads(&self) -> MutexGuard<'_, SortedMap<PathBuf, u64>> {
@@ -96,10 +96,10 @@ impl FileStore {
         self.indexes.lock().expect("no holder of this lock panics")
     }
 
-    /// `FOLDER.NAME` as on disk, of the files that a folder may have.
+    /// The on-disk `FOLDER.NAME` stems of the files that may exist in a folder.
     fn stems(&self, set: &str, folder: &str) -> io::Result<Vec<String>> {
         let dir = self.set_dir(set);
-        let prefix = format!("{}.", self.seal.name(set, folder));
+        let prefix = format!("{}.", self.cipher.hash_name(set, folder));
         let select = |all: &BTreeSet<String>| {
             all.range(prefix.clone()..).take_while(|stem| stem.starts_with(&prefix)).cloned().collect()
         };
@@ -110,7 +110,7 @@ impl FileStore {
         }
         let all: BTreeSet<String> = entries(&dir)?.iter().map(|it| format!("{}.{}", it.folder, it.name)).collect();
         let stems = select(&all);
-        if all.len() > INDEX_FROM {
+        if all.len() > INDEX_THRESHOLD {
             let smallest = indexes.iter().min_by_key(|(_, index)| index.len()).map(|(dir, _)| dir.clone());
             if let Some(smallest) = smallest.filter(|_| indexes.len() >= MAX_INDEXES) {
                 indexes.remove(&smallest);
@@ -121,12 +121,12 @@ impl FileStore {
     }
 
     fn set_dir(&self, set: &str) -> PathBuf {
-        self.dir.join(self.seal.name("", set))
+        self.dir.join(self.cipher.hash_name("", set))
     }
 
-    /// `FOLDER.NAME` as on disk.
+    /// The on-disk `FOLDER.NAME` stem of a file.
     fn stem(&self, set: &str, folder: &str, name: &str) -> String {
-        format!("{}.{}", self.seal.name(set, folder), self.seal.name(&format!("{set}/{folder}"), name))
+        format!("{}.{}", self.cipher.hash_name(set, folder), self.cipher.hash_name(&format!("{set}/{folder}"), name))
     }
 
     fn path(&self, set: &str, folder: &str, name: &str, is_complete: bool) -> PathBuf {
@@ -134,19 +134,19 @@ impl FileStore {
         self.set_dir(set).join(format!("{stem}.{}", if is_complete { "file" } else { "part" }))
     }
 
-    /// `None` if the file is gone, or is a part whose header is not written completely.
-    fn open(&self, path: &Path, is_complete: bool) -> io::Result<Option<Content>> {
-        match Content::open(path, &self.seal, is_complete) {
+    /// Opens a file. Returns `None` if it does not exist, or is a partial file with an incomplete header.
+    fn open(&self, path: &Path, is_complete: bool) -> io::Result<Option<ContentFile>> {
+        match ContentFile::open(path, &self.cipher, is_complete) {
             Err(error) if error.kind() == ErrorKind::InvalidData && !is_complete => Ok(None),
             opened => if_found(opened),
         }
     }
 
-    /// Those of these files in the directory of a set that exist, with their real names and sizes.
-    fn describe(&self, dir: &Path, entries: Vec<Entry>) -> io::Result<Vec<(Entry, u64)>> {
+    /// Returns the entries of a set's directory that exist, with their real names and sizes.
+    fn describe(&self, dir: &Path, entries: Vec<SetDirEntry>) -> io::Result<Vec<(SetDirEntry, u64)>> {
         let mut found = Vec::new();
         for entry in entries {
-            if !self.seal.is_on() {
+            if !self.cipher.is_enabled() {
                 found.extend(if_found(entry.path.metadata())?.map(|metadata| (entry, metadata.len())));
             } else if let Some(content) = self.open(&entry.path, entry.is_complete)? {
                 let mut names = content.name.splitn(3, '/').map(str::to_owned);
@@ -154,22 +154,22 @@ impl FileStore {
                 if self.set_dir(&set) != dir {
                     return Err(io::Error::new(ErrorKind::InvalidData, "it holds a file of another set"));
                 }
-                found.push((Entry { set, folder, name, ..entry }, content.len));
+                found.push((SetDirEntry { set, folder, name, ..entry }, content.len));
             }
         }
         Ok(found)
     }
 
-    /// The files of one folder. The time that this takes does not depend on the other folders.
+    /// Lists the files of one folder. The cost does not depend on the other folders.
     pub fn list(&self, set: &str, folder: &str) -> io::Result<Listing> {
         let dir = self.set_dir(set);
         let stems = self.stems(set, folder)?;
-        // The part comes first, so that a file that is just being completed is not missed.
+        // Check `.part` first, so that a file is not missed if it is completed concurrently.
         let names = stems.iter().flat_map(|stem| [format!("{stem}.part"), format!("{stem}.file")]);
-        let candidates = names.filter_map(|name| Entry::of(&dir, &name)).collect();
+        let candidates = names.filter_map(|name| SetDirEntry::parse(&dir, &name)).collect();
         let mut listing = Listing { max_bytes: Some(self.max_bytes), ..Listing::default() };
         let mut state = String::new();
-        for (Entry { path, name, is_complete, .. }, bytes) in self.describe(&dir, candidates)? {
+        for (SetDirEntry { path, name, is_complete, .. }, bytes) in self.describe(&dir, candidates)? {
             if is_complete && let Some(metadata) = if_found(path.metadata())? {
                 let [created, modified] = [metadata.created(), metadata.modified()].map(|time| {
                     let time = time.ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
@@ -192,8 +192,8 @@ impl FileStore {
         Ok(listing)
     }
 
-    /// The files of all folders of a set. A sealed one that is damaged is left out.
-    pub fn all(&self, set: &str) -> io::Result<Vec<Found>> {
+    /// The files of all folders of a set. Damaged encrypted files are skipped.
+    pub fn list_set(&self, set: &str) -> io::Result<Vec<SetFileInfo>> {
         let dir = self.set_dir(set);
         let mut found = Vec::new();
         for entry in entries(&dir)? {
@@ -201,9 +201,9 @@ impl FileStore {
             match self.describe(&dir, vec![entry]) {
                 Err(error) if error.kind() == ErrorKind::InvalidData => log::warn!("{}: {error}", path.display()),
                 described => {
-                    for (Entry { folder, name, is_complete, .. }, bytes) in described? {
+                    for (SetDirEntry { folder, name, is_complete, .. }, bytes) in described? {
                         let written = path.metadata().and_then(|it| it.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
-                        found.push(Found { folder, name, is_complete, bytes, written });
+                        found.push(SetFileInfo { folder, name, is_complete, bytes, written });
                     }
                 }
             }
@@ -211,9 +211,9 @@ impl FileStore {
         Ok(found)
     }
 
-    /// Opens what has arrived of a file that is not complete.
+    /// Opens a partially uploaded file.
     pub fn read_part(&self, set: &str, folder: &str, name: &str) -> io::Result<impl Read + Seek + use<>> {
-        Content::open(&self.path(set, folder, name, false), &self.seal, false)
+        ContentFile::open(&self.path(set, folder, name, false), &self.cipher, false)
     }
 
     /// Deletes one file, if it exists.
@@ -228,27 +228,35 @@ impl FileStore {
         Ok(())
     }
 
-    /// The path of a complete file in the state directory, as a backup names it.
+    /// The path of a complete file relative to the state directory, as it appears in a backup.
     pub fn name_in_backup(&self, set: &str, folder: &str, name: &str) -> String {
-        format!("{FILES}/{}/{}.file", self.seal.name("", set), self.stem(set, folder, name))
+        format!("{FILES}/{}/{}.file", self.cipher.hash_name("", set), self.stem(set, folder, name))
     }
 
-    /// The bytes that are free for files, beside those that running uploads have announced.
-    pub fn room(&self) -> u64 {
-        let promised = self.uploads().values().sum();
-        self.dir.ancestors().find(|dir| dir.exists()).map_or(u64::MAX, |dir| room(dir, promised))
+    /// The bytes that are free for files, minus those reserved by running uploads.
+    pub fn available_bytes(&self) -> u64 {
+        let reserved = self.uploads().values().sum();
+        self.dir.ancestors().find(|dir| dir.exists()).map_or(u64::MAX, |dir| available_bytes(dir, reserved))
     }
 
-    /// Opens a complete file. Damage to a sealed one is an error of the kind `InvalidData`, here or when it is read.
+    /// Opens a complete file. Damage to an encrypted file is an error of the kind `InvalidData`, here or when it is
+    /// read.
     pub fn read(&self, set: &str, folder: &str, name: &str) -> io::Result<impl Read + Seek + use<>> {
-        Content::open(&self.path(set, folder, name, true), &self.seal, true)
+        ContentFile::open(&self.path(set, folder, name, true), &self.cipher, true)
     }
 
-    /// Begins a file, or continues it at byte `from`. `total`: its final size, if that is known.
+    /// Starts an upload, or resumes it at offset `from`. `total` is the final size, if known.
     ///
-    /// The kinds of refusals are `FileTooLarge`, `StorageFull`, `ResourceBusy` during another upload of the file, and
-    /// `InvalidInput` if `from` would leave a gap. They change nothing.
-    pub fn write(&self, set: &str, folder: &str, name: &str, from: u64, total: Option<u64>) -> io::Result<Upload<'_>> {
+    /// Fails without side effects with `FileTooLarge`, `StorageFull`, `ResourceBusy` if the file is already being
+    /// uploaded, or `InvalidInput` if `from` would leave a gap.
+    pub fn write(
+        &self,
+        set: &str,
+        folder: &str,
+        name: &str,
+        from: u64,
+        total: Option<u64>,
+    ) -> io::Result<FileUpload<'_>> {
         self.check_size(total.unwrap_or(0))?;
         let dir = self.set_dir(set);
         let path = self.path(set, folder, name, false);
@@ -256,11 +264,11 @@ impl FileStore {
         if self.stems(set, folder)?.iter().filter(|other| **other != stem).count() >= MAX_FILES {
             return Err(io::Error::new(ErrorKind::FileTooLarge, format!("a job may have {MAX_FILES} files at most")));
         }
-        let has = self.open(&path, false)?.map_or(0, |part| part.len);
-        if from > has {
+        let received = self.open(&path, false)?.map_or(0, |part| part.len);
+        if from > received {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
-                format!("only {has} bytes have arrived; continue there"),
+                format!("only {received} bytes have arrived; continue there"),
             ));
         }
         let missing = total.unwrap_or(0).saturating_sub(from);
@@ -268,14 +276,14 @@ impl FileStore {
         if uploads.contains_key(&path) {
             return Err(io::Error::new(ErrorKind::ResourceBusy, "another upload of this file is running"));
         }
-        // Upload::end syncs these directories.
+        // `FileUpload::end` syncs these directories.
         create_scratch_dir(&self.dir)?;
-        check_room(&self.dir, missing, uploads.values().sum())?;
+        check_space(&self.dir, missing, uploads.values().sum())?;
         create_scratch_dir(&dir)?;
-        let file = Content::write(&path, &self.seal, &format!("{set}/{folder}/{name}"), from)?;
+        let file = ContentFile::write(&path, &self.cipher, &format!("{set}/{folder}/{name}"), from)?;
         uploads.insert(path.clone(), missing);
         self.indexes().entry(dir).and_modify(|index| _ = index.insert(stem));
-        Ok(Upload { store: self, path, file, bytes: from, total })
+        Ok(FileUpload { store: self, path, file, bytes: from, total })
     }
 
     fn check_size(&self, bytes: u64) -> io::Result<()> {
@@ -283,11 +291,12 @@ impl FileStore {
         if bytes > self.max_bytes { Err(io::Error::new(ErrorKind::FileTooLarge, detail())) } else { Ok(()) }
     }
 
-    pub fn has(&self, set: &str) -> bool {
+    pub fn has_set(&self, set: &str) -> bool {
         self.set_dir(set).exists()
     }
 
-    /// Marks a set as one with which a client still submits jobs, or ends that. Marking it makes it no longer idle.
+    /// Sets or clears the hold on a set with which a client is still submitting jobs. Setting it resets the set's idle
+    /// time.
     pub fn hold(&self, set: &str, holds: bool) -> io::Result<()> {
         if holds {
             return self.write(set, HOLD, HOLD, 0, None)?.end().map(drop);
@@ -299,16 +308,17 @@ impl FileStore {
         self.path(set, HOLD, HOLD, true).exists()
     }
 
-    /// The sets in which no upload has begun or ended for this long.
+    /// The sets in which no upload has started or finished for `time`.
     pub fn idle_sets(&self, time: Duration) -> Vec<String> {
         let age = |entry: &fs::DirEntry| entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         let idle = fs::read_dir(&self.dir).into_iter().flatten().flatten().filter(|entry| age(entry) > Some(time));
-        idle.filter_map(|entry| self.set_in(&entry.path())).collect()
+        idle.filter_map(|entry| self.set_name_of(&entry.path())).collect()
     }
 
-    /// The set that an idle directory holds. A sealed one is deleted if crashes have left nothing in it that says so.
-    fn set_in(&self, dir: &Path) -> Option<String> {
-        if !self.seal.is_on() {
+    /// The name of the set in an idle directory. An encrypted directory is deleted if crashes have left no file that
+    /// names the set.
+    fn set_name_of(&self, dir: &Path) -> Option<String> {
+        if !self.cipher.is_enabled() {
             return Some(dir.file_name()?.to_str()?.to_owned());
         }
         let files = self.describe(dir, entries(dir).ok()?).ok()?;
@@ -327,8 +337,8 @@ impl FileStore {
     }
 }
 
-impl Upload<'_> {
-    /// Adds bytes. After an error the file is gone, so that it does not keep the disk full.
+impl FileUpload<'_> {
+    /// Appends to the file. An error deletes the file, so that it does not keep the disk full.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.try_append(bytes).inspect_err(|_| drop(fs::remove_file(&self.path)))
     }
@@ -343,7 +353,7 @@ impl Upload<'_> {
         }
         match self.total {
             Some(total) => _ = self.store.uploads().insert(self.path.clone(), total.saturating_sub(self.bytes)),
-            None => check_room(&self.store.dir, SYNC_EVERY, self.store.uploads().values().sum())?,
+            None => check_space(&self.store.dir, SYNC_EVERY, self.store.uploads().values().sum())?,
         }
         if self.store.syncs { self.file.sync() } else { Ok(()) }
     }
@@ -360,23 +370,23 @@ impl Upload<'_> {
         }
         fs::rename(&self.path, self.path.with_extension("file"))?;
         if self.store.syncs {
-            // The set and the store itself may be new.
+            // Sync the ancestors too, because the directories of the set and the store may be new.
             self.path.ancestors().skip(1).take(3).try_for_each(sync_dir)?;
         }
         Ok((self.bytes, true))
     }
 }
 
-impl Drop for Upload<'_> {
+impl Drop for FileUpload<'_> {
     fn drop(&mut self) {
-        // After an error the upload is resumed a little earlier.
+        // If this fails, the upload just resumes at a slightly earlier offset.
         let _: io::Result<()> = self.file.finish(false);
         self.store.uploads().remove(&self.path);
     }
 }
 
 /// A file in the directory of a set.
-struct Entry {
+struct SetDirEntry {
     path: PathBuf,
     set: String,
     folder: String,
@@ -384,39 +394,39 @@ struct Entry {
     is_complete: bool,
 }
 
-impl Entry {
-    /// The file in the directory of a set that has this name on disk. `None` if that is no name of a stored file.
-    fn of(dir: &Path, stored: &str) -> Option<Entry> {
+impl SetDirEntry {
+    /// Parses an on-disk file name in a set's directory. Returns `None` if it is not the name of a stored file.
+    fn parse(dir: &Path, stored: &str) -> Option<SetDirEntry> {
         let (folder, rest) = stored.split_once('.')?;
         let (name, state) = rest.rsplit_once('.')?;
         let set = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let path = dir.join(stored);
-        Some(Entry { path, set, folder: folder.to_owned(), name: name.to_owned(), is_complete: state == "file" })
+        Some(SetDirEntry { path, set, folder: folder.to_owned(), name: name.to_owned(), is_complete: state == "file" })
     }
 }
 
 /// The files in the directory of a set, with the names that they have on disk.
-fn entries(dir: &Path) -> io::Result<Vec<Entry>> {
+fn entries(dir: &Path) -> io::Result<Vec<SetDirEntry>> {
     let mut found = Vec::new();
     for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
-        found.extend(Entry::of(dir, &entry?.file_name().to_string_lossy()));
+        found.extend(SetDirEntry::parse(dir, &entry?.file_name().to_string_lossy()));
     }
     Ok(found)
 }
 
-/// Copies all files to another state directory, also those that are not complete.
-pub(super) fn convert(from: &Dir, to: &Dir) -> Result<(), StateError> {
-    let [from, to] = [from, to].map(|dir| FileStore::new(dir.join(FILES), dir.seal.clone(), u64::MAX, true));
+/// Copies all files, including partial ones, to another state directory.
+pub(super) fn convert(from: &DataDir, to: &DataDir) -> Result<(), StateError> {
+    let [from, to] = [from, to].map(|dir| FileStore::new(dir.join(FILES), dir.cipher.clone(), u64::MAX, true));
     let sets = fs::read_dir(&from.dir).and_then(|sets| sets.map(|set| Ok(set?.path())).collect::<io::Result<Vec<_>>>());
     let mut buffer = vec![0; 1 << 18];
     for dir in sets.map_err(unreadable(&from.dir))?.iter().filter(|dir| dir.is_dir()) {
         let files = entries(dir).and_then(|entries| from.describe(dir, entries)).map_err(unreadable(dir))?;
-        for (Entry { path, set, folder, name, is_complete }, _) in files {
-            let mut source = Content::open(&path, &from.seal, is_complete).map_err(unreadable(&path))?;
+        for (SetDirEntry { path, set, folder, name, is_complete }, _) in files {
+            let mut source = ContentFile::open(&path, &from.cipher, is_complete).map_err(unreadable(&path))?;
             let dir = to.set_dir(&set);
             let target = to.path(&set, &folder, &name, is_complete);
-            let copy =
-                create_dir(&dir).and_then(|()| Content::write(&target, &to.seal, &format!("{set}/{folder}/{name}"), 0));
+            let copy = create_dir(&dir)
+                .and_then(|()| ContentFile::write(&target, &to.cipher, &format!("{set}/{folder}/{name}"), 0));
             let mut copy = copy.map_err(io_error("write", &target))?;
             while let count @ 1.. = source.read(&mut buffer).map_err(unreadable(&path))? {
                 copy.append(&buffer[..count]).map_err(io_error("write", &target))?;
@@ -428,15 +438,15 @@ pub(super) fn convert(from: &Dir, to: &Dir) -> Result<(), StateError> {
     Ok(())
 }
 
-fn room(dir: &Path, promised: u64) -> u64 {
-    free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(LOW_BELOW).saturating_sub(promised)
+fn available_bytes(dir: &Path, reserved: u64) -> u64 {
+    free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(LOW_BELOW).saturating_sub(reserved)
 }
 
-/// Fails with `StorageFull` unless the disk of `dir` can take `bytes` beside those that are `promised` to others.
-fn check_room(dir: &Path, bytes: u64, promised: u64) -> io::Result<()> {
-    let room = room(dir, promised);
-    let detail = || format!("the disk has no room: {bytes} bytes are needed, and {room} are free for files");
-    if bytes > room { Err(io::Error::new(ErrorKind::StorageFull, detail())) } else { Ok(()) }
+/// Fails with `StorageFull` unless the disk of `dir` can take `bytes` in addition to the `reserved` bytes.
+fn check_space(dir: &Path, bytes: u64, reserved: u64) -> io::Result<()> {
+    let available = available_bytes(dir, reserved);
+    let detail = || format!("the disk has no room: {bytes} bytes are needed, and {available} are free for files");
+    if bytes > available { Err(io::Error::new(ErrorKind::StorageFull, detail())) } else { Ok(()) }
 }
 
 #[cfg(unix)]
@@ -464,12 +474,12 @@ mod tests {
 
     #[test]
     fn a_large_set_lists_each_folder_alone_and_has_a_new_version_when_it_is_made_again() {
-        for seal in [Seal::default(), Seal::temporary()] {
+        for cipher in [Cipher::default(), Cipher::temporary()] {
             let dir = tempfile::tempdir().unwrap();
-            let store = FileStore::new(dir.path().join(FILES), seal, 100, false);
+            let store = FileStore::new(dir.path().join(FILES), cipher, 100, false);
             put(&store, "in", "a.b", "one");
             let version = store.list("set", "in").unwrap().version;
-            (0..INDEX_FROM + 9).for_each(|job| put(&store, &format!("in{job}"), "out", "x"));
+            (0..INDEX_THRESHOLD + 9).for_each(|job| put(&store, &format!("in{job}"), "out", "x"));
             put(&store, "in2", "late", "xy");
             assert_eq!(store.indexes().len(), 1);
             assert_eq!(store.list("set", "in2").unwrap().files, [("late".into(), 2), ("out".into(), 1)].into());
@@ -478,7 +488,7 @@ mod tests {
             let written = store.path("set", "in", "a.b", true).metadata().unwrap().modified().unwrap();
             store.remove("set").unwrap();
             assert!(store.indexes().is_empty() && store.list("set", "in2").unwrap().files.is_empty());
-            // The clock of a file system moves in steps.
+            // File system timestamps have a coarse resolution.
             while store.path("set", "in", "a.b", true).metadata().map_or(true, |it| it.modified().unwrap() == written) {
                 put(&store, "in", "a.b", "two");
             }

@@ -1,8 +1,10 @@
-//! `history/`: the history of a master. No failure here stops the node, and nothing is synced.
+//! Persists a master's history of finished jobs and events in `history/`. This is best effort: nothing is synced, and
+//! failures never stop the node.
 //!
-//! Each ring of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces `NAME.v1.old`. A
-//! line is a checksum and a JSON array. Lines with a wrong checksum are skipped. It covers the id of the master, so
-//! that files of another one are skipped, too. With a key, each line is sealed for its ring and stored in base64.
+//! Each ring buffer of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces
+//! `NAME.v1.old`. A line is a checksum and a JSON array. Lines with a wrong checksum are skipped. The checksum covers
+//! the id of the master, so files of another master are skipped too. With a key, each line is encrypted, bound to its
+//! ring, and stored in base64.
 
 use std::borrow::Cow;
 use std::fs::{self, File};
@@ -20,44 +22,44 @@ use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 use super::disk::if_found;
-use super::log::writer::{WritingThread, write_until_closed};
-use super::{Dir, Seal};
+use super::log::writer::{WriterThread, write_until_closed};
+use super::{Cipher, DataDir};
 
-/// The name of the directory.
 pub(super) const HISTORY: &str = "history";
 
-/// The state of a line that has a guest as JSON in the place of the loan.
+/// The state field of a line whose loan field holds a guest as JSON.
 const GUEST: &str = "GUEST";
 
-/// Number, milliseconds since 1970, state, id and name of the node, text, the loan or service of an event or the owner
-/// of a job, and job.
-type Line<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
+/// The fields of a stored line: sequence number, milliseconds since 1970, state, node id, node name, text, the loan or
+/// service of an event (or the owner of a job), and the job.
+type HistoryLine<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
 ///
-/// `epoch` is always the zero of the node's clock, in milliseconds since 1970.
-pub struct HistoryStore(WritingThread<(Records, i64)>);
+/// In all methods, `epoch` is the origin of the node's clock, in milliseconds since 1970.
+pub struct HistoryStore(WriterThread<(Records, i64)>);
 
 impl HistoryStore {
-    /// Reads what is intact in this state directory. Fails only if no thread can be started.
-    pub fn open(state: &Dir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
+    /// Loads the intact records from a state directory and starts the writer thread. Fails only if the thread cannot be
+    /// started.
+    pub fn open(state: &DataDir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
         let dir = state.join(HISTORY);
         let seed = crc32fast::hash(master.as_str().as_bytes());
-        let mut logs = RINGS.map(|(name, capacity)| Log {
+        let mut logs = RINGS.map(|(name, capacity)| RingLog {
             path: dir.join(format!("{name}.v1.log")),
             capacity,
             seed,
             ring: name,
-            seal: state.seal.clone(),
-            ..Log::default()
+            cipher: state.cipher.clone(),
+            ..RingLog::default()
         });
         let found = logs.each_mut().map(|log| log.read(epoch));
         let (queue, queued) = unbounded();
-        let thread = WritingThread::start("history", HISTORY, queue, move || write_all(&dir, &mut logs, &queued))?;
+        let thread = WriterThread::start("history", HISTORY, queue, move || write_all(&dir, &mut logs, &queued))?;
         Ok((HistoryStore(thread), found))
     }
 
-    /// Whether earlier records still wait for the disk.
+    /// Whether earlier records are still queued for writing.
     pub fn is_busy(&self) -> bool {
         !self.0.queue().is_empty()
     }
@@ -68,7 +70,7 @@ impl HistoryStore {
     }
 }
 
-fn write_all(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, i64)>) {
+fn write_all(dir: &Path, logs: &mut [RingLog], queued: &Receiver<(Records, i64)>) {
     let write = |message: Option<(Records, i64)>| {
         if let Some((records, epoch)) = message {
             logs.iter_mut().zip(records).for_each(|(log, new)| log.queue(&new, epoch));
@@ -81,52 +83,53 @@ fn write_all(dir: &Path, logs: &mut [Log], queued: &Receiver<(Records, i64)>) {
     });
 }
 
-/// What is stored for a line. Both have their line end.
-fn close_line(seal: &Seal, ring: &str, line: Vec<u8>) -> Vec<u8> {
-    if !seal.is_on() {
+/// Encrypts a line for storage, if there is a key. Both the argument and the result end with a newline.
+fn encrypt_line(cipher: &Cipher, ring: &str, line: Vec<u8>) -> Vec<u8> {
+    if !cipher.is_enabled() {
         return line;
     }
-    (BASE64_STANDARD.encode(seal.close(format!("{HISTORY}/{ring}").as_bytes(), line)) + "\n").into_bytes()
+    (BASE64_STANDARD.encode(cipher.encrypt(format!("{HISTORY}/{ring}").as_bytes(), line)) + "\n").into_bytes()
 }
 
-/// The reverse of [`close_line`]; `None` for a damaged line.
-fn open_line<'a>(seal: &Seal, ring: &str, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+/// The reverse of [`encrypt_line`]; `None` for a damaged line.
+fn decrypt_line<'a>(cipher: &Cipher, ring: &str, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
     let text = stored.strip_suffix(b"\n")?;
-    if !seal.is_on() {
+    if !cipher.is_enabled() {
         return Some(stored.into());
     }
-    let sealed = BASE64_STANDARD.decode(text).ok()?;
-    Some(seal.open(format!("{HISTORY}/{ring}").as_bytes(), &sealed).ok()?.into_owned().into())
+    let ciphertext = BASE64_STANDARD.decode(text).ok()?;
+    Some(cipher.decrypt(format!("{HISTORY}/{ring}").as_bytes(), &ciphertext).ok()?.into_owned().into())
 }
 
-/// Copies the history to another directory, without the lines that cannot be opened.
-pub(super) fn convert(from: &Dir, to: &Dir) -> io::Result<()> {
+/// Copies the history to another directory, skipping lines that cannot be decrypted.
+pub(super) fn convert(from: &DataDir, to: &DataDir) -> io::Result<()> {
     for (ring, extension) in RINGS.into_iter().flat_map(|(ring, _)| [(ring, "old"), (ring, "log")]) {
         let name = format!("{ring}.v1.{extension}");
         let Some(bytes) = if_found(fs::read(from.join(HISTORY).join(&name)))? else { continue };
-        let lines = bytes.split_inclusive(|byte| *byte == b'\n').filter_map(|line| open_line(&from.seal, ring, line));
-        let copy: Vec<u8> = lines.flat_map(|line| close_line(&to.seal, ring, line.into_owned())).collect();
+        let lines =
+            bytes.split_inclusive(|byte| *byte == b'\n').filter_map(|line| decrypt_line(&from.cipher, ring, line));
+        let copy: Vec<u8> = lines.flat_map(|line| encrypt_line(&to.cipher, ring, line.into_owned())).collect();
         mutirao_os::replace(&to.join(HISTORY), &name, &copy)?;
     }
     Ok(())
 }
 
-/// The two files of a ring.
+/// The two files, current and old, that store one ring buffer.
 #[derive(Default)]
-struct Log {
+struct RingLog {
     path: PathBuf,
     capacity: usize,
     seed: u32,
     ring: &'static str,
-    seal: Seal,
-    /// The complete lines in the newer file, and their bytes.
+    cipher: Cipher,
+    /// The number of complete lines in the current file, and their total size.
     lines: usize,
     bytes: u64,
-    /// At most `capacity` lines.
+    /// The lines that are not written yet; at most `capacity`.
     unwritten: Vec<Vec<u8>>,
 }
 
-impl Log {
+impl RingLog {
     fn read(&mut self, epoch: i64) -> Vec<(Record, Option<Arc<str>>)> {
         let files = [self.path.with_extension("old"), self.path.clone()].map(|path| {
             let warn = |error: &io::Error| log::warn!("history: cannot read {}: {error}; skipped", path.display());
@@ -148,10 +151,10 @@ impl Log {
     }
 
     fn parse(&self, line: &[u8], epoch: i64) -> Option<(Record, Option<Arc<str>>)> {
-        let line = open_line(&self.seal, self.ring, line)?;
+        let line = decrypt_line(&self.cipher, self.ring, line)?;
         let line = str::from_utf8(&line).ok()?.strip_suffix('\n')?.split_once(' ');
         let (_, json) = line.filter(|(sum, json)| u32::from_str_radix(sum, 16) == Ok(self.checksum(json)))?;
-        let (seq, at, state, node, name, text, loan, job): Line<String> = serde_json::from_str(json).ok()?;
+        let (seq, at, state, node, name, text, loan, job): HistoryLine<String> = serde_json::from_str(json).ok()?;
         let what = match job {
             Some((number, service, method, attempt, took_ms)) => {
                 let number = JobNumber(number);
@@ -185,10 +188,10 @@ impl Log {
                 What::Incident { kind, app } => (kind.as_str(), Some(app.as_str()), None),
             };
             let node = node.as_ref().map(ServerId::as_str);
-            let line: Line<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
+            let line: HistoryLine<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
             let json = serde_json::to_string(&line).expect("numbers and strings are JSON");
             let line = format!("{:08x} {json}\n", self.checksum(&json));
-            self.unwritten.push(close_line(&self.seal, self.ring, line.into_bytes()));
+            self.unwritten.push(encrypt_line(&self.cipher, self.ring, line.into_bytes()));
         }
         self.unwritten.drain(..self.unwritten.len().saturating_sub(self.capacity));
     }
@@ -206,7 +209,7 @@ impl Log {
             let open =
                 |append| File::options().create(true).write(true).truncate(false).append(append).open(&self.path);
             let mut file = open(true)?;
-            // Cut off what a crash or a failed write has left.
+            // Truncate any partial line left by a crash or a failed write.
             self.bytes = self.bytes.min(file.metadata()?.len());
             if file.metadata()?.len() > self.bytes {
                 open(false)?.set_len(self.bytes)?;
@@ -226,13 +229,13 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn open(dir: &Path) -> (Log, Vec<u64>) {
-        let mut log = Log { path: dir.join("a.log"), capacity: 5, ..Log::default() };
+    fn open(dir: &Path) -> (RingLog, Vec<u64>) {
+        let mut log = RingLog { path: dir.join("a.log"), capacity: 5, ..RingLog::default() };
         let found = log.read(0).iter().map(|(record, _)| record.seq).collect();
         (log, found)
     }
 
-    fn write(log: &mut Log, dir: &Path, seqs: std::ops::Range<u64>) -> io::Result<()> {
+    fn write(log: &mut RingLog, dir: &Path, seqs: std::ops::Range<u64>) -> io::Result<()> {
         let what = What::Event { kind: EventKind::Hot, loan: None };
         let record = |seq| (Record { seq, at: 0, node: None, what: what.clone(), text: "é".into() }, None);
         log.queue(&seqs.map(record).collect::<Vec<_>>(), 0);
@@ -247,9 +250,9 @@ mod tests {
             r#"[9,1500,"SERVICE_CRASHED","id","w1","text","web",null]"#,
         ] {
             let line = format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes()) ^ 9);
-            let mut log = Log { seed: 9, capacity: 1, ..Log::default() };
+            let mut log = RingLog { seed: 9, capacity: 1, ..RingLog::default() };
             let record = log.parse(line.as_bytes(), 2000).unwrap();
-            assert_eq!((record.0.at, Log::default().parse(line.as_bytes(), 0)), (-500, None));
+            assert_eq!((record.0.at, RingLog::default().parse(line.as_bytes(), 0)), (-500, None));
             log.queue(&[record], 2000);
             assert_eq!(log.unwritten, [line.into_bytes()]);
         }
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_is_repeated() {
+    fn a_failed_write_is_retried() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("a.log")).unwrap();
         let (mut log, _) = open(dir.path());

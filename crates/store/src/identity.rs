@@ -7,12 +7,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::state_dir::io_error;
-use super::{Dir, Keyring, StateDir, StateError, dialects, disk, group, jobs, reserve};
+use super::{DataDir, Keyring, StateDir, StateError, dialects, disk, group, jobs, reserve};
 
-/// Name of the file.
 pub(super) const IDENTITY: &str = "identity.json";
 
-/// All state files, for [`StateDir::age`] and `--fresh`. Jobs and group have their own directories.
+/// The state files used by [`StateDir::age`] and `--fresh`. The job and group logs have their own directories.
 pub(super) const FILES: [&str; 4] = [IDENTITY, dialects::DIALECTS, jobs::BOOT, reserve::RESERVE];
 
 /// The format version that this program writes and reads.
@@ -45,13 +44,14 @@ impl StateDir {
         let content = IdentityFile { format: FORMAT, server_id: server_id.as_str().to_owned() };
         let written = match &self.keyring {
             Some(keyring) => keyring.update(|ring| ring.content = format!("{}\n", serde_json::json!(content))),
-            None => Dir::plain(self.path()).replace_json(IDENTITY, &content),
+            None => DataDir::plain(self.path()).replace_json(IDENTITY, &content),
         };
         written.map_err(io_error("write", &self.path().join(IDENTITY)))?;
         Ok(server_id)
     }
 
-    /// Deletes all state (`--fresh`), including jobs, group membership and damaged files. The lock and the mark stay.
+    /// Deletes all state (`--fresh`), including jobs, group membership and damaged files. The `lock` and `mark` files
+    /// are kept.
     pub fn discard(&self) -> Result<(), StateError> {
         // Remove the logs before the id: a node with a new id refuses logs of the old one.
         for log in [group::GROUP, jobs::JOBS, super::history::HISTORY, super::values::VALUES]
@@ -60,13 +60,13 @@ impl StateDir {
             disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
         for name in
-            [super::course::FILE, super::favours::FILE, super::guests::FILE, super::peers::FILE, group::PROTECTED]
+            [super::course::FILE, super::credit::FILE, super::guests::FILE, super::peers::FILE, group::PROTECTED]
                 .into_iter()
                 .chain(FILES)
         {
             let file = self.path().join(name);
             let removed = match self.keyring.as_ref().filter(|_| name == IDENTITY) {
-                // The revoked tokens stay, and need the keys.
+                // Keep the keyring, which is needed to read the revoked tokens.
                 Some(keyring) => keyring.update(|ring| ring.content.clear()),
                 None => disk::if_found(fs::remove_file(&file)).map(drop),
             };
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_no_new_identity() {
+    fn an_unreadable_file_does_not_create_a_new_identity() {
         let (_base, dir) = dir();
         fs::create_dir(dir.path().join(IDENTITY)).unwrap();
         let error = dir.identity().unwrap_err();
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn fresh_discards_what_is_damaged_too_and_an_empty_directory_is_fine() {
+    fn fresh_discards_damaged_files_and_accepts_an_empty_directory() {
         let (_base, dir) = dir();
         dir.discard().unwrap();
         for name in FILES {

@@ -1,7 +1,9 @@
-//! `lending-MACHINE/`, beside the state directories: how `node loan pause` and the workers of a user talk.
+//! `lending-MACHINE/`, beside the state directories: the files through which `node loan pause` communicates with a
+//! user's workers.
 //!
-//! The command writes `pause.json`, and each worker answers in a file of its own. So no master and no token is needed,
-//! and a pause survives a restart. The name has the machine in it, because several may share a home directory.
+//! The command writes `pause.json`, and each worker acknowledges it in its own file. This needs neither a master nor a
+//! token, and a pause survives a restart. The directory name includes the machine, because several machines may share a
+//! home directory.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,75 +11,78 @@ use std::{fs, io};
 use mutirao_os::replace;
 use serde::{Deserialize, Serialize};
 
+use super::dir_names::{machine_hash, machine_name};
 use super::disk::{if_found, remove};
-use super::place::{machine_hash, machine_name};
 
 const PAUSE: &str = "pause.json";
 const ANSWERS: &str = "answers";
 
-/// The latest order of the owner.
+/// The machine owner's latest request to pause or resume lending.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pause {
-    /// Tells it from earlier orders.
+pub struct PauseRequest {
+    /// Distinguishes this request from earlier ones.
     pub id: u64,
-    /// When lending goes on, in seconds since 1970. `None`: not before the next order.
+    /// When lending resumes, in seconds since 1970. `None` means not before the next request.
     pub until: Option<u64>,
-    /// What the workers say meanwhile.
+    /// The reason that the workers report while paused.
     pub reason: String,
 }
 
-/// What a worker says once it follows an order.
+/// A worker's acknowledgement that it has applied a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
-    /// The id of the order.
+pub struct PauseAck {
+    /// The id of the request.
     pub id: u64,
     pub process: u32,
     pub name: String,
     pub has_guests: bool,
-    /// Why it is not lent now.
+    /// Why the worker is not being lent now.
     pub not_lent: Option<String>,
-    /// Whether the jobs of other people count as guests too.
+    /// Whether the jobs of other users count as guests too.
     #[serde(default)]
     pub is_desktop: bool,
 }
 
-/// The directory. It exists only after the first order. All errors are those of the file system.
+/// The directory for pause requests. It exists only after the first request. All errors come from the file system.
 #[derive(Clone, Debug)]
 pub struct PauseDir(pub PathBuf);
 
 impl PauseDir {
-    /// That of this machine, in the directory for a user's state.
+    /// The pause directory of this machine, in a user's base state directory.
     pub fn under(base: &Path) -> PauseDir {
         PauseDir(base.join(format!("lending-{}", machine_hash(&machine_name()))))
     }
 
-    /// The latest order, if there is one. A damaged one counts as a pause, which is the safer mistake.
-    pub fn read(&self) -> io::Result<Option<Pause>> {
-        let damaged = |_| Pause { reason: format!("{PAUSE} is damaged, see `node loan resume`"), ..Pause::default() };
+    /// The latest request, if there is one. A damaged request counts as a pause, which is the safer mistake.
+    pub fn read(&self) -> io::Result<Option<PauseRequest>> {
+        let damaged = |_| PauseRequest {
+            reason: format!("{PAUSE} is damaged, see `node loan resume`"),
+            ..PauseRequest::default()
+        };
         Ok(if_found(fs::read(self.0.join(PAUSE)))?.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_else(damaged)))
     }
 
-    /// Stores an order durably, and makes room for its answers.
-    pub fn order(&self, pause: &Pause) -> io::Result<()> {
+    /// Stores a request durably, and creates the directory for its answers.
+    pub fn request(&self, pause: &PauseRequest) -> io::Result<()> {
         mutirao_os::create_dir(&self.0.join(ANSWERS))?;
         replace(&self.0, PAUSE, &serde_json::to_vec(pause)?)
     }
 
-    /// Stores an answer, unless nobody waits for any.
-    pub fn answer(&self, answer: &Answer) -> io::Result<()> {
+    /// Stores a worker's acknowledgement, unless no command is waiting for one.
+    pub fn answer(&self, answer: &PauseAck) -> io::Result<()> {
         let name = format!("{}.json", answer.process);
         if_found(replace(&self.0.join(ANSWERS), &name, &serde_json::to_vec(answer)?)).map(drop)
     }
 
-    /// The answers to this order so far.
-    pub fn answers(&self, id: u64) -> Vec<Answer> {
+    /// The answers to this request so far.
+    pub fn answers(&self, id: u64) -> Vec<PauseAck> {
         let files = fs::read_dir(self.0.join(ANSWERS)).into_iter().flatten().flatten().map(|file| file.path());
         let whole = files.filter(|path| path.extension().is_some_and(|it| it == "json"));
-        let all = whole.filter_map(|path| serde_json::from_slice::<Answer>(&fs::read(path).ok()?).ok());
+        let all = whole.filter_map(|path| serde_json::from_slice::<PauseAck>(&fs::read(path).ok()?).ok());
         all.filter(|answer| answer.id == id).collect()
     }
 
-    /// Deletes the answers, and takes no more.
+    /// Deletes the acknowledgements and their directory, so that no more are stored.
     pub fn stop_listening(&self) -> io::Result<()> {
         remove(&self.0.join(ANSWERS))
     }

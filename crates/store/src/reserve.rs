@@ -1,4 +1,5 @@
-//! Disk space reserved for a start: a file that is deleted when the disk is full.
+//! Reserves disk space so that a node can start on a full disk. The reserve is a file that is deleted when the space is
+//! needed.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,12 +10,12 @@ use super::StateError;
 /// The name of the file in the state directory.
 pub(super) const RESERVE: &str = "reserve";
 
-/// Size of the file in bytes. A start writes two small files and an empty batch, a few blocks in all.
+/// The size of the reserve in bytes. Startup writes two small files and an empty batch, a few blocks in total.
 const SIZE: usize = 64 * 1024;
 
 /// Calls `open`, which opens state in `dir`. If the disk is full, deletes the reserve and calls `open` a second time.
 /// Call this before opening any log, because a log preallocates space and may leave none for the reserve.
-pub(super) fn with_room<T>(dir: &Path, open: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
+pub(super) fn with_reserve<T>(dir: &Path, open: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
     create_reserve(dir);
     match open() {
         Err(StateError::Io { error, .. }) if error.kind() == io::ErrorKind::StorageFull && delete_reserve(dir) => {
@@ -63,7 +64,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fails_with = |kind: io::ErrorKind| {
             let mut tries = std::cell::Cell::new(0);
-            let opened = with_room(dir.path(), || {
+            let opened = with_reserve(dir.path(), || {
                 tries.set(tries.get() + 1);
                 let error = io::Error::from(kind);
                 let had_room = dir.path().join(RESERVE).exists();

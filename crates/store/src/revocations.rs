@@ -5,25 +5,25 @@ use std::io;
 use mutirao_auth::Revocations;
 use serde::{Deserialize, Serialize};
 
-use super::Dir;
+use super::DataDir;
 
 pub(super) const FILE: &str = "revoked.json";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct RevocationsFile {
     format: u32,
     tokens: Revocations,
 }
 
 /// Reads the list, which is empty if there is no file. A damaged file is an error, because ignoring it would make
 /// revoked tokens valid again.
-pub fn load(dir: &Dir) -> io::Result<Revocations> {
+pub fn load(dir: &DataDir) -> io::Result<Revocations> {
     let path = dir.join(FILE);
     let why = match dir.read(FILE).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {
         Ok(None) => return Ok(Revocations::default()),
-        Ok(Some(Ok(Stored { format: FORMAT, tokens }))) => return Ok(tokens),
-        Ok(Some(Ok(Stored { format, .. }))) => format!("it has format {format}; expected {FORMAT}"),
+        Ok(Some(Ok(RevocationsFile { format: FORMAT, tokens }))) => return Ok(tokens),
+        Ok(Some(Ok(RevocationsFile { format, .. }))) => format!("it has format {format}; expected {FORMAT}"),
         Ok(Some(Err(error))) => error.to_string(),
         Err(error) => error.to_string(),
     };
@@ -32,8 +32,8 @@ pub fn load(dir: &Dir) -> io::Result<Revocations> {
 }
 
 /// Replaces the list atomically and durably.
-pub fn save(dir: &Dir, tokens: Revocations) -> io::Result<()> {
-    dir.replace_json(FILE, &Stored { format: FORMAT, tokens })
+pub fn save(dir: &DataDir, tokens: Revocations) -> io::Result<()> {
+    dir.replace_json(FILE, &RevocationsFile { format: FORMAT, tokens })
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
     fn format_1_is_read_and_anything_else_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let read =
-            |text: &str| std::fs::write(dir.path().join(FILE), text).and_then(|()| load(&Dir::plain(dir.path())));
+            |text: &str| std::fs::write(dir.path().join(FILE), text).and_then(|()| load(&DataDir::plain(dir.path())));
         assert_eq!(read(r#"{"format":1,"tokens":{"a":5,"b":null}}"#).unwrap().iter().count(), 2);
         assert!(read(r#"{"format":2,"tokens":{}}"#).unwrap_err().to_string().contains("format 2"));
         assert!(read(r#"{"format":1,"tok"#).is_err());

@@ -1,11 +1,12 @@
-//! The *session* of a worker: a number for each of its starts, under which it holds the leases of its instances.
+//! Worker session numbers. Each start of a worker gets a new *session*, under which it holds the leases of its app
+//! instances.
 //!
-//! A worker that has the lock of its state directory knows that all earlier starts in that directory have ended. It
-//! names their sessions to the leader, which then need not wait for their leases.
+//! A worker that holds the lock on its state directory knows that all earlier sessions in that directory have ended. It
+//! reports them to the leader, which then need not wait for their leases to expire.
 //!
-//! Each start creates an empty file, and its session is a digest of the name, the inode and the time of creation of
-//! that file. So a copy of the directory yields other numbers, and cannot claim the instances of a worker that still
-//! runs.
+//! Each start creates an empty file, and the session number is a digest of that file's name, inode and creation time. A
+//! copy of the directory therefore yields different numbers, and cannot claim the instances of a worker that is still
+//! running.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,25 +15,25 @@ use std::path::Path;
 use mutirao_sorted::Order;
 use ring::digest::{SHA256, digest};
 
-use crate::Dir;
-use crate::jobs::describe;
+use crate::DataDir;
+use crate::jobs::file_identity;
 
 const PREFIX: &str = "session-";
 
-/// How many earlier starts are remembered. A worker may be restarted several times within a lease.
-const KEPT: usize = 4;
+/// The number of earlier sessions to remember. A worker may restart several times within one lease period.
+const KEPT_SESSIONS: usize = 4;
 
-/// A number below 2^48 that stands for a text. Other programs read numbers exactly only up to 2^53.
-pub fn number_of(text: &str) -> u64 {
+/// Hashes a string to a 48-bit number. Other programs can only read integers exactly up to 2^53.
+pub fn hash48(text: &str) -> u64 {
     digest(&SHA256, text.as_bytes()).as_ref()[..6].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 fn session_of(file: &Path) -> Option<u64> {
-    Some(number_of(&format!("{} {}", file.file_name()?.display(), describe(file)?)))
+    Some(hash48(&format!("{} {}", file.file_name()?.display(), file_identity(file)?)))
 }
 
-/// Begins a session. Returns its number, and those of the last starts in this directory, newest first.
-pub fn begin(dir: &Dir) -> io::Result<(u64, Vec<u64>)> {
+/// Starts a session. Returns its number and the numbers of the previous sessions in this directory, newest first.
+pub fn begin(dir: &DataDir) -> io::Result<(u64, Vec<u64>)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(&dir.path)? {
         let entry = entry?;
@@ -44,7 +45,7 @@ pub fn begin(dir: &Dir) -> io::Result<(u64, Vec<u64>)> {
     let count = files.first().map_or(0, |(count, _)| count.saturating_add(1));
     let own = dir.join(&format!("{PREFIX}{count}-{}", uuid::Uuid::new_v4().simple()));
     File::create(&own)?;
-    for (_, file) in files.split_off(KEPT.min(files.len())) {
+    for (_, file) in files.split_off(KEPT_SESSIONS.min(files.len())) {
         fs::remove_file(file)?;
     }
     let session = session_of(&own).ok_or(io::ErrorKind::NotFound)?;
@@ -61,14 +62,14 @@ mod tests {
         let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let mut sessions = Vec::new();
         for _ in 0..12 {
-            let (session, earlier) = begin(&Dir::plain(original.path())).unwrap();
-            assert_eq!(earlier, sessions[..KEPT.min(sessions.len())]);
+            let (session, earlier) = begin(&DataDir::plain(original.path())).unwrap();
+            assert_eq!(earlier, sessions[..KEPT_SESSIONS.min(sessions.len())]);
             sessions.insert(0, session);
         }
         for entry in fs::read_dir(original.path()).unwrap().flatten() {
             fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
         }
-        let (_, earlier) = begin(&Dir::plain(copy.path())).unwrap();
-        assert!(earlier.len() == KEPT && earlier.iter().all(|session| !sessions.contains(session)));
+        let (_, earlier) = begin(&DataDir::plain(copy.path())).unwrap();
+        assert!(earlier.len() == KEPT_SESSIONS && earlier.iter().all(|session| !sessions.contains(session)));
     }
 }

@@ -4,7 +4,7 @@
 //! base directory takes the first match:
 //!
 //! 1. The directory that release 0.1 would open, with this machine and address in its name.
-//! 2. The base directory itself, if it is a state directory. So the operator can name one directly.
+//! 2. The base directory itself, if it is a state directory. This lets the operator specify one directly.
 //! 3. The only other unused directory for this port or name. It is renamed to what release 0.1 would look for. If
 //!    there are several, none is opened: [`StateError::Several`].
 //! 4. A new directory, unless another machine uses a matching one: [`StateError::InUseElsewhere`].
@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::mark::{self, MARK, Mark};
-use super::place::{self, Owner};
-use super::{Dir, Keyring, StateError};
+use super::dir_names::{self, Owner};
+use super::in_use_mark::{self, InUseMark, MARK};
+use super::{DataDir, Keyring, StateError};
 
 /// The lock file. Never deleted: otherwise one process could hold a lock on the deleted file while another locks a
 /// new one.
@@ -26,12 +26,12 @@ const LOCK: &str = "lock";
 /// Upper limit for reading the lock file, which holds a pid and a time.
 const MAX_LOCK_BYTES: u64 = 256;
 
-/// Highest number of workers without a name on one machine. More would mean that a script starts them in a loop.
+/// The maximum number of unnamed workers on one machine. More would suggest that a script is starting them in a loop.
 const MAX_NAMELESS: u32 = 1024;
 
 /// How long to wait for a lock. Another node that is starting may hold it for a moment, while it checks whether the
 /// directory is in use.
-const PATIENCE: Duration = Duration::from_millis(200);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The state directory of one node, locked for as long as this value lives.
 #[derive(Debug)]
@@ -39,10 +39,10 @@ pub struct StateDir {
     path: PathBuf,
     moved_from: Option<PathBuf>,
     unused: Vec<PathBuf>,
-    /// `None` unless the directory is sealed and unlocked. Declared before the lock, because it may write.
+    /// `None` unless the directory is encrypted and unlocked. Declared before the lock, because the keyring may write.
     pub(super) keyring: Option<Keyring>,
     /// Declared before the lock, so that the mark says `stopped` before the lock is released.
-    mark: Mark,
+    mark: InUseMark,
     /// Kept open to hold the lock; closing the file releases it.
     _lock: File,
 }
@@ -51,7 +51,7 @@ impl StateDir {
     /// Finds or creates the directory under `base` of the master that listens at `bind`, and locks it.
     ///
     /// # Errors
-    /// Those of [`StateDir::find`].
+    /// The errors of [`StateDir::find`].
     pub fn open(base: &Path, bind: SocketAddr) -> Result<StateDir, StateError> {
         StateDir::find(base, Owner::Master(bind))
     }
@@ -61,7 +61,7 @@ impl StateDir {
     /// again.
     ///
     /// # Errors
-    /// Those of [`StateDir::find`].
+    /// The errors of [`StateDir::find`].
     pub fn open_worker(base: &Path, name: Option<&str>) -> Result<StateDir, StateError> {
         StateDir::find(base, name.map_or(Owner::NamelessWorker, Owner::Worker))
     }
@@ -76,45 +76,46 @@ impl StateDir {
     ///
     /// After an error nothing is changed, except that an empty directory may have been created.
     pub fn find(base: &Path, owner: Owner<'_>) -> Result<StateDir, StateError> {
-        let machine = place::machine_name();
+        let machine = dir_names::machine_name();
         check_base(base)?;
         match owner {
             Owner::NamelessWorker => StateDir::find_nameless(base, &machine),
-            _ => StateDir::find_only(base, owner, &machine),
+            _ => StateDir::find_unique(base, owner, &machine),
         }
     }
 
-    /// Like [`StateDir::find`], but a `base` that is an emptied or damaged state directory is taken itself.
+    /// Like [`StateDir::find`], but uses `base` itself if it is an emptied or damaged state directory.
     #[doc(hidden)]
     pub fn find_for_restore(base: &Path, owner: Owner<'_>) -> Result<StateDir, StateError> {
-        if base.join(LOCK).exists() { StateDir::lock(base, PATIENCE) } else { StateDir::find(base, owner) }
+        if base.join(LOCK).exists() { StateDir::lock(base, LOCK_TIMEOUT) } else { StateDir::find(base, owner) }
     }
 
     /// Finds the directory of a master or of a worker with a name.
-    fn find_only(base: &Path, owner: Owner<'_>, machine: &str) -> Result<StateDir, StateError> {
+    fn find_unique(base: &Path, owner: Owner<'_>, machine: &str) -> Result<StateDir, StateError> {
         let own = base.join(owner.directory(machine, 1));
-        if place::holds_state(&own) {
+        if dir_names::holds_state(&own) {
             let is_known = own.join(MARK).exists();
-            let mut dir = StateDir::lock(&own, PATIENCE)?;
+            let mut dir = StateDir::lock(&own, LOCK_TIMEOUT)?;
             // Report other matching directories only once: when both have a mark, the operator has used both on
             // purpose.
-            let others = place::of_owner(base, owner).into_iter().filter(|path| !is_known || !path.join(MARK).exists());
+            let others =
+                dir_names::dirs_of_owner(base, owner).into_iter().filter(|path| !is_known || !path.join(MARK).exists());
             dir.unused = others.filter(|path| !is_same(path, &own) && is_free(path)).collect();
             return Ok(dir);
         }
-        if owner.is_kept_in(base) {
-            return StateDir::lock(base, PATIENCE);
+        if owner.is_state_dir(base) {
+            return StateDir::lock(base, LOCK_TIMEOUT);
         }
         let (free, used): (Vec<PathBuf>, Vec<PathBuf>) =
-            place::of_owner(base, owner).into_iter().partition(|path| is_free(path));
+            dir_names::dirs_of_owner(base, owner).into_iter().partition(|path| is_free(path));
         match free.as_slice() {
             [] => {}
-            [only] => return StateDir::lock(only, PATIENCE).map(|dir| dir.renamed(own)),
+            [only] => return StateDir::lock(only, LOCK_TIMEOUT).map(|dir| dir.renamed(own)),
             _ => return Err(StateError::Several { dirs: free }),
         }
         // A node on this machine with the same port number listens on another address and has its own state.
-        if let Some(dir) = used.iter().find(|path| !place::is_of_machine(path, machine)) {
-            return Err(StateError::InUseElsewhere { dir: dir.clone(), machine: mark::machine(dir) });
+        if let Some(dir) = used.iter().find(|path| !dir_names::belongs_to_machine(path, machine)) {
+            return Err(StateError::InUseElsewhere { dir: dir.clone(), machine: in_use_mark::machine(dir) });
         }
         for dir in &used {
             let dir = dir.display();
@@ -123,7 +124,7 @@ impl StateDir {
             );
         }
         let unused = match owner {
-            Owner::Master(_) => place::of_masters(base).into_iter().filter(|path| is_free(path)).collect(),
+            Owner::Master(_) => dir_names::master_dirs(base).into_iter().filter(|path| is_free(path)).collect(),
             _ => Vec::new(),
         };
         Ok(StateDir { unused, ..StateDir::create(&own)? })
@@ -132,16 +133,16 @@ impl StateDir {
     /// Finds the first unused directory for a worker without a name. It holds only an id, so any of them will do.
     fn find_nameless(base: &Path, machine: &str) -> Result<StateDir, StateError> {
         let owner = Owner::NamelessWorker;
-        if owner.is_kept_in(base) {
-            return StateDir::lock(base, PATIENCE);
+        if owner.is_state_dir(base) {
+            return StateDir::lock(base, LOCK_TIMEOUT);
         }
         let mut number = 1;
         loop {
             let own = base.join(owner.directory(machine, number));
-            let outcome = match place::holds_state(&own) {
+            let outcome = match dir_names::holds_state(&own) {
                 true => StateDir::lock(&own, Duration::ZERO),
                 false => {
-                    let mut others = place::of_owner(base, owner).into_iter();
+                    let mut others = dir_names::dirs_of_owner(base, owner).into_iter();
                     match others.find_map(|path| StateDir::lock(&path, Duration::ZERO).ok()) {
                         Some(dir) => return Ok(dir.renamed(own)),
                         None => StateDir::create(&own),
@@ -160,13 +161,13 @@ impl StateDir {
     /// Renames each directory under `base` that matches `owner` but was last used on another machine or address, so
     /// that `--fresh` can start a new one. Returns the new names.
     pub fn set_aside(base: &Path, owner: Owner<'_>) -> Result<Vec<PathBuf>, StateError> {
-        let own = base.join(owner.directory(&place::machine_name(), 1));
-        if matches!(owner, Owner::NamelessWorker) || place::holds_state(&own) || owner.is_kept_in(base) {
+        let own = base.join(owner.directory(&dir_names::machine_name(), 1));
+        if matches!(owner, Owner::NamelessWorker) || dir_names::holds_state(&own) || owner.is_state_dir(base) {
             return Ok(Vec::new());
         }
         let mut aside = Vec::new();
-        for path in place::of_owner(base, owner) {
-            let mut dir = match StateDir::lock(&path, PATIENCE) {
+        for path in dir_names::dirs_of_owner(base, owner) {
+            let mut dir = match StateDir::lock(&path, LOCK_TIMEOUT) {
                 Err(StateError::InUse { .. } | StateError::InUseElsewhere { .. }) => continue,
                 outcome => outcome?,
             };
@@ -181,11 +182,11 @@ impl StateDir {
 
     fn create(path: &Path) -> Result<StateDir, StateError> {
         mutirao_os::create_dir(path).map_err(io_error("make the directory", path))?;
-        StateDir::lock(path, PATIENCE)
+        StateDir::lock(path, LOCK_TIMEOUT)
     }
 
     /// Locks an existing directory and writes this node's mark into it.
-    fn lock(path: &Path, patience: Duration) -> Result<StateDir, StateError> {
+    fn lock(path: &Path, timeout: Duration) -> Result<StateDir, StateError> {
         let lock_path = path.join(LOCK);
         let mut lock = OpenOptions::new()
             .read(true)
@@ -194,16 +195,16 @@ impl StateDir {
             .truncate(false)
             .open(&lock_path)
             .map_err(io_error("open", &lock_path))?;
-        let end = Instant::now() + patience;
+        let end = Instant::now() + timeout;
         loop {
             match lock.try_lock() {
                 Ok(()) => break,
-                Err(TryLockError::WouldBlock) if Instant::now() < end => std::thread::sleep(PATIENCE / 20),
+                Err(TryLockError::WouldBlock) if Instant::now() < end => std::thread::sleep(LOCK_TIMEOUT / 20),
                 Err(TryLockError::WouldBlock) => {
                     let dir = path.to_owned();
-                    return Err(match mark::other_machine(path) {
+                    return Err(match in_use_mark::other_machine(path) {
                         Some(machine) => StateError::InUseElsewhere { dir, machine: Some(machine) },
-                        None => StateError::InUse { dir, pid: holder(&lock) },
+                        None => StateError::InUse { dir, pid: lock_holder_pid(&lock) },
                     });
                 }
                 Err(TryLockError::Error(error)) => return Err(io_error("lock", &lock_path)(error)),
@@ -214,7 +215,7 @@ impl StateDir {
         lock.set_len(0).and_then(|()| lock.write_all(note.as_bytes())).map_err(io_error("write", &lock_path))?;
         let now = lock.metadata().and_then(|data| data.modified()).unwrap_or_else(|_| SystemTime::now());
         let in_use = |machine| StateError::InUseElsewhere { dir: path.to_owned(), machine: Some(machine) };
-        let mark = Mark::claim(path, now).map_err(in_use)?;
+        let mark = InUseMark::claim(path, now).map_err(in_use)?;
         Ok(StateDir { path: path.to_owned(), moved_from: None, unused: Vec::new(), keyring: None, mark, _lock: lock })
     }
 
@@ -228,18 +229,18 @@ impl StateDir {
 
     fn move_to(&mut self, name: PathBuf) -> io::Result<()> {
         fs::rename(&self.path, &name)?;
-        self.mark.moved_to(&name);
+        self.mark.set_dir(&name);
         self.moved_from = Some(std::mem::replace(&mut self.path, name));
         self.path.parent().map_or(Ok(()), mutirao_os::sync_dir)
     }
 
-    /// Starts to renew the mark that shows other machines that the directory is in use. If another machine takes the
-    /// directory over all the same, as can happen while this one sleeps, `lost` is called with the error on a
-    /// separate thread. The node must then end at once and write nothing more.
+    /// Starts renewing the heartbeat file that shows other machines that the directory is in use. If another machine
+    /// still takes over, for example while this one is suspended, `lost` is called on a separate thread. The node must
+    /// then exit immediately without writing anything.
     pub fn keep_marked(&mut self, lost: impl FnOnce(StateError) + Send + 'static) -> Result<(), StateError> {
         let dir = self.path.clone();
         let lost = move |machine| lost(StateError::InUseElsewhere { dir, machine: Some(machine) });
-        self.mark.renew(lost).map_err(io_error("start a thread for", &self.path))
+        self.mark.start_renewal(lost).map_err(io_error("start a thread for", &self.path))
     }
 
     /// The path of the directory.
@@ -247,10 +248,10 @@ impl StateDir {
         &self.path
     }
 
-    /// The directory, with the keys of its data.
+    /// The directory together with the cipher for its data.
     #[doc(hidden)]
-    pub fn dir(&self) -> Dir {
-        Dir { path: self.path.clone(), seal: self.keyring.as_ref().map(Keyring::seal).unwrap_or_default() }
+    pub fn dir(&self) -> DataDir {
+        DataDir { path: self.path.clone(), cipher: self.keyring.as_ref().map(Keyring::cipher).unwrap_or_default() }
     }
 
     /// The earlier path, if the directory was renamed when it was opened.
@@ -292,11 +293,11 @@ fn is_same(one: &Path, other: &Path) -> bool {
     one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
-/// Refuses a base that cannot hold directories, with a clearer reason than the system gives.
+/// Checks that `base` can contain directories, to give a clearer error than the OS would.
 fn check_base(base: &Path) -> Result<(), StateError> {
     let what = match fs::metadata(base) {
         Ok(data) if !data.is_dir() => "it is a file; expected a directory",
-        // Another node that starts at the same time may have created the directory since the first look.
+        // Another node that starts at the same time may have created the directory since the first check.
         Err(error) if error.kind() == io::ErrorKind::NotFound && base.is_symlink() => {
             "it is a link to a place that does not exist, such as a disk that is not mounted"
         }
@@ -311,7 +312,7 @@ pub fn default_base() -> Result<PathBuf, StateError> {
     mutirao_os::state_directory().map_err(|missing| StateError::NoHome { missing })
 }
 
-fn holder(mut lock: &File) -> Option<u32> {
+fn lock_holder_pid(mut lock: &File) -> Option<u32> {
     let mut note = String::new();
     lock.take(MAX_LOCK_BYTES).read_to_string(&mut note).ok()?;
     lock.flush().ok()?;
@@ -324,7 +325,7 @@ pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
     move |error| StateError::Io { action, path, error }
 }
 
-/// Converts an error of reading sealed data: [`StateError::Damaged`] if it is not authentic.
+/// Converts an error from reading encrypted data: [`StateError::Damaged`] if the data is not authentic.
 pub(super) fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> StateError {
     move |error| match error.kind() {
         io::ErrorKind::InvalidData => StateError::Damaged { file: path.to_owned(), what: error.to_string() },
@@ -345,7 +346,7 @@ mod tests {
     }
 
     /// A directory as release 0.1 leaves it: without a mark.
-    fn leave(base: &Path, name: &str) -> PathBuf {
+    fn old_state_dir(base: &Path, name: &str) -> PathBuf {
         let path = base.join(name);
         fs::create_dir(&path).unwrap();
         fs::write(path.join("identity.json"), name).unwrap();
@@ -353,7 +354,7 @@ mod tests {
         path
     }
 
-    /// The identity file that `leave` wrote.
+    /// Reads the identity file that `old_state_dir` wrote.
     fn content(dir: &StateDir) -> String {
         fs::read_to_string(dir.path().join("identity.json")).unwrap()
     }
@@ -373,11 +374,11 @@ mod tests {
     #[test]
     fn state_is_found_whatever_machine_and_address_it_was_written_under() {
         let base = tempfile::tempdir().unwrap();
-        let left = leave(base.path(), "11111111-172.17.0.2-9101");
-        leave(base.path(), "11111111-172.17.0.2-9102");
+        let left = old_state_dir(base.path(), "11111111-172.17.0.2-9101");
+        old_state_dir(base.path(), "11111111-172.17.0.2-9102");
         let dir = open(base.path(), BIND).unwrap();
         assert_eq!((content(&dir).as_str(), dir.moved_from()), ("11111111-172.17.0.2-9101", Some(left.as_path())));
-        let name = Owner::Master(BIND.parse().unwrap()).directory(&place::machine_name(), 1);
+        let name = Owner::Master(BIND.parse().unwrap()).directory(&dir_names::machine_name(), 1);
         assert_eq!(dir.path(), base.path().join(name), "where release 0.1 looks for it");
         drop(dir);
         let dir = open(base.path(), "[::1]:9101").unwrap();
@@ -385,26 +386,26 @@ mod tests {
     }
 
     #[test]
-    fn of_several_that_fit_none_is_taken_and_nothing_changes() {
+    fn several_matching_directories_are_an_error_and_nothing_changes() {
         let base = tempfile::tempdir().unwrap();
-        let one = leave(base.path(), "11111111-10.0.0.1-9101");
-        let other = leave(base.path(), "22222222-10.0.0.1-9101");
+        let one = old_state_dir(base.path(), "11111111-10.0.0.1-9101");
+        let other = old_state_dir(base.path(), "22222222-10.0.0.1-9101");
         let error = open(base.path(), BIND).unwrap_err();
         assert!(matches!(&error, StateError::Several { dirs } if *dirs == [one.clone(), other.clone()]), "{error:?}");
         assert_eq!(fs::read_dir(base.path()).unwrap().count(), 2);
-        // The operator names one.
+        // The operator selects one directory explicitly.
         let chosen = open(&other, BIND).unwrap();
         assert_eq!(chosen.path(), other);
-        // The other one is the only unused one left.
+        // Now only one matching directory is unused.
         assert_eq!(content(&open(base.path(), BIND).unwrap()), "11111111-10.0.0.1-9101");
     }
 
     #[test]
-    fn the_directory_that_release_0_1_would_open_comes_first_and_others_are_told_once() {
+    fn the_directory_that_release_0_1_would_open_comes_first_and_others_are_reported_once() {
         let base = tempfile::tempdir().unwrap();
-        let own = Owner::Master(BIND.parse().unwrap()).directory(&place::machine_name(), 1);
-        leave(base.path(), &own);
-        let other = leave(base.path(), "11111111-10.0.0.1-9101");
+        let own = Owner::Master(BIND.parse().unwrap()).directory(&dir_names::machine_name(), 1);
+        old_state_dir(base.path(), &own);
+        let other = old_state_dir(base.path(), "11111111-10.0.0.1-9101");
         let dir = open(base.path(), BIND).unwrap();
         assert_eq!((content(&dir), dir.unused()), (own.clone(), [other.clone()].as_slice()));
         drop(dir);
@@ -433,7 +434,7 @@ mod tests {
     #[test]
     fn a_directory_that_another_machine_uses_is_refused_by_its_name() {
         let base = tempfile::tempdir().unwrap();
-        let left = leave(base.path(), "11111111-10.0.0.1-9101");
+        let left = old_state_dir(base.path(), "11111111-10.0.0.1-9101");
         let lock = File::create(left.join(LOCK)).unwrap();
         lock.lock().unwrap();
         let error = open(base.path(), BIND).unwrap_err();
@@ -448,18 +449,18 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_beside_those_of_other_ports_names_them() {
+    fn a_new_directory_reports_unused_ones_of_other_ports() {
         let base = tempfile::tempdir().unwrap();
-        let other = leave(base.path(), "11111111-10.0.0.1-9102");
+        let other = old_state_dir(base.path(), "11111111-10.0.0.1-9102");
         let dir = open(base.path(), BIND).unwrap();
         assert_eq!((dir.age(), dir.unused()), (None, [other].as_slice()));
     }
 
     #[test]
-    fn fresh_begins_beside_what_others_have_written() {
+    fn fresh_sets_aside_directories_of_other_machines() {
         let base = tempfile::tempdir().unwrap();
-        leave(base.path(), "11111111-10.0.0.1-9101");
-        leave(base.path(), "22222222-10.0.0.1-9101");
+        old_state_dir(base.path(), "11111111-10.0.0.1-9101");
+        old_state_dir(base.path(), "22222222-10.0.0.1-9101");
         let owner = Owner::Master(BIND.parse().unwrap());
         let aside = StateDir::set_aside(base.path(), owner).unwrap();
         assert_eq!(aside.len(), 2);
@@ -507,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_cannot_be_used_is_an_error_that_names_it() {
+    fn an_unusable_base_is_reported_with_its_path() {
         let base = tempfile::tempdir().unwrap();
         let file = base.path().join("file");
         fs::write(&file, "").unwrap();

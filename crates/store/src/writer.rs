@@ -6,25 +6,25 @@ use std::path::Path;
 use crossbeam_channel::{Receiver, TryRecvError, TrySendError, bounded};
 use mutirao_wire::DialectMemory;
 
-use super::dialects::{self, Snapshot};
-use super::log::writer::{WritingThread, write_until_closed};
+use super::dialects::{self, DialectSnapshot};
+use super::log::writer::{WriterThread, write_until_closed};
 use super::state_dir::io_error;
-use super::{Dir, StateDir, StateError};
+use super::{DataDir, StateDir, StateError};
 
 /// Writes `dialects.json` on its own thread.
 ///
 /// Dropping the writer stores the last snapshot, waiting at most half a second.
 #[derive(Debug)]
 pub struct Writer {
-    dialects: NewestWriter<Snapshot>,
-    /// Unlocked when the thread has ended.
+    dialects: SnapshotWriter<DialectSnapshot>,
+    /// Keeps the directory locked until the thread has exited.
     _dir: Option<StateDir>,
 }
 
 impl Writer {
     /// Starts the thread for this directory, which must stay locked while the writer exists.
     pub fn start(dir: &StateDir) -> Result<Writer, StateError> {
-        let started = NewestWriter::start(dir.dir(), dialects::DIALECTS, dialects::write);
+        let started = SnapshotWriter::start(dir.dir(), dialects::DIALECTS, dialects::write);
         Ok(Writer { dialects: started.map_err(io_error("start a thread for", dir.path()))?, _dir: None })
     }
 
@@ -35,8 +35,8 @@ impl Writer {
         self
     }
 
-    /// Queues the dialects of all peers for writing. Returns at once. Of several calls in a row, only the last is
-    /// certain to be written.
+    /// Queues the dialects of all peers for writing, without blocking. If calls come in quick succession, only the last
+    /// is guaranteed to be written.
     pub fn save_dialects(&self, memory: &DialectMemory) {
         self.dialects.save(dialects::snapshot(memory));
     }
@@ -48,23 +48,27 @@ impl Writer {
 /// A thread that writes the newest content of one small file. Dropping it writes what is queued, waiting at most half a
 /// second.
 #[derive(Debug)]
-pub(super) struct NewestWriter<T> {
+pub(super) struct SnapshotWriter<T> {
     waiting: Receiver<T>,
-    /// Its queue holds one snapshot; a newer one replaces it.
-    thread: WritingThread<T>,
+    /// The writing thread. Its queue holds one snapshot, which a newer one replaces.
+    thread: WriterThread<T>,
 }
 
-impl<T: Send + 'static> NewestWriter<T> {
-    /// `name` is that of the file that `write` replaces.
-    pub(super) fn start(dir: Dir, name: &str, write: fn(&Dir, &T) -> io::Result<()>) -> io::Result<NewestWriter<T>> {
+impl<T: Send + 'static> SnapshotWriter<T> {
+    /// Starts the thread. `name` is the file that `write` replaces.
+    pub(super) fn start(
+        dir: DataDir,
+        name: &str,
+        write: fn(&DataDir, &T) -> io::Result<()>,
+    ) -> io::Result<SnapshotWriter<T>> {
         let (newest, waiting) = bounded(1);
         let file = dir.join(name);
         let snapshots = waiting.clone();
         let body = move || write_all(&snapshots, |snapshot| write(&dir, snapshot), &file);
-        Ok(NewestWriter { waiting, thread: WritingThread::start("store", "state", newest, body)? })
+        Ok(SnapshotWriter { waiting, thread: WriterThread::start("store", "state", newest, body)? })
     }
 
-    /// Queues a snapshot in place of the one that waits, and returns at once.
+    /// Queues a snapshot without blocking, replacing any snapshot that is still queued.
     pub(super) fn save(&self, mut snapshot: T) {
         while let Err(TrySendError::Full(refused)) = self.thread.queue().try_send(snapshot) {
             snapshot = refused;
@@ -125,7 +129,7 @@ mod tests {
         drop(send);
         let mut written = Vec::new();
         let mut attempts = 0;
-        let write = |snapshot: &Snapshot| {
+        let write = |snapshot: &DialectSnapshot| {
             attempts += 1;
             if attempts == 1 {
                 return Err(io::Error::other("no space"));

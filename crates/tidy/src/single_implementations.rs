@@ -12,7 +12,7 @@ const MAY_READ_FILE_TIMES: &[(&str, &str)] = &[
     ("crates/client/src/engine/record.rs", "duration_since(written)"),
     ("crates/lab/src/home.rs", "let written"),
     ("crates/store/src/files.rs", "let written"),
-    ("crates/store/src/mark.rs", "let written"),
+    ("crates/store/src/in_use_mark.rs", "let written"),
     ("crates/store/src/state_dir.rs", ""),
     // A listing's version includes the creation time and is sent to other nodes, so it cannot be a file stamp.
     ("crates/store/src/files.rs", "metadata.created()"),

@@ -11,7 +11,7 @@ use mutirao_builders::StartError;
 use mutirao_client::files::remote;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical, canonical_parent};
 use mutirao_os::{PROGRAM, sync_dir};
-use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
+use mutirao_store::backup::{self, BackupInfo, BackupLabel, LabFiles, RestoreOutcome};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
 
@@ -75,18 +75,18 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                     "warning: this master keeps its jobs in memory (--durability memory), so the backup lacks them"
                 );
             }
-            let encryption_note = match label.sealed {
+            let encryption_note = match label.encrypted {
                 true if label.has_credentials => "; its jobs are sealed, and need the --seal-key-file",
                 true => "; it is sealed, and useless without the --seal-key-file",
                 false => "",
             };
             let master = args.request.to.to.to_string();
             let lab = match label {
-                Label { has_credentials: true, .. } => {
+                BackupLabel { has_credentials: true, .. } => {
                     "\nKeep this file secret, and on another machine. It has the lab's credentials in clear text: \
                      whoever reads it can run any command on the lab's machines."
                 }
-                Label { is_of_lab: true, .. } => {
+                BackupLabel { belongs_to_lab: true, .. } => {
                     "\nIt has no credentials, so it cannot bring the lab back on a new machine. For that, \
                      type `node admin backup FILE` on the master's own machine."
                 }
@@ -96,7 +96,7 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                 "saved the master at {master} to {name} ({bytes} bytes){encryption_note}{}",
                 PROGRAM.substitute(lab)
             );
-            let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed, "SECRET": label.has_credentials});
+            let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.encrypted, "SECRET": label.has_credentials});
             args.request.style().text_or_json(text, &fields).print()
         }
         Err(error) => exit::error(exit::FAILURE, format!("no backup was made, and {name} is unchanged: {error}")),
@@ -104,7 +104,7 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
 }
 
 /// Downloads a backup to a temporary file, verifies it, and renames it to the target. Returns its label and size.
-fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
+fn download(args: &BackupArgs) -> io::Result<(BackupLabel, u64)> {
     if fs::metadata(&args.file).is_ok_and(|it| !it.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));
     }
@@ -113,8 +113,8 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     remote(&args.request.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
     part.rewind()?;
     let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
-    let contents = Contents::read(BufReader::new(&part)).map_err(incomplete)?;
-    let own = LocalLabMaster::find().filter(|own| contents.is_of(&own.dir));
+    let contents = BackupInfo::read(BufReader::new(&part)).map_err(incomplete)?;
+    let own = LocalLabMaster::find().filter(|own| contents.matches_state_dir(&own.dir));
     let mut label = contents.label;
     if own.is_some() || lab::stored::credentials_for(std::slice::from_ref(&args.request.to.to), false).is_some() {
         let files = match own {
@@ -128,7 +128,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     let bytes = part.as_file().metadata()?.len();
     part.as_file().sync_all()?;
     // Treat a previous backup as a replaceable output, so that daily backups to the same file do not fill the trash.
-    let is_backup = fs::File::open(&args.file).is_ok_and(|old| Contents::read(BufReader::new(old)).is_ok());
+    let is_backup = fs::File::open(&args.file).is_ok_and(|old| BackupInfo::read(BufReader::new(old)).is_ok());
     let retention = if is_backup { OldVersionPolicy::Output } else { OldVersionPolicy::Trash };
     UserFiles::default().rename(&canonical(part.path()), &canonical_parent(&args.file), retention)?;
     sync_dir(folder)?;
@@ -161,7 +161,7 @@ impl RestoreArgs {
 
 /// Restores a backup into the master's state directory. Returns a message with the next steps for the user.
 fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
-    let contents = args.open().and_then(Contents::read).map_err(|error| args.failed(error))?;
+    let contents = args.open().and_then(BackupInfo::read).map_err(|error| args.failed(error))?;
     let label = &contents.label;
     let config: Option<RunArgs> = args.config.as_deref().map(read_file).transpose().map_err(NodeRunError::Options)?;
     let config = config.unwrap_or_default();
@@ -181,11 +181,15 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
     let base = data_dir.clone().map_or_else(default_base, Ok).map_err(StartError::State)?;
     if other_dir.is_none() && args.config.is_none() {
         match own {
-            Some(own) if data_dir.is_some() || contents.is_of(&own.dir) || label.is_of_lab && !own.has_state => {
+            Some(own)
+                if data_dir.is_some()
+                    || contents.matches_state_dir(&own.dir)
+                    || label.belongs_to_lab && !own.has_state =>
+            {
                 restore_state(args, &own.dir, owner(port))?;
                 return Ok(format!("`{PROGRAM} up` starts the lab"));
             }
-            Some(own) if !contents.is_of_one_in(&base) => {
+            Some(own) if !contents.matches_any_master(&base) => {
                 return Err(refusal(format!(
                     "the backup may not be of this machine's lab. To replace the jobs of the lab, add --data-dir {}. For a \
                  master that you start by hand, add --data-dir {}. Nothing was changed",
@@ -193,7 +197,7 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
                     base.display()
                 )));
             }
-            None if label.is_of_lab => {
+            None if label.belongs_to_lab => {
                 return Err(refusal(format!(
                     "this backup lacks the credentials of its lab; use one that was made on the master's own machine. \
                      To get only its jobs into a new lab, type `{PROGRAM} up` and `{PROGRAM} down`, and restore it \
@@ -204,7 +208,7 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
         }
     }
     restore_state(args, &base, owner(port))?;
-    let key = if label.sealed { " and its --seal-key-file" } else { "" };
+    let key = if label.encrypted { " and its --seal-key-file" } else { "" };
     Ok(format!("start the master as before, with --port {port}{key}; `{PROGRAM} up` does not use this directory"))
 }
 
@@ -219,7 +223,7 @@ fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<()
         error => StartError::State(error).into(),
     })?;
     let restored = args.open().and_then(|file| backup::restore(&dir, file, key.as_ref()));
-    let Restored { label, replaced } = restored.map_err(|error| args.failed(error))?;
+    let RestoreOutcome { label, replaced } = restored.map_err(|error| args.failed(error))?;
     println!("restored the master of {} to {}", label.address, dir.path().display());
     println!(
         "running jobs that have files will start again, from their checkpoint if the backup has one, because the \

@@ -14,7 +14,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_os::PROGRAM;
-use mutirao_store::backup::{Contents, LabFiles};
+use mutirao_store::backup::{BackupInfo, LabFiles};
 use mutirao_supervisor::SUPERVISOR;
 use mutirao_supervisor::machine::MachineConfig;
 
@@ -99,7 +99,7 @@ fn is_up(home: &LabHome) -> bool {
 /// already was that master. `port` and `data_dir` override the saved options. `restore_state` restores the jobs, given
 /// the directory and the port. Prints each step, and returns the rest of the report.
 pub(crate) fn restore(
-    backup: &Contents,
+    backup: &BackupInfo,
     port: Option<u16>,
     data_dir: Option<&Path>,
     restore_state: impl FnOnce(&Path, u16) -> LabResult<()>,

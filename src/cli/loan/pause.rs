@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_os::{state_directory, wall_clock};
 use mutirao_sorted::Order;
-use mutirao_store::pause::{Answer, Pause, PauseDir};
+use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
 use mutirao_wire::text::one_line;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
@@ -62,8 +62,8 @@ fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
         Ok(base) => PauseDir::under(&base),
         Err(name) => return exit::error(exit::FAILURE, format!("{name} is not set; nothing has changed")),
     };
-    let request = Pause { id: wall_clock().as_micros() as u64, until, reason };
-    if let Err(error) = dir.order(&request) {
+    let request = PauseRequest { id: wall_clock().as_micros() as u64, until, reason };
+    if let Err(error) = dir.request(&request) {
         return exit::error(
             exit::FAILURE,
             format!("cannot write to {}: {error}; nothing has changed", dir.0.display()),
@@ -92,8 +92,8 @@ fn notify_workers(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
     report(&answers, &silent, is_pause.then_some(&request.reason)).print()
 }
 
-fn report(answers: &[Answer], silent: &[(u32, bool)], pause: Option<&String>) -> CommandOutput {
-    let line = |Answer { name, has_guests, not_lent, is_desktop, .. }: &Answer| match (not_lent, pause) {
+fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) -> CommandOutput {
+    let line = |PauseAck { name, has_guests, not_lent, is_desktop, .. }: &PauseAck| match (not_lent, pause) {
         (None, _) => format!("{name} may be lent again"),
         (Some(why), None) => format!("{name} is still not lent: {why}"),
         (Some(_), Some(_)) if *has_guests => format!("{name} takes no new guests, but some are still stopping"),

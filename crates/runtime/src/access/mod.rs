@@ -22,7 +22,7 @@ use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_state_machine::LinkId;
-use mutirao_store::{Dir, revocations};
+use mutirao_store::{DataDir, revocations};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
@@ -100,7 +100,7 @@ impl AccessControl {
     pub(super) fn new(
         security: Security,
         logins: Vec<NeighbourLogin>,
-        state_dir: Option<Dir>,
+        state_dir: Option<DataDir>,
         role: Role,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;

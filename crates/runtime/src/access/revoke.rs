@@ -11,7 +11,7 @@ use std::mem::{replace, take};
 use mutirao_auth::Rights;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
-use mutirao_store::{Dir, revocations};
+use mutirao_store::{DataDir, revocations};
 use mutirao_wire::gossip::Request;
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};
 
@@ -22,7 +22,7 @@ use crate::event_loop::subjects::AccessGate;
 /// Writes the revocation list. One write runs at a time, and changes made meanwhile share the next one.
 #[derive(Default)]
 pub(super) struct RevocationSaver {
-    dir: Option<Dir>,
+    dir: Option<DataDir>,
     is_running: bool,
     is_due: bool,
     /// The answers to send once the next write completes.
@@ -30,7 +30,7 @@ pub(super) struct RevocationSaver {
 }
 
 impl RevocationSaver {
-    pub(super) fn new(dir: Option<Dir>) -> RevocationSaver {
+    pub(super) fn new(dir: Option<DataDir>) -> RevocationSaver {
         RevocationSaver { dir, ..RevocationSaver::default() }
     }
 }

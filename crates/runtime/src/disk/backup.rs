@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use mutirao_http::Response;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::Config;
-use mutirao_store::Dir;
-use mutirao_store::backup::Snapshot;
+use mutirao_store::DataDir;
+use mutirao_store::backup::BackupSnapshot;
 use mutirao_wire::{Durability, ErrorCode};
 
 use super::NodeStores;
@@ -20,7 +20,7 @@ const HEAD: &[u8] =
 
 /// The details of the master that the backup thread needs.
 pub(crate) struct BackupSource {
-    dir: Option<Dir>,
+    dir: Option<DataDir>,
     address: SocketAddr,
     has_jobs: bool,
 }
@@ -37,7 +37,7 @@ impl BackupSource {
             let detail = "this master stores nothing (--ephemeral), so there is nothing to save";
             return Ok(Some(Response::error(ErrorCode::WrongState, detail)));
         };
-        let snapshot = match Snapshot::take(dir, self.address, self.has_jobs, wall_clock()) {
+        let snapshot = match BackupSnapshot::take(dir, self.address, self.has_jobs, wall_clock()) {
             Ok(snapshot) => snapshot.without(cached()),
             Err(error) => return Ok(Some(Response::refusal(507, format!("the state cannot be read: {error}")))),
         };
@@ -56,7 +56,7 @@ impl NodeStores {
     }
 
     pub(crate) fn record_caught_up(&self) {
-        if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::caught_up) {
+        if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::mark_caught_up) {
             log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_core::Startup;
 use mutirao_os::wall_clock;
 use mutirao_queue::history::{History, millis};
-use mutirao_store::Dir;
+use mutirao_store::DataDir;
 use mutirao_store::history::HistoryStore;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
@@ -28,7 +28,7 @@ pub(crate) struct HistorySaver {
 impl HistorySaver {
     /// Opens the history store, and loads its records into `startup`.
     pub(crate) fn open(
-        dir: &Dir,
+        dir: &DataDir,
         own: &ServerId,
         startup: &mut Startup,
         boot: u32,

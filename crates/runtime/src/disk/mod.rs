@@ -13,10 +13,10 @@ use std::time::Duration;
 use mutirao_core::{CoreInput, CoreView, Startup};
 use mutirao_loans::course::{self, Book};
 use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, StoredState, Ticket};
-use mutirao_store::favours::FavoursStore;
+use mutirao_store::credit::CreditStore;
 use mutirao_store::guests::GuestWriter;
 use mutirao_store::peers::PeersStore;
-use mutirao_store::{Dir, Writer};
+use mutirao_store::{DataDir, Writer};
 use mutirao_wire::favours::Favours;
 use mutirao_wire::time::Time;
 use mutirao_wire::usage::Usage;
@@ -43,7 +43,7 @@ fn is_end_of_command(write: &JobWrite) -> bool {
 
 /// A node's persistent stores. There are none with `--ephemeral`, and most exist only on masters.
 pub(crate) struct NodeStores {
-    dir: Option<Dir>,
+    dir: Option<DataDir>,
     jobs: Option<Box<dyn Jobs>>,
     group: Option<Box<dyn GroupLog>>,
     /// Whether to flush the queued job and group writes at the end of this loop iteration.
@@ -52,7 +52,7 @@ pub(crate) struct NodeStores {
     flush_at: Time,
     history: Option<HistorySaver>,
     pub(crate) values: ValueSaver,
-    credit: Option<FavoursStore>,
+    credit: Option<CreditStore>,
     guests: GuestWriter,
     pub(crate) peers: Option<PeersStore>,
     /// Stores the dialects of peers, and keeps the state directory locked.
@@ -62,7 +62,7 @@ pub(crate) struct NodeStores {
 impl NodeStores {
     /// Opens the stores in the state directory, and loads their contents into `startup`.
     pub(crate) fn open(
-        dir: Option<Dir>,
+        dir: Option<DataDir>,
         settings: &Settings,
         course: course::Settings,
         startup: &mut Startup,
@@ -73,7 +73,7 @@ impl NodeStores {
         let history = master_dir.map(|dir| HistorySaver::open(dir, own, startup, settings.boot, now)).transpose()?;
         startup.course(course, dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
         let values = ValueSaver::open(master_dir, startup)?;
-        let (credit, account) = master_dir.and_then(FavoursStore::open).unzip();
+        let (credit, account) = master_dir.and_then(CreditStore::open).unzip();
         if let Some(account) = account {
             startup.favours(account);
         }

@@ -5,8 +5,8 @@ use std::io;
 use mutirao_core::{CoreInput, CoreView, Startup};
 use mutirao_os::wall_clock;
 use mutirao_peers::values::Batch;
-use mutirao_store::values::{ValueStore, Write};
-use mutirao_store::{Dir, LogWriter};
+use mutirao_store::values::{ValueStore, ValuesWrite};
+use mutirao_store::{DataDir, LogWriter};
 
 use crate::event_loop::scheduler::LoopScheduler;
 
@@ -15,14 +15,14 @@ use crate::event_loop::scheduler::LoopScheduler;
 pub(crate) struct ValueSaver {
     /// The opened store, until the first write moves it to the writer thread.
     store: Option<ValueStore>,
-    writer: Option<io::Result<LogWriter<(), Write>>>,
+    writer: Option<io::Result<LogWriter<(), ValuesWrite>>>,
     wants_table: bool,
     is_failing: bool,
 }
 
 impl ValueSaver {
     /// Opens the value store, and loads its values into `startup`. An error wraps a `StateError`.
-    pub(crate) fn open(dir: Option<&Dir>, startup: &mut Startup) -> io::Result<ValueSaver> {
+    pub(crate) fn open(dir: Option<&DataDir>, startup: &mut Startup) -> io::Result<ValueSaver> {
         let (store, stored) = dir.map(ValueStore::open).transpose().map_err(io::Error::other)?.unzip();
         startup.values(stored.unwrap_or_default());
         Ok(ValueSaver { wants_table: store.as_ref().is_some_and(ValueStore::wants_table), store, ..Default::default() })
@@ -32,7 +32,7 @@ impl ValueSaver {
     pub(crate) fn save(&mut self, batch: Batch, node: CoreView<'_>, scheduler: &LoopScheduler) -> Option<CoreInput> {
         let table = node.values().filter(|_| self.wants_table);
         let table = table.map(|table| table.all().cloned().collect());
-        let write = Write { batch, table, now: scheduler.now, wall: wall_clock() };
+        let write = ValuesWrite { batch, table, now: scheduler.now, wall: wall_clock() };
         if let Some(store) = self.store.take() {
             let mailbox = scheduler.mailbox.clone();
             self.writer = Some(store.start(move |result, wants_table| {

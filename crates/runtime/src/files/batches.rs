@@ -33,8 +33,8 @@ impl TransferState {
 impl SharedFiles {
     fn bytes_of(&self, sets: &HashSet<String>) -> io::Result<u64> {
         let mut bytes = self.store.objects_of(sets)?.iter().map(|object| object.size).sum();
-        for set in sets.iter().filter(|set| self.sets.has(set)) {
-            bytes += self.sets.all(set)?.iter().map(|file| file.bytes).sum::<u64>();
+        for set in sets.iter().filter(|set| self.sets.has_set(set)) {
+            bytes += self.sets.list_set(set)?.iter().map(|file| file.bytes).sum::<u64>();
         }
         Ok(bytes)
     }

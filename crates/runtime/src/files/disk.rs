@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use mutirao_files::ReadSeek;
 use mutirao_files::store::{Disk, FileName, Writing};
-use mutirao_store::files::{FileStore, Upload};
+use mutirao_store::files::{FileStore, FileUpload};
 
 /// The set that holds the files of the object store.
 pub(super) const OBJECTS: &str = "+store";
@@ -15,7 +15,7 @@ pub(super) struct StateDisk(pub(super) FileStore);
 
 impl Disk for StateDisk {
     fn list(&self) -> io::Result<Vec<(FileName, u64, SystemTime)>> {
-        let found = self.0.all(OBJECTS)?.into_iter();
+        let found = self.0.list_set(OBJECTS)?.into_iter();
         Ok(found
             .map(|it| {
                 (FileName { content: it.folder, scope: it.name, is_complete: it.is_complete }, it.bytes, it.written)
@@ -39,11 +39,11 @@ impl Disk for StateDisk {
     }
 
     fn room(&self) -> u64 {
-        self.0.room()
+        self.0.available_bytes()
     }
 }
 
-struct PartialUpload<'a>(Upload<'a>);
+struct PartialUpload<'a>(FileUpload<'a>);
 
 impl Writing for PartialUpload<'_> {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {

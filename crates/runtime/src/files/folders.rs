@@ -123,7 +123,7 @@ impl SharedFiles {
 
     /// Fails if the set has plain inputs, because the inputs of a set may have only one form.
     pub(super) fn check_no_plain_inputs(&self, set: &str) -> io::Result<()> {
-        if self.sets.has(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
+        if self.sets.has_set(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
             return Err(mutirao_files::link::HasPlainInputs::error());
         }
         Ok(())

@@ -72,7 +72,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
-use mutirao_store::{Dir, Seal};
+use mutirao_store::{Cipher, DataDir};
 use mutirao_transport::Certificates;
 use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
 use mutirao_wire::command::{may_have_datasets, may_have_setup};
@@ -181,7 +181,7 @@ impl SharedFiles {
 /// The state of all transfers of a node.
 pub(super) struct TransferState {
     shared: Arc<SharedFiles>,
-    dir: Option<Dir>,
+    dir: Option<DataDir>,
     /// Holds the files of runs, and the store of a node without a state directory. Deleted when the node ends.
     scratch: PathBuf,
     /// A random id that distinguishes this process from earlier ones.
@@ -231,9 +231,9 @@ impl TransferState {
         // A node that was killed may have left the directory behind.
         let _ = remove_all(&scratch);
         let (dir, cipher) = match &storage.dir {
-            Some(dir) => (dir.join(FILES), dir.seal.clone()),
-            None if storage.is_encrypted => (scratch.join(FILES), Seal::temporary()),
-            None => (scratch.join(FILES), Seal::default()),
+            Some(dir) => (dir.join(FILES), dir.cipher.clone()),
+            None if storage.is_encrypted => (scratch.join(FILES), Cipher::temporary()),
+            None => (scratch.join(FILES), Cipher::default()),
         };
         let is_master = config.role == Role::Master;
         let has_files = dir.exists();

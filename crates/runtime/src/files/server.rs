@@ -18,7 +18,7 @@ use mutirao_http::{FileOperation, FileRequest, Response};
 use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
-use mutirao_store::files::{FileStore, Upload};
+use mutirao_store::files::{FileStore, FileUpload};
 use mutirao_transport::stream::{Stream, Transport};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, INPUTS, OWNER, attempt_of};
@@ -329,7 +329,7 @@ fn begin_upload<'a>(
     transfer: &FileRequest,
     from: u64,
     total: Option<u64>,
-) -> io::Result<Upload<'a>> {
+) -> io::Result<FileUpload<'a>> {
     let FileRequest { set, folder, name, .. } = transfer;
     if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
         return Err(io::Error::new(ErrorKind::AlreadyExists, "this set was made over a link, and cannot change"));
@@ -382,7 +382,7 @@ fn resolve_range(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64
     (Response::file(end - from).status(206).with_header("Content-Range", &range), from, end - from)
 }
 
-fn receive(mut upload: Upload<'_>, body: Length, from: impl Read) -> io::Result<Response> {
+fn receive(mut upload: FileUpload<'_>, body: Length, from: impl Read) -> io::Result<Response> {
     let mut decoder = BodyDecoder::new(body);
     let mut from = BufReader::with_capacity(BUFFER, from);
     while !decoder.is_done() {

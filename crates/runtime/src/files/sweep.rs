@@ -84,7 +84,7 @@ impl Transfers<'_> {
             let has_records = shared.store.release(&released).unwrap_or(false);
             let idle = if searches { shared.sets.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
             let idle = idle.into_iter().filter(|set| set != OBJECTS).map(|set| (set, true));
-            let released = released.into_iter().filter(|set| shared.sets.has(set)).map(|set| (set, false));
+            let released = released.into_iter().filter(|set| shared.sets.has_set(set)).map(|set| (set, false));
             Ok((released.chain(idle).collect(), has_records))
         };
         self.in_background(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {

@@ -5,7 +5,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mutirao_auth::{Secret, nonce};
-use mutirao_store::{Dir, passes};
+use mutirao_store::{DataDir, transfer_key};
 use serde::{Deserialize, Serialize};
 
 /// A transfer token is signed like a ticket for this set, which no job can name.
@@ -38,15 +38,15 @@ impl TransferToken {
 }
 
 /// Loads the signing key from the state directory, if one was saved.
-pub(crate) fn load_key(dir: Option<&Dir>) -> Option<Secret> {
-    Secret::new(passes::load(dir?)?).ok()
+pub(crate) fn load_key(dir: Option<&DataDir>) -> Option<Secret> {
+    Secret::new(transfer_key::load(dir?)?).ok()
 }
 
 /// Creates a key, and stores it if the node has a state directory. This happens with the first token, because most
 /// masters in a classroom never need one.
-pub(super) fn new_key(dir: Option<&Dir>) -> Secret {
+pub(super) fn new_key(dir: Option<&DataDir>) -> Secret {
     let key = nonce() + &nonce();
-    if let Some(Err(error)) = dir.map(|dir| passes::save(dir, &key)) {
+    if let Some(Err(error)) = dir.map(|dir| transfer_key::save(dir, &key)) {
         log::warn!(target: crate::LOG, "jobs with files that run during a restart will start again: {error}");
     }
     Secret::new(key).expect("it is long enough")

@@ -12,7 +12,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_core::{CoreInput, Withheld};
 use mutirao_os::wall_clock;
 use mutirao_service::Report;
-use mutirao_store::pause::{Answer, Pause, PauseDir};
+use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
 use mutirao_wire::guests::measurement;
 
 use super::activity::{ExternalLoadMeter, is_on_battery, resource_usage};
@@ -65,7 +65,7 @@ impl PolicyEnforcer {
 /// The last observed state of the machine.
 #[derive(Default)]
 struct HostSample {
-    pause: Option<Pause>,
+    pause: Option<PauseRequest>,
     samples: u64,
     is_on_battery: bool,
     was_loaded: bool,
@@ -139,7 +139,7 @@ impl LendingPolicy {
             due: mutirao_os::now(),
             throttle: GuestThrottle::default(),
         };
-        let mut answered: Option<Answer> = None;
+        let mut answered: Option<PauseAck> = None;
         thread::Builder::new().name("terms".into()).stack_size(256 * 1024).spawn(move || {
             while ended.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let before = std::mem::replace(&mut verdict, self.sample(&mut host, &mut others));
@@ -149,7 +149,7 @@ impl LendingPolicy {
                 let Some(has_guests) = guests.measure(before != verdict) else { return };
                 let Some((dir, pause)) = self.pauses.as_ref().zip(host.pause.as_ref()) else { continue };
                 let not_lent = verdict.as_ref().map(|it| it.reason.clone());
-                let answer = Answer {
+                let answer = PauseAck {
                     id: pause.id,
                     process: std::process::id(),
                     name: name.clone(),
@@ -237,7 +237,10 @@ mod tests {
 
     #[test]
     fn a_pause_ends_at_its_time() {
-        let host = HostSample { pause: Some(Pause { until: Some(100), ..Pause::default() }), ..HostSample::default() };
+        let host = HostSample {
+            pause: Some(PauseRequest { until: Some(100), ..PauseRequest::default() }),
+            ..HostSample::default()
+        };
         assert_eq!([99, 100].map(|unix| ALWAYS.evaluate(&host, unix, || 0).is_some()), [true, false]);
     }
 

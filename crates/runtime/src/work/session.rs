@@ -3,14 +3,14 @@
 use std::fs;
 
 use mutirao_group::apps::Session;
-use mutirao_store::{Dir, sessions};
+use mutirao_store::{DataDir, sessions};
 
 /// Starts a new worker session. Without a writable state directory, its number is derived from `random`, and app
 /// instances from a previous start only return once their leases expire.
-pub(crate) fn begin(dir: Option<&Dir>, random: u64) -> Session {
+pub(crate) fn begin(dir: Option<&DataDir>, random: u64) -> Session {
     let stored =
         dir.and_then(|dir| sessions::begin(dir).inspect_err(|why| log::debug!("no stored session: {why}")).ok());
-    let (number, follows) = stored.unwrap_or_else(|| (sessions::number_of(&random.to_string()), Vec::new()));
+    let (number, follows) = stored.unwrap_or_else(|| (sessions::hash48(&random.to_string()), Vec::new()));
     Session { number, follows, machine: machine_id() }
 }
 
@@ -20,5 +20,5 @@ fn machine_id() -> u64 {
     let name = sysinfo::System::host_name().unwrap_or_default();
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or(name);
     let network = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-    sessions::number_of(&format!("{boot} {}", network.display()))
+    sessions::hash48(&format!("{boot} {}", network.display()))
 }

@@ -1,35 +1,35 @@
-//! The part of a backup that the command adds for a lab. It follows the checksum of the state, where earlier versions
-//! stop reading, and has a checksum of its own.
+//! The lab section of a backup, which the backup command appends. It follows the state's checksum, where earlier
+//! versions stop reading, and has its own checksum.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
 use mutirao_sorted::SortedMap;
 
-use super::snapshot::Packer;
-use super::{LABEL, Label, invalid, read};
+use super::snapshot::BackupWriter;
+use super::{BackupLabel, LABEL, invalid, read};
 use crate::identity::IDENTITY;
 
-/// The directory of these files in a backup.
+/// The directory of the lab's files in a backup.
 pub(super) const LAB: &str = "lab";
 
 /// A tar file ends with two empty blocks. The label takes two blocks as well.
 const TWO_BLOCKS: usize = 1024;
 
-/// The texts of files, by their paths in the directory of a lab.
+/// The contents of a lab's files, keyed by their paths in the lab directory.
 pub type LabFiles = SortedMap<String, String>;
 
-/// What decides where a backup belongs.
-pub struct Contents {
-    pub label: Label,
-    /// Empty unless the backup has credentials.
+/// The parts of a backup that determine which master and lab it belongs to.
+pub struct BackupInfo {
+    pub label: BackupLabel,
+    /// The lab's files. Empty unless the backup includes credentials.
     pub lab: LabFiles,
     identity: Vec<u8>,
 }
 
-impl Contents {
+impl BackupInfo {
     /// Reads a whole backup and checks it.
-    pub fn read(from: impl Read) -> io::Result<Contents> {
+    pub fn read(from: impl Read) -> io::Result<BackupInfo> {
         let mut lab = LabFiles::new();
         let mut identity = Vec::new();
         let label = read(from, &mut |path, content| {
@@ -40,26 +40,26 @@ impl Contents {
             }
             Ok(())
         })?;
-        Ok(Contents { label, lab, identity })
+        Ok(BackupInfo { label, lab, identity })
     }
 
-    /// Whether it is a backup of the master with this state directory, and with its present seal key.
-    pub fn is_of(&self, dir: &Path) -> bool {
+    /// Whether this is a backup of the master with this state directory and its current encryption key.
+    pub fn matches_state_dir(&self, dir: &Path) -> bool {
         std::fs::read(dir.join(IDENTITY)).is_ok_and(|identity| identity == self.identity)
     }
 
-    /// The same, for any state directory in `base`.
-    pub fn is_of_one_in(&self, base: &Path) -> bool {
-        crate::place::of_masters(base).iter().any(|dir| self.is_of(dir))
+    /// Whether this is a backup of any master whose state directory is in `base`.
+    pub fn matches_any_master(&self, base: &Path) -> bool {
+        crate::dir_names::master_dirs(base).iter().any(|dir| self.matches_state_dir(dir))
     }
 }
 
-/// Marks a backup that a master has sent as that of a lab, and adds these files, if any. Returns the new label. After
-/// an error the backup is damaged.
-pub fn add_lab(backup: &mut (impl Write + Seek), label: Label, files: &LabFiles) -> io::Result<Label> {
-    let label = Label { is_of_lab: true, has_credentials: !files.is_empty(), ..label };
+/// Marks a master's backup as belonging to a lab, and appends the lab's files, if any. Returns the new label. An error
+/// leaves the backup corrupt.
+pub fn add_lab(backup: &mut (impl Write + Seek), label: BackupLabel, files: &LabFiles) -> io::Result<BackupLabel> {
+    let label = BackupLabel { belongs_to_lab: true, has_credentials: !files.is_empty(), ..label };
     let mut beginning = Vec::new();
-    Packer::new(&mut beginning, label.made).note(LABEL, &(serde_json::to_string(&label)? + "\n"))?;
+    BackupWriter::new(&mut beginning, label.created_at).metadata(LABEL, &(serde_json::to_string(&label)? + "\n"))?;
     if beginning.len() != 2 * TWO_BLOCKS {
         return Err(invalid("its label is too long"));
     }
@@ -67,7 +67,7 @@ pub fn add_lab(backup: &mut (impl Write + Seek), label: Label, files: &LabFiles)
     backup.write_all(&beginning[..TWO_BLOCKS])?;
     if label.has_credentials {
         backup.seek(SeekFrom::End(-(TWO_BLOCKS as i64)))?;
-        let mut packer = Packer::new(backup, label.made);
+        let mut packer = BackupWriter::new(backup, label.created_at);
         for (name, text) in files.iter() {
             packer.file(&format!("{LAB}/{name}"), text.as_bytes(), text.len() as u64)?;
         }

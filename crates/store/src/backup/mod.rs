@@ -1,14 +1,14 @@
-//! Backups of a master: one tar file with its state directory as it is stored, so a sealed state stays sealed.
+//! Backups of a master: one tar file with its state directory as stored, so encrypted state stays encrypted.
 //!
 //! ```text
-//!   mutirao-backup.json     first: the [`Label`]
+//!   mutirao-backup.json     first: the `BackupLabel`
 //!   jobs/, group/, ...      the state, without the lock, the mark and unfinished uploads
 //!   checksum                the CRC-32 of the names and contents before it, in hex
 //!   lab/, checksum          only if the label says that it has credentials
 //! ```
 //!
-//! [`Snapshot`] writes a backup while the master runs, [`Contents`] reads one through, and [`restore`] puts one in place.
-//! A file that is no complete backup gives an error of the kind `InvalidData`.
+//! [`BackupSnapshot`] writes a backup while the master runs, [`BackupInfo`] reads and verifies one, and [`restore`]
+//! installs one. A file that is not a complete backup gives an error of the kind `InvalidData`.
 
 mod lab;
 mod restore;
@@ -21,55 +21,57 @@ use std::net::SocketAddr;
 use std::path::{Component, Path};
 
 use crc32fast::Hasher;
-pub use lab::{Contents, LabFiles, add_lab};
-pub use restore::{Restored, restore};
-pub(super) use restore::{check_complete, keep_revocations};
+pub use lab::{BackupInfo, LabFiles, add_lab};
+pub use restore::{RestoreOutcome, restore};
+pub(super) use restore::{check_complete, import_revocations};
 use serde::{Deserialize, Serialize};
-pub use snapshot::Snapshot;
+pub use snapshot::BackupSnapshot;
 
+use crate::encryption::convert::{DIRECTORIES, SMALL_FILES};
 use crate::identity::IDENTITY;
-use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
 
 const LABEL: &str = "mutirao-backup.json";
 const CHECKSUM: &str = "checksum";
 const FORMAT: u64 = 1;
 
-/// The label and the checksum are shorter than this.
-const MAX_NOTE_BYTES: u64 = 4096;
+/// An upper bound on the size of the label and of the checksum entry.
+const MAX_METADATA_BYTES: u64 = 4096;
 
-/// What a backup says about itself. It is readable without the key.
+/// The metadata of a backup. It is readable without the key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Label {
+pub struct BackupLabel {
     format: u64,
-    /// Where the master listened.
+    /// The master's listening address.
     pub address: SocketAddr,
     /// When the backup was made, in seconds since 1970.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub created_at: u64,
     /// Whether the state is encrypted.
-    pub sealed: bool,
-    /// Whether the master kept its jobs on disk. If not, the backup lacks them.
+    #[serde(rename = "sealed")]
+    pub encrypted: bool,
+    /// Whether the master persisted its jobs. If not, the backup contains no jobs.
     pub has_jobs: bool,
     /// Whether the master is known to belong to a lab.
-    #[serde(default)]
-    pub is_of_lab: bool,
-    /// Whether the files of that lab follow the state.
+    #[serde(rename = "is_of_lab", default)]
+    pub belongs_to_lab: bool,
+    /// Whether the lab's credential files follow the state.
     #[serde(default)]
     pub has_credentials: bool,
 }
 
-fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<Label> {
+fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<BackupLabel> {
     let first = entries.next().and_then(Result::ok).filter(|entry| *entry.path_bytes() == *LABEL.as_bytes());
-    let note = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_NOTE_BYTES)).ok());
-    let note: serde_json::Value =
-        note.ok_or_else(|| invalid("it is not a backup that `node admin backup` has written"))?;
-    if note["format"] != FORMAT {
-        return Err(invalid(&format!("it has format {}; this version reads format {FORMAT}", note["format"])));
+    let label = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_METADATA_BYTES)).ok());
+    let label: serde_json::Value =
+        label.ok_or_else(|| invalid("it is not a backup that `node admin backup` has written"))?;
+    if label["format"] != FORMAT {
+        return Err(invalid(&format!("it has format {}; this version reads format {FORMAT}", label["format"])));
     }
-    serde_json::from_value(note).map_err(|error| invalid(&format!("its label is damaged: {error}")))
+    serde_json::from_value(label).map_err(|error| invalid(&format!("its label is damaged: {error}")))
 }
 
-/// Passes each file to `each`. They count only if the result is `Ok`, because the checksum comes last.
-fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Result<()>) -> io::Result<Label> {
+/// Passes each file to `each`. The files are valid only if the result is `Ok`, because the checksum comes last.
+fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Result<()>) -> io::Result<BackupLabel> {
     let mut archive = tar::Archive::new(from);
     let mut entries = archive.entries()?;
     let label = read_label(&mut entries)?;
@@ -79,7 +81,7 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
         let entry = entry.map_err(|error| invalid(&format!("it is damaged or cut short: {error}")))?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name == CHECKSUM {
-            let stated = io::read_to_string(entry.take(MAX_NOTE_BYTES)).unwrap_or_default();
+            let stated = io::read_to_string(entry.take(MAX_METADATA_BYTES)).unwrap_or_default();
             if stated != checksum(std::mem::take(&mut sum)) {
                 return Err(invalid("it is damaged: its checksum is wrong"));
             }
@@ -93,14 +95,14 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
             return Err(invalid(&format!("it holds `{}`, which is no part of a state", name.escape_debug())));
         }
         sum.update(name.as_bytes());
-        let mut content = Summed { from: entry, sum: &mut sum };
+        let mut content = ChecksumReader { from: entry, sum: &mut sum };
         each(Path::new(&name), &mut content)?;
         io::copy(&mut content, &mut io::sink())?;
     }
     Err(invalid("it is cut short: its checksum is missing"))
 }
 
-/// Whether a backup may hold a file of this name. No such name leads out of its directory.
+/// Whether a backup may contain a file with this path. An allowed path never escapes its directory.
 fn is_allowed(path: &Path, is_in_lab: bool) -> bool {
     let mut parts = SMALL_FILES.into_iter().chain(DIRECTORIES).chain([IDENTITY]);
     let is_known = if is_in_lab { path.starts_with(lab::LAB) } else { parts.any(|part| path.starts_with(part)) };
@@ -115,13 +117,13 @@ fn invalid(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
-/// Adds what is read to a checksum.
-struct Summed<'a, R> {
+/// A reader that feeds all data into a checksum.
+struct ChecksumReader<'a, R> {
     from: R,
     sum: &'a mut Hasher,
 }
 
-impl<R: Read> Read for Summed<'_, R> {
+impl<R: Read> Read for ChecksumReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.from.read(buffer)?;
         self.sum.update(&buffer[..count]);

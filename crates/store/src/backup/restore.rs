@@ -1,9 +1,9 @@
-//! Puts a backup into a locked state directory. It needs no key, and it deletes nothing.
+//! Restores a backup into a locked state directory. Restoring needs no encryption key and deletes nothing.
 //!
 //! 1. The backup is unpacked into `unpacking/` and checked. After an error, the state is unchanged.
-//! 2. That directory is moved into `restoring/`. A node does not start while this one exists.
+//! 2. That directory is moved into `restoring/`. A node refuses to start while `restoring/` exists.
 //! 3. The former state is moved aside, and the new one takes its place.
-//! 4. The next start has the key, and takes over the revoked tokens of the former state from `former/`.
+//! 4. At its next start, when it has the key, the node imports the revoked tokens of the former state from `former/`.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,50 +12,49 @@ use std::time::UNIX_EPOCH;
 
 use mutirao_os::{create_dir, sync_dir};
 
-use super::{Label, read};
+use super::{BackupLabel, read};
 use crate::disk::{if_found, remove};
+use crate::encryption::convert::{DIRECTORIES, SMALL_FILES};
 use crate::identity::IDENTITY;
-use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
-use crate::{Dir, Keyring, SealKey, StateDir, StateError, revocations};
+use crate::{DataDir, Keyring, SealKey, StateDir, StateError, revocations};
 
 const UNPACKING: &str = "unpacking";
 const RESTORING: &str = "restoring";
 const FORMER: &str = "former";
 
-/// What [`restore`] has done.
+/// The result of [`restore`].
 #[derive(Debug)]
-pub struct Restored {
-    /// The label of the backup.
-    pub label: Label,
-    /// Where the state is that the backup has replaced, if there was one.
+pub struct RestoreOutcome {
+    pub label: BackupLabel,
+    /// The directory to which the previous state was moved, if there was any.
     pub replaced: Option<PathBuf>,
 }
 
-/// Replaces the state in `dir` with a backup. With a `key`, a sealed backup must open with it.
+/// Replaces the state in `dir` with a backup. If a `key` is given, it must be able to decrypt an encrypted backup.
 ///
 /// # Errors
 /// The backup is damaged, the key is wrong, or the system reports an error. Nothing is lost, and the call may be
 /// repeated.
-pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::Result<Restored> {
+pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::Result<RestoreOutcome> {
     let dir = dir.path();
     let unpacking = dir.join(UNPACKING);
     remove(&unpacking)?;
     let label = unpack(backup, &unpacking, key).inspect_err(|_| drop(remove(&unpacking)))?;
     let restoring = dir.join(RESTORING);
-    // It stays in place throughout, because an earlier restore may have left the state half replaced.
+    // `restoring/` stays in place throughout, because an earlier restore may have left the state half replaced.
     create_dir(&restoring)?;
     let fresh = restoring.join(UNPACKING);
     remove(&fresh)?;
     fs::rename(&unpacking, &fresh)?;
-    let replaced = set_aside(dir)?;
+    let replaced = archive_state(dir)?;
     crate::jobs::remove_witnesses(dir, None)?;
     move_state(&fresh, dir)?;
     remove(&restoring)?;
     sync_dir(dir)?;
-    Ok(Restored { label, replaced })
+    Ok(RestoreOutcome { label, replaced })
 }
 
-fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Label> {
+fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<BackupLabel> {
     let label = read(backup, &mut |name, content| {
         if name.starts_with(super::lab::LAB) {
             return Ok(());
@@ -64,7 +63,7 @@ fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Lab
         let folder = path.parent().unwrap_or(to);
         create_dir(folder)?;
         let mut options = File::options();
-        // The log of the group holds its key.
+        // The group log contains the group's key, so keep the files private.
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(&path)?;
@@ -78,9 +77,10 @@ fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Lab
     Ok(label)
 }
 
-/// Moves the state in `dir` to a new directory in it, and keeps what the next start needs to read its revoked tokens.
-fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
-    if !parts().any(|name| dir.join(name).exists()) {
+/// Moves the state in `dir` to a new subdirectory, and copies the files that the next start needs to import its revoked
+/// tokens.
+fn archive_state(dir: &Path) -> io::Result<Option<PathBuf>> {
+    if !state_entries().any(|name| dir.join(name).exists()) {
         return Ok(None);
     }
     let unused = |place: &Path, prefix: &str| {
@@ -101,12 +101,12 @@ fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(aside))
 }
 
-fn parts() -> impl Iterator<Item = &'static str> {
+fn state_entries() -> impl Iterator<Item = &'static str> {
     DIRECTORIES.into_iter().chain(SMALL_FILES).chain([IDENTITY])
 }
 
 fn move_state(from: &Path, to: &Path) -> io::Result<()> {
-    for name in parts() {
+    for name in state_entries() {
         if_found(fs::rename(from.join(name), to.join(name)))?;
     }
     sync_dir(to)
@@ -121,13 +121,13 @@ pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> 
     Err(StateError::Damaged { file, what: "a restore was interrupted; run `node admin restore` again".to_owned() })
 }
 
-/// Adds the revoked tokens of the states that backups have replaced. What cannot be read is tried again at the next
-/// start.
-pub(crate) fn keep_revocations(dir: &Dir, key: Option<&SealKey>) {
+/// Imports the revoked tokens of states that a restore has replaced. Unreadable states are retried at the next start.
+pub(crate) fn import_revocations(dir: &DataDir, key: Option<&SealKey>) {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let take_over = |path: &Path| -> io::Result<()> {
+    let import = |path: &Path| -> io::Result<()> {
         let keyring = Keyring::open(path, IDENTITY, key).map_err(io::Error::other)?;
-        let former = Dir { path: path.to_owned(), seal: keyring.as_ref().map(Keyring::seal).unwrap_or_default() };
+        let former =
+            DataDir { path: path.to_owned(), cipher: keyring.as_ref().map(Keyring::cipher).unwrap_or_default() };
         let mut tokens = revocations::load(dir)?;
         for (id, expires) in revocations::load(&former)?.iter() {
             tokens.add(id, *expires, now).map_err(|error| io::Error::other(error.detail))?;
@@ -136,10 +136,10 @@ pub(crate) fn keep_revocations(dir: &Dir, key: Option<&SealKey>) {
         remove(path)
     };
     for entry in fs::read_dir(dir.join(FORMER)).into_iter().flatten().flatten() {
-        if let Err(error) = take_over(&entry.path()) {
+        if let Err(error) = import(&entry.path()) {
             log::warn!("state: tokens that were revoked after the backup may work again: {error}");
         }
     }
-    // This fails, as it should, while something is left in it.
+    // This deliberately fails while the directory is not empty.
     let _: io::Result<()> = fs::remove_dir(dir.join(FORMER));
 }

@@ -1,8 +1,8 @@
-//! Reads the state of a running master without stopping its writers.
+//! Takes a backup of a running master without pausing its writers.
 //!
-//! The logs only grow, and their files stay readable while they are open. So each log is cut behind a complete batch,
-//! as a crash would cut it. Everything that a log refers to is read after that cut: the files of jobs, the number of
-//! the start, and at last the keys.
+//! The logs only grow, and their files stay readable while they are open. Each log is therefore captured up to a
+//! complete batch, as after a crash. Everything that a log refers to is read afterwards: the files of jobs, the boot
+//! number, and finally the keys.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -13,86 +13,87 @@ use std::time::Duration;
 use crc32fast::Hasher;
 use mutirao_sorted::Order;
 
-use super::{CHECKSUM, FORMAT, LABEL, Label, Summed, checksum, invalid};
-use crate::Dir;
+use super::{BackupLabel, CHECKSUM, ChecksumReader, FORMAT, LABEL, checksum, invalid};
+use crate::DataDir;
 use crate::disk::if_found;
+use crate::encryption::convert::SMALL_FILES;
 use crate::files::FILES;
-use crate::group::frame::Group;
+use crate::group::frame::GroupFormat;
 use crate::history::HISTORY;
 use crate::identity::IDENTITY;
-use crate::jobs::frame::{HEADER_BYTES, Jobs};
-use crate::log::Format;
-use crate::log::disk::segment_of;
-use crate::seal::convert::SMALL_FILES;
-use crate::values::Values;
+use crate::jobs::frame::{HEADER_BYTES, JobsFormat};
+use crate::log::LogFormat;
+use crate::log::disk::parse_segment_number;
+use crate::values::ValuesFormat;
 
-/// How often the files of a log are listed before giving up. A log changes its files only after megabytes of writes.
-const LISTINGS: usize = 100;
+/// The maximum number of attempts to get a stable list of a log's files. A log only rotates its files after megabytes
+/// of writes.
+const MAX_LIST_TRIES: usize = 100;
 
-/// The logs of a master at one moment.
-pub struct Snapshot {
-    dir: Dir,
-    label: Label,
-    /// Each file with its name and the number of bytes that count.
+/// A point-in-time snapshot of a master's logs.
+pub struct BackupSnapshot {
+    dir: DataDir,
+    label: BackupLabel,
+    /// Each log file with its name and the number of bytes to include.
     logs: Vec<(String, File, u64)>,
     cached: HashSet<String>,
 }
 
-impl Snapshot {
-    /// Cuts the logs of the master at `address`. Whatever it has confirmed before this call is included. `now` is the
-    /// time since 1970.
+impl BackupSnapshot {
+    /// Captures the logs of the master at `address`, including every write that it confirmed before this call. `now` is
+    /// the time since 1970.
     ///
     /// # Errors
     /// The system reports an error, or the end of a log is damaged. Nothing was changed.
-    pub fn take(dir: &Dir, address: SocketAddr, has_jobs: bool, now: Duration) -> io::Result<Snapshot> {
-        let mut logs = cut::<Jobs>(dir, HEADER_BYTES)?;
-        logs.extend(cut::<Group>(dir, 0)?);
-        logs.extend(cut::<Values>(dir, 0)?);
-        let label = Label {
+    pub fn take(dir: &DataDir, address: SocketAddr, has_jobs: bool, now: Duration) -> io::Result<BackupSnapshot> {
+        let mut logs = open_log::<JobsFormat>(dir, HEADER_BYTES)?;
+        logs.extend(open_log::<GroupFormat>(dir, 0)?);
+        logs.extend(open_log::<ValuesFormat>(dir, 0)?);
+        let label = BackupLabel {
             format: FORMAT,
             address,
-            made: now.as_secs(),
-            sealed: dir.seal.is_on(),
+            created_at: now.as_secs(),
+            encrypted: dir.cipher.is_enabled(),
             has_jobs,
-            is_of_lab: false,
+            belongs_to_lab: false,
             has_credentials: false,
         };
-        Ok(Snapshot { dir: dir.clone(), label, logs, cached: HashSet::new() })
+        Ok(BackupSnapshot { dir: dir.clone(), label, logs, cached: HashSet::new() })
     }
 
-    /// Leaves out these files of jobs, which are only a cache.
-    pub fn without(self, cached: HashSet<String>) -> Snapshot {
-        Snapshot { cached, ..self }
+    /// Excludes these job files from the backup, because they are only cached.
+    pub fn without(self, cached: HashSet<String>) -> BackupSnapshot {
+        BackupSnapshot { cached, ..self }
     }
 
-    /// Writes the backup. After an error it lacks its checksum.
+    /// Writes the backup. After an error it has no checksum, and is therefore invalid.
     pub fn write(self, to: &mut dyn Write) -> io::Result<()> {
-        let mut packer = Packer::new(to, self.label.made);
-        packer.note(LABEL, &(serde_json::to_string(&self.label)? + "\n"))?;
+        let mut writer = BackupWriter::new(to, self.label.created_at);
+        writer.metadata(LABEL, &(serde_json::to_string(&self.label)? + "\n"))?;
         for (name, file, bytes) in self.logs {
-            packer.file(&name, file, bytes)?;
+            writer.file(&name, file, bytes)?;
         }
-        let mut others = names(&self.dir, HISTORY)?;
-        for set in names(&self.dir, FILES)? {
+        let mut others = list_dir(&self.dir, HISTORY)?;
+        for set in list_dir(&self.dir, FILES)? {
             others.extend(
-                names(&self.dir, &set)?
+                list_dir(&self.dir, &set)?
                     .into_iter()
                     .filter(|name| name.ends_with(".file") && !self.cached.contains(name)),
             );
         }
         others.extend(SMALL_FILES.into_iter().chain([IDENTITY]).map(str::to_owned));
         for name in others {
-            // A file that is gone by now belonged to a job that the master has forgotten.
+            // If the file has disappeared, the master has removed its job.
             let Some(file) = if_found(File::open(self.dir.join(&name)))? else { continue };
             let bytes = file.metadata()?.len();
-            packer.file(&name, file, bytes)?;
+            writer.file(&name, file, bytes)?;
         }
-        packer.finish()
+        writer.finish()
     }
 }
 
-/// The entries of a directory in the state directory, as sorted relative paths. A missing one has none.
-fn names(dir: &Dir, name: &str) -> io::Result<Vec<String>> {
+/// Lists a subdirectory of the state directory as sorted relative paths. A missing directory counts as empty.
+fn list_dir(dir: &DataDir, name: &str) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in if_found(fs::read_dir(dir.join(name)))?.into_iter().flatten() {
         found.push(format!("{name}/{}", entry?.file_name().to_string_lossy()));
@@ -102,12 +103,12 @@ fn names(dir: &Dir, name: &str) -> io::Result<Vec<String>> {
 }
 
 /// Opens all files of a log, whose frames begin at the offset `first`.
-fn cut<F: Format>(dir: &Dir, first: usize) -> io::Result<Vec<(String, File, u64)>> {
+fn open_log<F: LogFormat>(dir: &DataDir, first: usize) -> io::Result<Vec<(String, File, u64)>> {
     let list = || -> io::Result<Vec<String>> {
-        let is_segment = |name: &String| segment_of(&name[F::NAME.len() + 1..], F::NAME).is_some();
-        Ok(names(dir, F::NAME)?.into_iter().filter(is_segment).collect())
+        let is_segment = |name: &String| parse_segment_number(&name[F::NAME.len() + 1..], F::NAME).is_some();
+        Ok(list_dir(dir, F::NAME)?.into_iter().filter(is_segment).collect())
     };
-    for _ in 0..LISTINGS {
+    for _ in 0..MAX_LIST_TRIES {
         let listed = list()?;
         let open = |name: &String| {
             let file = File::open(dir.join(name))?;
@@ -126,9 +127,9 @@ fn cut<F: Format>(dir: &Dir, first: usize) -> io::Result<Vec<(String, File, u64)
     Err(io::Error::new(ErrorKind::ResourceBusy, format!("the files in {} keep changing; try again", F::NAME)))
 }
 
-/// Where the complete frames of a growing file end. `None`: a frame is damaged.
-fn complete_bytes<F: Format>(file: &mut File, first: usize) -> io::Result<Option<u64>> {
-    let mut look = || -> io::Result<(usize, bool)> {
+/// Returns the end offset of the last complete frame in a growing file, or `None` if a frame is corrupt.
+fn complete_bytes<F: LogFormat>(file: &mut File, first: usize) -> io::Result<Option<u64>> {
+    let mut scan = || -> io::Result<(usize, bool)> {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         file.rewind()?;
@@ -138,26 +139,26 @@ fn complete_bytes<F: Format>(file: &mut File, first: usize) -> io::Result<Option
         }
         Ok((end, F::find(&bytes[end..]).next().is_some()))
     };
-    // The writer may overtake the reader, which then sees frames behind a gap. Only a gap that stays is damage.
-    let (end, has_gap) = look()?;
-    let is_damaged = has_gap && look()? == (end, true);
+    // A concurrent write can make frames appear after a gap. Only a gap that persists indicates corruption.
+    let (end, has_gap) = scan()?;
+    let is_damaged = has_gap && scan()? == (end, true);
     Ok((!is_damaged).then_some(end as u64))
 }
 
-pub(super) struct Packer<'a> {
+pub(super) struct BackupWriter<'a> {
     tar: tar::Builder<&'a mut dyn Write>,
     sum: Hasher,
-    made: u64,
+    created_at: u64,
 }
 
-impl Packer<'_> {
-    pub(super) fn new(to: &mut dyn Write, made: u64) -> Packer<'_> {
-        Packer { tar: tar::Builder::new(to), sum: Hasher::new(), made }
+impl BackupWriter<'_> {
+    pub(super) fn new(to: &mut dyn Write, created_at: u64) -> BackupWriter<'_> {
+        BackupWriter { tar: tar::Builder::new(to), sum: Hasher::new(), created_at }
     }
 
-    /// Adds the checksum, and ends the file.
+    /// Appends the checksum and finishes the archive.
     pub(super) fn finish(mut self) -> io::Result<()> {
-        self.note(CHECKSUM, &checksum(self.sum.clone()))?;
+        self.metadata(CHECKSUM, &checksum(self.sum.clone()))?;
         self.tar.into_inner()?.flush()
     }
 
@@ -165,19 +166,19 @@ impl Packer<'_> {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes);
         header.set_mode(0o600);
-        header.set_mtime(self.made);
+        header.set_mtime(self.created_at);
         header
     }
 
-    pub(super) fn note(&mut self, name: &str, text: &str) -> io::Result<()> {
+    pub(super) fn metadata(&mut self, name: &str, text: &str) -> io::Result<()> {
         self.tar.append_data(&mut self.header(text.len() as u64), name, text.as_bytes())
     }
 
     pub(super) fn file(&mut self, name: &str, file: impl Read, bytes: u64) -> io::Result<()> {
         let mut header = self.header(bytes);
         self.sum.update(name.as_bytes());
-        // A log may give back preallocated space meanwhile, and the size is already announced.
+        // A log may release preallocated space meanwhile, but the tar header already states the size.
         let from = file.chain(io::repeat(0)).take(bytes);
-        self.tar.append_data(&mut header, name, Summed { from, sum: &mut self.sum })
+        self.tar.append_data(&mut header, name, ChecksumReader { from, sum: &mut self.sum })
     }
 }

@@ -9,7 +9,7 @@ use mutirao_wire::{Durability, Json, ServerId, ServiceName};
 
 use super::*;
 use crate::jobs::{JobStore, JobWriter, Recovered, StoreNote};
-use crate::{Dir, SealKey, StateDir, revocations};
+use crate::{DataDir, SealKey, StateDir, revocations};
 
 const ADDRESS: &str = "127.0.0.1:9101";
 
@@ -21,26 +21,26 @@ fn lock(base: &Path) -> StateDir {
     StateDir::open(base, ADDRESS.parse().unwrap()).unwrap()
 }
 
-struct Master {
+struct BackupFixture {
     writer: JobWriter,
     notes: mpsc::Receiver<StoreNote>,
-    found: Recovered,
+    recovered: Recovered,
     stored: u64,
     id: ServerId,
     dir: StateDir,
 }
 
-impl Master {
-    fn start(base: &Path, key: Option<&SealKey>) -> Master {
+impl BackupFixture {
+    fn start(base: &Path, key: Option<&SealKey>) -> BackupFixture {
         let mut dir = lock(base);
         dir.unlock(key, false).unwrap();
         let id = dir.identity().unwrap().unwrap_or_else(|| dir.create_identity().unwrap());
         dir.use_key(key, false, &id).unwrap();
         crate::group::GroupStore::open_in(&dir.dir(), &id).unwrap();
-        let (store, found) = JobStore::open_in(&dir.dir(), Durability::Os, &id).unwrap();
-        let (tell, notes) = mpsc::channel();
-        let writer = store.start(move |note| drop(tell.send(note))).unwrap();
-        Master { writer, notes, found, stored: 0, id, dir }
+        let (store, recovered) = JobStore::open_in(&dir.dir(), Durability::Os, &id).unwrap();
+        let (notify, notes) = mpsc::channel();
+        let writer = store.start(move |note| drop(notify.send(note))).unwrap();
+        BackupFixture { writer, notes, recovered, stored: 0, id, dir }
     }
 
     fn store_job(&mut self) {
@@ -55,23 +55,23 @@ impl Master {
             attempts: 1,
             key: Some(format!("private-{}", self.stored).into()),
         };
-        let number = JobNumber::new(self.found.boot, self.stored).unwrap();
+        let number = JobNumber::new(self.recovered.boot, self.stored).unwrap();
         self.writer.push(Ticket(self.stored), Box::new(JobWrite::Put { number, spec }));
         self.writer.flush();
         assert_eq!(self.notes.recv().unwrap(), StoreNote::Written { through: Ticket(self.stored) });
     }
 }
 
-fn save(dir: &Dir) -> io::Result<Vec<u8>> {
+fn save(dir: &DataDir) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    Snapshot::take(dir, ADDRESS.parse().unwrap(), true, Duration::ZERO)?.write(&mut bytes)?;
+    BackupSnapshot::take(dir, ADDRESS.parse().unwrap(), true, Duration::ZERO)?.write(&mut bytes)?;
     Ok(bytes)
 }
 
 #[test]
 fn a_backup_of_a_master_that_keeps_writing_has_every_job_that_was_confirmed_before_it() {
     let base = tempfile::tempdir().unwrap();
-    let mut master = Master::start(base.path(), None);
+    let mut master = BackupFixture::start(base.path(), None);
     let dir = master.dir.dir();
     let confirmed = Arc::new(AtomicU64::new(0));
     let is_over = Arc::new(AtomicBool::new(false));
@@ -91,21 +91,21 @@ fn a_backup_of_a_master_that_keeps_writing_has_every_job_that_was_confirmed_befo
         let backup = save(&dir).unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         restore(&lock(elsewhere.path()), &backup[..], None).unwrap();
-        let found = Master::start(elsewhere.path(), None).found;
-        assert!(found.jobs.len() as u64 >= before, "{} of {before}", found.jobs.len());
-        assert_eq!(found.rolled_back, None);
+        let recovered = BackupFixture::start(elsewhere.path(), None).recovered;
+        assert!(recovered.jobs.len() as u64 >= before, "{} of {before}", recovered.jobs.len());
+        assert_eq!(recovered.rolled_back, None);
     }
     is_over.store(true, Ordering::SeqCst);
     writing.join().unwrap();
 }
 
 #[test]
-fn a_sealed_backup_shows_nothing_and_a_restore_keeps_later_revocations_and_the_replaced_state() {
+fn an_encrypted_backup_is_opaque_and_a_restore_keeps_later_revocations_and_the_replaced_state() {
     let base = tempfile::tempdir().unwrap();
-    let mut master = Master::start(base.path(), Some(&key("k")));
+    let mut master = BackupFixture::start(base.path(), Some(&key("k")));
     master.store_job();
     let backup = save(&master.dir.dir()).unwrap();
-    assert!(Contents::read(&backup[..]).unwrap().label.sealed);
+    assert!(BackupInfo::read(&backup[..]).unwrap().label.encrypted);
     for secret in ["private-1", master.id.as_str()] {
         assert!(memchr::memmem::find(&backup, secret.as_bytes()).is_none(), "{secret}");
     }
@@ -119,17 +119,17 @@ fn a_sealed_backup_shows_nothing_and_a_restore_keeps_later_revocations_and_the_r
     let error = restore(&lock(base.path()), &backup[..], Some(&key("x"))).unwrap_err();
     assert!(error.to_string().contains("wrong key"), "{error}");
     let replaced = restore(&lock(base.path()), &backup[..], None).unwrap().replaced.unwrap();
-    let master = Master::start(base.path(), Some(&key("k")));
-    assert_eq!((&master.id, master.found.jobs.len()), (&id, 1));
-    assert!(master.found.boot > 100, "the job numbers skip ahead");
+    let master = BackupFixture::start(base.path(), Some(&key("k")));
+    assert_eq!((&master.id, master.recovered.jobs.len()), (&id, 1));
+    assert!(master.recovered.boot > 100, "the job numbers skip ahead");
     assert_eq!(revocations::load(&master.dir.dir()).unwrap().iter().count(), 1);
-    assert_eq!(Master::start(&replaced, Some(&key("k"))).found.jobs.len(), 2);
+    assert_eq!(BackupFixture::start(&replaced, Some(&key("k"))).recovered.jobs.len(), 2);
 }
 
 #[test]
-fn a_backup_that_is_cut_or_changed_is_refused_and_the_state_stays() {
+fn a_truncated_or_modified_backup_is_refused_and_the_state_is_kept() {
     let base = tempfile::tempdir().unwrap();
-    let mut master = Master::start(base.path(), None);
+    let mut master = BackupFixture::start(base.path(), None);
     master.store_job();
     let backup = save(&master.dir.dir()).unwrap();
     master.store_job();
@@ -141,7 +141,7 @@ fn a_backup_that_is_cut_or_changed_is_refused_and_the_state_stays() {
         let error = restore(&lock(base.path()), bad, None).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData, "{} bytes: {error}", bad.len());
     }
-    assert_eq!(Master::start(base.path(), None).found.jobs.len(), 2);
+    assert_eq!(BackupFixture::start(base.path(), None).recovered.jobs.len(), 2);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn only_names_inside_the_state_are_unpacked() {
 #[test]
 fn damage_in_a_log_is_not_saved_as_a_shorter_log() {
     let base = tempfile::tempdir().unwrap();
-    let mut master = Master::start(base.path(), None);
+    let mut master = BackupFixture::start(base.path(), None);
     (0..3).for_each(|_| master.store_job());
     let segment = master.dir.path().join("jobs/jobs-00000001.log");
     let mut bytes = fs::read(&segment).unwrap();
@@ -171,7 +171,7 @@ fn damage_in_a_log_is_not_saved_as_a_shorter_log() {
 #[test]
 fn no_master_starts_on_an_interrupted_restore_until_it_is_repeated() {
     let base = tempfile::tempdir().unwrap();
-    let mut master = Master::start(base.path(), None);
+    let mut master = BackupFixture::start(base.path(), None);
     master.store_job();
     let backup = save(&master.dir.dir()).unwrap();
     let path = master.dir.path().to_owned();
@@ -181,22 +181,22 @@ fn no_master_starts_on_an_interrupted_restore_until_it_is_repeated() {
     let error = lock(base.path()).unlock(None, false).unwrap_err();
     assert!(error.to_string().contains("run `node admin restore` again"), "{error}");
     restore(&lock(base.path()), &backup[..], None).unwrap();
-    assert_eq!(Master::start(base.path(), None).found.jobs.len(), 1);
+    assert_eq!(BackupFixture::start(base.path(), None).recovered.jobs.len(), 1);
 }
 
 #[test]
 fn the_files_of_a_lab_are_checked_like_the_state() {
     let base = tempfile::tempdir().unwrap();
-    let master = Master::start(base.path(), None);
+    let master = BackupFixture::start(base.path(), None);
     let plain = save(&master.dir.dir()).unwrap();
     let files = LabFiles::from_iter([("neighbours/f/token".to_owned(), "private".to_owned())]);
     let mut backup = io::Cursor::new(plain.clone());
-    add_lab(&mut backup, Contents::read(&plain[..]).unwrap().label, &files).unwrap();
+    add_lab(&mut backup, BackupInfo::read(&plain[..]).unwrap().label, &files).unwrap();
     let mut bytes = backup.into_inner();
-    let contents = Contents::read(&bytes[..]).unwrap();
-    assert!(contents.lab == files && contents.is_of(master.dir.path()));
-    assert!(Contents::read(&bytes[..plain.len() - 1024]).is_err(), "it is cut behind the state");
+    let contents = BackupInfo::read(&bytes[..]).unwrap();
+    assert!(contents.lab == files && contents.matches_state_dir(master.dir.path()));
+    assert!(BackupInfo::read(&bytes[..plain.len() - 1024]).is_err(), "it is cut behind the state");
     let token = bytes.windows(7).rposition(|text| text == b"private").unwrap();
     bytes[token] ^= 1;
-    assert!(Contents::read(&bytes[..]).is_err());
+    assert!(BackupInfo::read(&bytes[..]).is_err());
 }

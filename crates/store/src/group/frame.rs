@@ -1,40 +1,41 @@
-//! The text format of a file: frames, each with a head line and the lines of its records.
+//! The text format of the group log: a sequence of frames, each with a header line and one line per record.
 
 use std::fmt::Write as _;
 
 use super::GROUP;
-use crate::log::disk::{Disk, FileDisk};
+use crate::log::disk::{FileDisk, LogDisk};
 use crate::log::recover::{read_all, read_first, read_newest};
-use crate::log::{Format, Frame};
-use crate::{Dir, StateError};
+use crate::log::{LogFormat, LogFrame};
+use crate::{DataDir, StateError};
 
-/// The longest head line: `#`, two numbers of up to 20 digits, a checksum of 8, two spaces and the line end.
+/// The maximum length of a header line: `#`, two numbers of up to 20 digits, an 8-digit checksum, two spaces and a
+/// newline.
 const MAX_HEAD_BYTES: usize = 1 + 20 + 1 + 20 + 1 + 8 + 1;
 
-/// A batch as a frame. `body` is the records, each with its line end.
+/// Encodes a batch as a frame. `body` contains the newline-terminated records.
 fn write(batch: u64, body: &[u8]) -> Vec<u8> {
     [head(batch, body).as_bytes(), body].concat()
 }
 
-/// The frame to store in this file of the log `F`.
-pub(crate) fn stored<F: Format>(disk: &impl Disk, file: u32, batch: u64, body: &[u8]) -> Vec<u8> {
-    if disk.seal().is_on() {
-        write(batch, &disk.seal().close(&F::place(file, batch, &[]), body))
+/// Encodes a frame for this file of the log `F`, encrypting it if encryption is enabled.
+pub(crate) fn encode_for_disk<F: LogFormat>(disk: &impl LogDisk, file: u32, batch: u64, body: &[u8]) -> Vec<u8> {
+    if disk.cipher().is_enabled() {
+        write(batch, &disk.cipher().encrypt(&F::associated_data(file, batch, &[]), body))
     } else {
         write(batch, body)
     }
 }
 
 /// Copies the newest file of the log `F` to another directory, without a torn tail.
-pub(crate) fn convert<F: Format>(from: &Dir, to: &Dir) -> Result<(), StateError> {
+pub(crate) fn convert<F: LogFormat>(from: &DataDir, to: &DataDir) -> Result<(), StateError> {
     let from = FileDisk::new(from, F::NAME)?;
     let mut to = FileDisk::new(to, F::NAME)?;
-    let Some(file) = from.list().map_err(from.cannot("find", 1))?.pop() else { return Ok(()) };
+    let Some(file) = from.list().map_err(from.error_context("find", 1))?.pop() else { return Ok(()) };
     let bytes = read_all(&from, file)?;
     let (first, start) = read_first::<F>(&from, file, &bytes)?;
-    let mut copy = stored::<F>(&to, file, start.batch, &first);
+    let mut copy = encode_for_disk::<F>(&to, file, start.batch, &first);
     let newest = read_newest::<F>(&from, file, &bytes, start, |frame| {
-        copy.extend(stored::<F>(&to, file, frame.batch, frame.records));
+        copy.extend(encode_for_disk::<F>(&to, file, frame.batch, frame.records));
         Ok(())
     })?;
     if let Some(torn) = &newest.torn {
@@ -53,29 +54,28 @@ fn head(batch: u64, body: &[u8]) -> String {
 }
 
 /// The format of the group log.
-pub(crate) struct Group;
+pub(crate) struct GroupFormat;
 
-impl Format for Group {
+impl LogFormat for GroupFormat {
     const NAME: &'static str = GROUP;
     const MAGIC: &'static [u8] = b"#";
     const FILL: u8 = b'\n';
-    const SPARES_SPACE: bool = true;
-    const PROOF: &'static str = "was written after it";
-    const COST: &'static str = "join the group as a new member";
+    const RELEASES_SPACE: bool = true;
+    const PROOF_TEXT: &'static str = "was written after it";
+    const COST_TEXT: &'static str = "join the group as a new member";
 
-    fn parse(bytes: &[u8]) -> Option<Frame<'_>> {
+    fn parse(bytes: &[u8]) -> Option<LogFrame<'_>> {
         let start = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
         let line = std::str::from_utf8(&start[..memchr::memchr(b'\n', start)?]).ok()?;
         let mut words = line.strip_prefix('#')?.split(' ');
         let batch = words.next()?.parse().ok()?;
         let length = words.next()?.parse::<usize>().ok()?;
-        let (line, behind) = bytes.split_at(line.len() + 1);
-        let records = behind.get(..length)?;
-        // Encode the head again and compare: this checks the checksum, and that the numbers are in their only valid
-        // form.
-        let is_whole = head(batch, records).as_bytes() == line;
+        let (line, rest) = bytes.split_at(line.len() + 1);
+        let records = rest.get(..length)?;
+        // Re-encode the header and compare. This verifies the checksum, and that the numbers are in canonical form.
+        let is_valid = head(batch, records).as_bytes() == line;
         // A batch is written only after the previous one is synced.
-        is_whole.then(|| Frame { batch, synced: batch.saturating_sub(1), head: line, records })
+        is_valid.then(|| LogFrame { batch, synced: batch.saturating_sub(1), head: line, records })
     }
 }
 
@@ -87,43 +87,43 @@ mod tests {
     fn a_frame_reads_back_and_no_flipped_bit_passes() {
         for body in [&b"{\"VOTE\":{\"TERM\":7}}\n"[..], b""] {
             let mut bytes = write(u64::MAX, body);
-            let read = Group::parse(&bytes).unwrap();
+            let read = GroupFormat::parse(&bytes).unwrap();
             assert_eq!((read.batch, read.records, read.size()), (u64::MAX, body, bytes.len()));
             for bit in 0..bytes.len() * 8 {
                 bytes[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(Group::parse(&bytes), None, "bit {bit}");
+                assert_eq!(GroupFormat::parse(&bytes), None, "bit {bit}");
                 bytes[bit / 8] ^= 1 << (bit % 8);
             }
             for cut in 0..bytes.len() {
-                assert_eq!(Group::parse(&bytes[..cut]), None);
+                assert_eq!(GroupFormat::parse(&bytes[..cut]), None);
             }
         }
     }
 
     #[test]
-    fn it_looks_as_the_documents_say() {
+    fn frames_match_the_documented_format() {
         assert_eq!(write(17, b"{}\n"), b"#17 3 1a2963bd\n{}\n");
     }
 
     #[test]
-    fn heads_that_cannot_be_are_no_frames() {
+    fn invalid_heads_are_not_frames() {
         let good = String::from_utf8(write(17, b"{}\n")).unwrap();
         for (from, to) in
             [("#17", "#017"), ("#17", "#+17"), (" 3 ", " 03 "), (" 3 ", " 18446744073709551615 "), ("\n{", " x\n{")]
         {
-            assert_eq!(Group::parse(good.replacen(from, to, 1).as_bytes()), None, "{to}");
+            assert_eq!(GroupFormat::parse(good.replacen(from, to, 1).as_bytes()), None, "{to}");
         }
-        assert_eq!(Group::parse("#".repeat(100).as_bytes()), None);
+        assert_eq!(GroupFormat::parse("#".repeat(100).as_bytes()), None);
     }
 
     #[test]
-    fn frames_are_found_behind_damage_and_are_not_made_of_what_users_say() {
+    fn frames_are_found_after_damage_but_not_in_user_data() {
         let mut bytes = write(1, b"{\"SAY\":\"#2 0 00000000\\n\"}\n");
         let second = bytes.len() + 3;
         bytes.extend_from_slice(b"##\n");
         bytes.extend(write(9, b"{}\n"));
         bytes[8] ^= 1;
-        let found: Vec<(usize, u64)> = Group::find(&bytes).map(|(at, frame)| (at, frame.batch)).collect();
+        let found: Vec<(usize, u64)> = GroupFormat::find(&bytes).map(|(at, frame)| (at, frame.batch)).collect();
         assert_eq!(found, [(second, 9)]);
     }
 }

@@ -1,7 +1,6 @@
-//! What a master stores about its group: its membership, its term and vote, the Raft log, and the snapshot.
+//! Persists a master's consensus state: its group membership, term and vote, the Raft log and the snapshot.
 //!
-//! It is an append log in a text file, which can be read with a pager beside the Raft paper. There is one file at a
-//! time.
+//! The state is an append-only log in a single text file, so it can be inspected with a pager.
 //!
 //! ```text
 //!   group-00000003.log
@@ -16,11 +15,11 @@
 //!                                                                  preallocated blank lines
 //! ```
 //!
-//! The checksum is the CRC-32 of the head line before it and of the records. `ENTRY` continues the log and replaces
-//! stored entries from its index on. `SNAPSHOT` drops the entries that it includes. `BELONG` discards everything
-//! before it. [`StoredGroup::apply`] implements these rules.
+//! The checksum is the CRC-32 of the preceding part of the header line and of the records. `ENTRY` appends to the log,
+//! replacing any stored entries at or after its index. `SNAPSHOT` drops the entries that it includes. `BELONG` discards
+//! everything before it. [`StoredGroup::apply`] implements these rules.
 //!
-//! `store/log` describes how batches are stored, and what a restart and disk errors do. In this log:
+//! `store/log` describes how batches are stored, and how restarts and disk errors are handled. In this log:
 //! - A batch is written only after the previous one is synced.
 //! - The first frame of a file holds the whole state, so older files are leftovers.
 //! - A batch that failed is retried, together with all later writes. Until that succeeds, no write is reported as
@@ -46,10 +45,10 @@ use mutirao_wire::{GroupId, ServerId};
 use uuid::Uuid;
 pub use writer::GroupWriter;
 
-use self::log::Log;
+use self::log::GroupLogFile;
 use super::log::disk::FileDisk;
 use super::state_dir::io_error;
-use super::{Dir, StateError, reserve};
+use super::{DataDir, StateError, reserve};
 
 /// The directory of the log in the state directory, and the prefix of the file names.
 pub(super) const GROUP: &str = "group";
@@ -62,23 +61,23 @@ pub(super) const PROTECTED: &str = "protected";
 pub enum GroupNote {
     /// Every write up to this ticket is durable.
     Written {
-        /// The last of these writes.
+        /// The ticket of the last durable write.
         through: LogTicket,
     },
     /// Writes cannot be stored. They are retried, and none is reported as written meanwhile. Sent once, until
     /// [`GroupNote::Well`].
     Trouble {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// Writing works again.
     Well,
 }
 
-/// The stored group of a master, before the writing thread is started.
+/// A master's persistent group state, before its writer thread is started.
 pub struct GroupStore {
-    /// `None`: nothing is stored.
-    log: Option<Log<FileDisk>>,
+    /// The log file, or `None` if nothing is persisted.
+    log: Option<GroupLogFile<FileDisk>>,
 }
 
 impl fmt::Debug for GroupStore {
@@ -91,8 +90,8 @@ impl GroupStore {
     /// Opens the stored group of `master` in its state directory, which must stay locked while the group is in use. A
     /// directory without a group gets a state id, which is durable when this returns.
     ///
-    /// Returns the group and, for the node's log output, a description of the torn end that was cut off, if there was
-    /// one. Nothing in it was ever reported as written.
+    /// Returns the group and, for logging, a description of the torn tail that was truncated, if any. No write in that
+    /// tail was ever acknowledged.
     ///
     /// Open the group before the jobs, because the job log preallocates all the space that it can get. If the disk is
     /// full, this uses the space that earlier starts have reserved.
@@ -101,13 +100,13 @@ impl GroupStore {
     /// The log is damaged, or belongs to another master or version; then nothing is changed. Or the system reports an
     /// error.
     pub fn open(dir: &Path, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
-        GroupStore::open_in(&Dir::plain(dir), master)
+        GroupStore::open_in(&DataDir::plain(dir), master)
     }
 
-    /// Like [`GroupStore::open`], in a directory that may be sealed.
+    /// Like [`GroupStore::open`], in a directory that may be encrypted.
     #[doc(hidden)]
-    pub fn open_in(dir: &Dir, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
-        reserve::with_room(&dir.path, || {
+    pub fn open_in(dir: &DataDir, master: &ServerId) -> Result<(GroupStore, StoredGroup, Option<String>), StateError> {
+        reserve::with_reserve(&dir.path, || {
             let disk = FileDisk::new(dir, GROUP)?;
             let scan = recover::scan(&disk, master, new_state_id())?;
             let log = recover::resume(disk, &scan, master, log::SIZES)?;
@@ -115,20 +114,20 @@ impl GroupStore {
         })
     }
 
-    /// A store that keeps nothing (`--ephemeral`): every write is reported as written at once.
+    /// Creates a store that persists nothing (`--ephemeral`). Every write is acknowledged immediately.
     pub fn in_memory() -> (GroupStore, StoredGroup) {
         (GroupStore { log: None }, StoredGroup::fresh(new_state_id()))
     }
 
-    /// Starts the writing thread. It calls `tell` once per batch, in the order of the tickets.
-    pub fn start(self, tell: impl Fn(GroupNote) + Send + 'static) -> io::Result<GroupWriter> {
-        writer::start(self.log, tell)
+    /// Starts the writing thread. It calls `notify` once per batch, in the order of the tickets.
+    pub fn start(self, notify: impl Fn(GroupNote) + Send + 'static) -> io::Result<GroupWriter> {
+        writer::start(self.log, notify)
     }
 }
 
-/// Copies the stored group to the first unused `group.oldN`, and returns that path. The log may be open meanwhile,
-/// because a torn end is cut off when the copy is read. After an error no copy is left.
-pub fn archive(dir: &Dir) -> io::Result<PathBuf> {
+/// Copies the stored group to the first unused `group.oldN`, and returns that path. The log may stay open, because a
+/// torn tail is truncated when the copy is read. An error leaves no copy behind.
+pub fn archive(dir: &DataDir) -> io::Result<PathBuf> {
     let mut names = (1..).map(|number| dir.join(&format!("{GROUP}.old{number}")));
     let archive = names.find(|name| !name.exists()).expect("the numbers are unlimited");
     let copy = || {
@@ -145,15 +144,16 @@ pub fn archive(dir: &Dir) -> io::Result<PathBuf> {
     Ok(archive)
 }
 
-/// Notes that the master runs with a secret.
-pub fn mark_protected(dir: &Dir) -> Result<(), StateError> {
+/// Records that the master runs with a secret.
+pub fn mark_protected(dir: &DataDir) -> Result<(), StateError> {
     let path = dir.join(PROTECTED);
-    reserve::with_room(&dir.path, || fs::write(&path, "").map_err(io_error("write", &path)))
+    reserve::with_reserve(&dir.path, || fs::write(&path, "").map_err(io_error("write", &path)))
 }
 
-/// Whether the master has ever run with a secret or a seal. Release 0.3.0 has left a sign only if it revoked a token.
-pub fn was_protected(dir: &Dir) -> bool {
-    dir.seal.is_on() || [PROTECTED, super::revocations::FILE].iter().any(|name| dir.join(name).exists())
+/// Whether the master has ever run with a secret or with encryption. Release 0.3.0 left a trace of that only if it
+/// revoked a token.
+pub fn was_protected(dir: &DataDir) -> bool {
+    dir.cipher.is_enabled() || [PROTECTED, super::revocations::FILE].iter().any(|name| dir.join(name).exists())
 }
 
 /// A summary such as `group 3fa9c1d2, member 2, term 7, 41 entries behind snapshot 1200`. Does not contain the key.

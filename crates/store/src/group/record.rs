@@ -1,4 +1,4 @@
-//! The records of a frame: one JSON object per line, each with one key.
+//! The encoding of group log records: one JSON object per line, each with a single key.
 
 use mutirao_state_machine::{GroupWrite, Membership, StoredGroup};
 use mutirao_wire::{
@@ -10,23 +10,23 @@ use mutirao_wire::{
 /// version.
 const FORMAT: u64 = 1;
 
-/// One line.
+/// One line of the group log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Line {
+pub(super) enum GroupRecord {
     /// `FILE`: the first line of a file.
     File {
-        /// The number of the file.
+        /// The sequence number of the log file.
         number: u64,
         /// The master that the group state belongs to.
         master: ServerId,
     },
-    /// Any other line.
+    /// A change to the group state.
     Write(GroupWrite),
 }
 
 /// Appends the first line of a file.
-pub(super) fn file(number: u32, master: &ServerId, out: &mut String) {
-    line("FILE", out, |object| {
+pub(super) fn write_file_header(number: u32, master: &ServerId, out: &mut String) {
+    write_line("FILE", out, |object| {
         object.number("FORMAT", FORMAT).number("NUMBER", u64::from(number)).text("MASTER", master.as_str())
     });
 }
@@ -34,18 +34,18 @@ pub(super) fn file(number: u32, master: &ServerId, out: &mut String) {
 /// Appends a write.
 pub(super) fn write(write: &GroupWrite, out: &mut String) {
     match write {
-        GroupWrite::Belong { state_id, membership } => belong(state_id, membership.as_ref(), out),
+        GroupWrite::Belong { state_id, membership } => write_membership(state_id, membership.as_ref(), out),
         // All lines of a write are in one batch, which is stored completely or not at all.
-        GroupWrite::Begin(stored) => state(stored, out),
-        GroupWrite::Vote { term, vote: for_whom, commit } => vote(*term, *for_whom, *commit, out),
-        GroupWrite::Append(list) => entries(list, out),
-        GroupWrite::Snapshot { head, text } => snapshot(head, text, out),
+        GroupWrite::Begin(stored) => write_state(stored, out),
+        GroupWrite::Vote { term, vote: voted_for, commit } => write_vote(*term, *voted_for, *commit, out),
+        GroupWrite::Append(list) => write_entries(list, out),
+        GroupWrite::Snapshot { head, text } => write_snapshot(head, text, out),
     }
 }
 
-/// Whether a write can be read back regardless of its values, because it has only texts and whole numbers. This is
-/// true of nearly all writes, and saves the check.
-pub(super) fn is_plain(write: &GroupWrite) -> bool {
+/// Whether a write can be parsed again whatever its values, because it contains only strings and integers. This holds
+/// for nearly all writes, which can then skip the round-trip check.
+pub(super) fn is_always_readable(write: &GroupWrite) -> bool {
     let GroupWrite::Append(entries) = write else { return false };
     entries.iter().all(|entry| match &entry.what {
         LedgerItem::Empty => true,
@@ -58,17 +58,17 @@ pub(super) fn is_plain(write: &GroupWrite) -> bool {
 }
 
 /// Appends the whole state, as writes that recreate it.
-pub(super) fn state(group: &StoredGroup, out: &mut String) {
-    belong(&group.state_id, group.membership.as_ref(), out);
+pub(super) fn write_state(group: &StoredGroup, out: &mut String) {
+    write_membership(&group.state_id, group.membership.as_ref(), out);
     if let Some((head, text)) = &group.snapshot {
-        snapshot(head, text, out);
+        write_snapshot(head, text, out);
     }
-    entries(&group.entries, out);
-    vote(group.term, group.vote, group.commit, out);
+    write_entries(&group.entries, out);
+    write_vote(group.term, group.vote, group.commit, out);
 }
 
-fn belong(state_id: &GroupId, membership: Option<&Membership>, out: &mut String) {
-    line("BELONG", out, |object| {
+fn write_membership(state_id: &GroupId, membership: Option<&Membership>, out: &mut String) {
+    write_line("BELONG", out, |object| {
         let object = object.text("STATE_ID", state_id.as_str());
         match membership {
             None => object,
@@ -79,38 +79,38 @@ fn belong(state_id: &GroupId, membership: Option<&Membership>, out: &mut String)
     });
 }
 
-fn vote(term: u64, for_whom: Option<RaftId>, commit: u64, out: &mut String) {
-    line("VOTE", out, |object| {
+fn write_vote(term: u64, voted_for: Option<RaftId>, commit: u64, out: &mut String) {
+    write_line("VOTE", out, |object| {
         let object = object.number("TERM", term).number("COMMIT", commit);
-        match for_whom {
+        match voted_for {
             None => object,
             Some(RaftId(id)) => object.number("VOTED_FOR", id),
         }
     });
 }
 
-/// One line per entry, so that a pager shows them below each other.
-fn entries(entries: &[LedgerEntry], out: &mut String) {
+/// Appends one line per entry, which is easy to read in a pager.
+fn write_entries(entries: &[LedgerEntry], out: &mut String) {
     for entry in entries {
-        line("ENTRY", out, |object| entry.fields(object));
+        write_line("ENTRY", out, |object| entry.fields(object));
     }
 }
 
-fn snapshot(head: &SnapshotHead, text: &str, out: &mut String) {
-    line("SNAPSHOT", out, |object| {
+fn write_snapshot(head: &SnapshotHead, text: &str, out: &mut String) {
+    write_line("SNAPSHOT", out, |object| {
         let object = object.number("INDEX", head.index).number("TERM", head.term);
         object.object("MEMBERS", |members| head.members.fields(members).close()).text("LEDGER", text)
     });
 }
 
-fn line(word: &str, out: &mut String, fields: impl FnOnce(Object<'_>) -> Object<'_>) {
+fn write_line(word: &str, out: &mut String, fields: impl FnOnce(Object<'_>) -> Object<'_>) {
     push_object(out, |outer| outer.object(word, |object| fields(object).close()).close());
     out.push('\n');
 }
 
-/// Reads a line without its line end. Errors name the field and what was expected, but never the actual value, which
+/// Parses a line without its newline. Errors name the field and what was expected, but never the actual value, which
 /// may be the group's key.
-pub(super) fn read(text: &str) -> Result<Line, String> {
+pub(super) fn read(text: &str) -> Result<GroupRecord, String> {
     let outer = JsonReader::read(text)?;
     let mut keys = outer.keys();
     let (Some(word), None) = (keys.next(), keys.next()) else {
@@ -118,7 +118,7 @@ pub(super) fn read(text: &str) -> Result<Line, String> {
     };
     if word == "ENTRY" {
         let entry = LedgerEntry::from_json(outer.required(word)?).map_err(|error| format!("`ENTRY`: {error}"))?;
-        return Ok(Line::Write(GroupWrite::Append(vec![entry])));
+        return Ok(GroupRecord::Write(GroupWrite::Append(vec![entry])));
     }
     outer.object(word, |object| {
         let id = |key| object.parsed(key, "8 to 64 characters of 0-9a-f-", GroupId::new);
@@ -129,7 +129,7 @@ pub(super) fn read(text: &str) -> Result<Line, String> {
                     return Err(format!("`FORMAT` is {format}; this version reads format {FORMAT}"));
                 }
                 let master = object.parsed("MASTER", "the id of a server", ServerId::new)?;
-                Line::File { number: object.number("NUMBER")?, master }
+                GroupRecord::File { number: object.number("NUMBER")?, master }
             }
             "BELONG" => {
                 let state_id = id("STATE_ID")?;
@@ -141,16 +141,20 @@ pub(super) fn read(text: &str) -> Result<Line, String> {
                         key: object.text("KEY")?,
                     }),
                 };
-                Line::Write(GroupWrite::Belong { state_id, membership })
+                GroupRecord::Write(GroupWrite::Belong { state_id, membership })
             }
             "VOTE" => {
                 let vote = object.value("VOTED_FOR").map(|_| object.number("VOTED_FOR").map(RaftId)).transpose()?;
-                Line::Write(GroupWrite::Vote { term: object.number("TERM")?, vote, commit: object.number("COMMIT")? })
+                GroupRecord::Write(GroupWrite::Vote {
+                    term: object.number("TERM")?,
+                    vote,
+                    commit: object.number("COMMIT")?,
+                })
             }
             "SNAPSHOT" => {
                 let members = VoterSets::from_json(object.required("MEMBERS")?)?;
                 let head = SnapshotHead { index: object.number("INDEX")?, term: object.number("TERM")?, members };
-                Line::Write(GroupWrite::Snapshot { head, text: object.text("LEDGER")? })
+                GroupRecord::Write(GroupWrite::Snapshot { head, text: object.text("LEDGER")? })
             }
             _ => return Err("expected FILE, BELONG, VOTE, ENTRY or SNAPSHOT".to_owned()),
         })
@@ -158,7 +162,7 @@ pub(super) fn read(text: &str) -> Result<Line, String> {
 }
 
 /// Reads the lines of a frame.
-pub(super) fn read_all(body: &[u8]) -> impl Iterator<Item = Result<Line, String>> {
+pub(super) fn read_all(body: &[u8]) -> impl Iterator<Item = Result<GroupRecord, String>> {
     body.split_inclusive(|byte| *byte == b'\n').map(|line| {
         let line = line.strip_suffix(b"\n").ok_or("a line without its end")?;
         read(std::str::from_utf8(line).map_err(|_| "a line that is not UTF-8")?)
@@ -175,7 +179,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_plain_is_read_back_whatever_it_holds(
+        fn always_readable_writes_round_trip_with_any_values(
             name in any::<String>(),
             holder in any::<String>(),
             (index, term, fence, tick) in (1_u64.., any::<u64>(), any::<u64>(), any::<u64>()),
@@ -191,11 +195,11 @@ mod tests {
             let items = commands.map(|command| LedgerItem::Command(Box::new(command)));
             for what in items.into_iter().chain([LedgerItem::Empty]) {
                 let append = GroupWrite::Append(vec![LedgerEntry { index, term, what }]);
-                prop_assert!(is_plain(&append));
+                prop_assert!(is_always_readable(&append));
                 let mut out = String::new();
                 write(&append, &mut out);
-                let read: Result<Vec<Line>, String> = read_all(out.as_bytes()).collect();
-                prop_assert_eq!(read, Ok(vec![Line::Write(append)]));
+                let read: Result<Vec<GroupRecord>, String> = read_all(out.as_bytes()).collect();
+                prop_assert_eq!(read, Ok(vec![GroupRecord::Write(append)]));
             }
         }
     }

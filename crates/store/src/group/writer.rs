@@ -1,4 +1,4 @@
-//! How the thread of the group log stores a batch and reports the result.
+//! The writer thread of the group log, which persists batches and reports the results.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,76 +6,79 @@ use std::time::Duration;
 
 use mutirao_state_machine::{GroupWrite, LogTicket};
 
-use super::log::Log;
+use super::log::GroupLogFile;
 use super::{GROUP, GroupNote};
-use crate::log::disk::Disk;
-use crate::log::writer::{LogWriter, Storing};
+use crate::log::disk::LogDisk;
+use crate::log::writer::{LogBackend, LogWriter};
 
-/// Pause before a failed write is retried.
-const RETRY: Duration = Duration::from_millis(200);
+/// The delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The queue to the thread that stores the group.
+/// The handle for sending writes to the group log's writer thread.
 pub type GroupWriter = LogWriter<LogTicket, GroupWrite>;
 
 /// Starts the thread. Without a log, every write is reported as written at once.
-pub(super) fn start<D: Disk + Send + 'static>(
-    log: Option<Log<D>>,
-    tell: impl Fn(GroupNote) + Send + 'static,
+pub(super) fn start<D: LogDisk + Send + 'static>(
+    log: Option<GroupLogFile<D>>,
+    notify: impl Fn(GroupNote) + Send + 'static,
 ) -> io::Result<GroupWriter> {
     match log {
-        Some(log) => LogWriter::start(GROUP, GroupThread { log, tell, taken: None, failing: false, refuses: false }),
-        None => LogWriter::start_in_memory(GROUP, move |through| tell(GroupNote::Written { through })),
+        Some(log) => LogWriter::start(
+            GROUP,
+            GroupThread { log, notify, last_buffered: None, failing: false, is_poisoned: false },
+        ),
+        None => LogWriter::start_in_memory(GROUP, move |through| notify(GroupNote::Written { through })),
     }
 }
 
 struct GroupThread<D, T> {
-    log: Log<D>,
-    tell: T,
-    /// The last write that the log has taken but not stored.
-    taken: Option<LogTicket>,
+    log: GroupLogFile<D>,
+    notify: T,
+    /// The ticket of the last write that is buffered but not yet persisted.
+    last_buffered: Option<LogTicket>,
     /// Whether the last batch failed. Only the first of consecutive failures is reported.
     failing: bool,
-    /// A write contradicted earlier ones. No later write is stored.
-    refuses: bool,
+    /// Set once a write has contradicted earlier ones. No further writes are stored.
+    is_poisoned: bool,
 }
 
-impl<D: Disk, T: Fn(GroupNote)> Storing<LogTicket, GroupWrite> for GroupThread<D, T> {
+impl<D: LogDisk, T: Fn(GroupNote)> LogBackend<LogTicket, GroupWrite> for GroupThread<D, T> {
     fn store(&mut self, waiting: &mut VecDeque<(LogTicket, GroupWrite)>) -> Option<Duration> {
-        while !self.refuses
-            && !self.log.is_long()
+        while !self.is_poisoned
+            && !self.log.is_batch_full()
             && let Some((ticket, write)) = waiting.pop_front()
         {
-            match self.log.take(write) {
-                Ok(()) => self.taken = Some(ticket),
+            match self.log.enqueue(write) {
+                Ok(()) => self.last_buffered = Some(ticket),
                 Err(what) => {
                     let reason = format!("write {} cannot be stored: {what}", ticket.0);
                     log::error!("group: {reason}; later changes of the group are not stored either; restart this node");
-                    self.refuses = true;
-                    (self.tell)(GroupNote::Trouble { reason });
+                    self.is_poisoned = true;
+                    (self.notify)(GroupNote::Trouble { reason });
                 }
             }
         }
-        if self.refuses {
+        if self.is_poisoned {
             waiting.clear();
         }
-        let through = self.taken?;
+        let through = self.last_buffered?;
         if let Err(error) = self.log.store() {
             if std::mem::replace(&mut self.failing, true) {
                 log::debug!("group: {error}; retrying");
             } else {
                 log::error!("group: {error}; retrying");
-                if !self.refuses {
-                    (self.tell)(GroupNote::Trouble { reason: error.to_string() });
+                if !self.is_poisoned {
+                    (self.notify)(GroupNote::Trouble { reason: error.to_string() });
                 }
             }
-            return Some(RETRY);
+            return Some(RETRY_DELAY);
         }
-        self.taken = None;
-        if std::mem::take(&mut self.failing) && !self.refuses {
+        self.last_buffered = None;
+        if std::mem::take(&mut self.failing) && !self.is_poisoned {
             log::info!("group: storing works again");
-            (self.tell)(GroupNote::Well);
+            (self.notify)(GroupNote::Well);
         }
-        (self.tell)(GroupNote::Written { through });
+        (self.notify)(GroupNote::Written { through });
         None
     }
 

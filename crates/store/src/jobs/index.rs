@@ -1,15 +1,14 @@
-//! The location of the live records of each job, in 32 bytes per job.
+//! An in-memory index of where each job's live records are in the log. It uses 32 bytes per job.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 
-/// Up to this many dead entries are always kept.
-const KEPT_DEAD: usize = 1024;
+/// The index is not compacted until it has more than this many entries of removed jobs.
+const MIN_DEAD_TO_SHRINK: usize = 1024;
 
-/// The location of a record. `len` 0 means none.
+/// The location of a record in the log. A `len` of 0 means that there is no record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(super) struct Location {
-    /// The number of the segment.
+pub(super) struct RecordLocation {
     pub(super) segment: u32,
     /// The offset in the segment.
     pub(super) at: u32,
@@ -20,31 +19,32 @@ pub(super) struct Location {
 /// The locations of a job's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) struct JobLocations {
-    /// The record with the job itself.
-    pub(super) put: Location,
-    /// The record with its latest state, if there is one.
-    pub(super) state: Location,
+    /// The record that contains the job's specification.
+    pub(super) put: RecordLocation,
+    /// The record with the job's latest state, if there is one.
+    pub(super) state: RecordLocation,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct JobIndexEntry {
     number: JobNumber,
-    /// A put of length 0 marks a removed job.
-    places: JobLocations,
+    /// A `put` location of length 0 marks a removed job.
+    locations: JobLocations,
 }
 
-impl Entry {
+impl JobIndexEntry {
     fn is_live(&self) -> bool {
-        self.places.put.len > 0
+        self.locations.put.len > 0
     }
 }
 
 /// An index of all stored jobs.
 ///
-/// It is a sorted vector, not a map: numbers arrive in ascending order, and a million jobs take 32 MB.
+/// The index is a sorted vector rather than a map, because job numbers arrive in ascending order. A million jobs take
+/// 32 MB.
 #[derive(Clone, Debug, Default)]
 pub(super) struct JobIndex {
-    entries: Vec<Entry>,
+    entries: Vec<JobIndexEntry>,
     dead: usize,
     /// Bytes of live records in each segment.
     live: SortedMap<u32, u64>,
@@ -54,31 +54,31 @@ impl JobIndex {
     /// The locations of a job's records, or `None` if the job is not stored.
     pub(super) fn get(&self, number: JobNumber) -> Option<JobLocations> {
         let at = self.find(number).ok()?;
-        Some(self.entries[at].places).filter(|places| places.put.len > 0)
+        Some(self.entries[at].locations).filter(|locations| locations.put.len > 0)
     }
 
-    /// Sets the locations of a job's records; `None` removes the job. Returns the previous value, which undoes the
-    /// change when it is set again.
-    pub(super) fn set(&mut self, number: JobNumber, places: Option<JobLocations>) -> Option<JobLocations> {
+    /// Sets the locations of a job's records; `None` removes the job. Returns the previous value, which can be used to
+    /// undo the change.
+    pub(super) fn set(&mut self, number: JobNumber, locations: Option<JobLocations>) -> Option<JobLocations> {
         let before = self.get(number);
-        for place in before.iter().flat_map(|places| [places.put, places.state]) {
-            self.count(place, false);
+        for location in before.iter().flat_map(|locations| [locations.put, locations.state]) {
+            self.update_live_bytes(location, false);
         }
-        for place in places.iter().flat_map(|places| [places.put, places.state]) {
-            self.count(place, true);
+        for location in locations.iter().flat_map(|locations| [locations.put, locations.state]) {
+            self.update_live_bytes(location, true);
         }
-        match (self.find(number), places) {
-            (Ok(at), places) => {
-                self.dead = self.dead + usize::from(before.is_some()) - usize::from(places.is_some());
-                self.entries[at].places = places.unwrap_or_default();
+        match (self.find(number), locations) {
+            (Ok(at), locations) => {
+                self.dead = self.dead + usize::from(before.is_some()) - usize::from(locations.is_some());
+                self.entries[at].locations = locations.unwrap_or_default();
             }
-            (Err(at), Some(places)) => self.entries.insert(at, Entry { number, places }),
+            (Err(at), Some(locations)) => self.entries.insert(at, JobIndexEntry { number, locations }),
             (Err(_), None) => {}
         }
         before
     }
 
-    /// Bytes of all live records.
+    /// The total size of all live records.
     pub(super) fn live_bytes(&self) -> u64 {
         self.live.values().sum()
     }
@@ -89,9 +89,9 @@ impl JobIndex {
     }
 
     /// Frees the memory of removed jobs. Cheap on average.
-    pub(super) fn tidy(&mut self) {
-        if self.dead > KEPT_DEAD && self.dead > self.entries.len() / 2 {
-            self.entries.retain(Entry::is_live);
+    pub(super) fn shrink(&mut self) {
+        if self.dead > MIN_DEAD_TO_SHRINK && self.dead > self.entries.len() / 2 {
+            self.entries.retain(JobIndexEntry::is_live);
             self.dead = 0;
             if self.entries.capacity() / 4 > self.entries.len() {
                 self.entries.shrink_to(self.entries.len() * 2);
@@ -107,27 +107,26 @@ impl JobIndex {
         }
     }
 
-    fn count(&mut self, place: Location, comes: bool) {
-        let live = self.live.entry(place.segment).or_default();
-        if comes {
-            *live += u64::from(place.len);
+    fn update_live_bytes(&mut self, location: RecordLocation, is_added: bool) {
+        let live = self.live.entry(location.segment).or_default();
+        if is_added {
+            *live += u64::from(location.len);
         } else {
-            *live -= u64::from(place.len);
+            *live -= u64::from(location.len);
         }
         if *live == 0 {
-            self.live.remove(&place.segment);
+            self.live.remove(&location.segment);
         }
     }
 
-    /// Checks the consistency of the index.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
         assert!(self.entries.windows(2).all(|pair| pair[0].number < pair[1].number));
         assert_eq!(self.entries.iter().filter(|entry| !entry.is_live()).count(), self.dead);
         let mut live = SortedMap::<u32, u64>::new();
-        for place in self.entries.iter().flat_map(|entry| [entry.places.put, entry.places.state]) {
-            if place.len > 0 {
-                *live.entry(place.segment).or_default() += u64::from(place.len);
+        for location in self.entries.iter().flat_map(|entry| [entry.locations.put, entry.locations.state]) {
+            if location.len > 0 {
+                *live.entry(location.segment).or_default() += u64::from(location.len);
             }
         }
         assert_eq!(live, self.live);
@@ -140,37 +139,37 @@ mod tests {
 
     use super::*;
 
-    fn places(segment: u32, at: u32, state: u32) -> JobLocations {
+    fn locations_at(segment: u32, at: u32, state: u32) -> JobLocations {
         JobLocations {
-            put: Location { segment, at, len: 60 },
-            state: Location { segment: segment + 1, at, len: state },
+            put: RecordLocation { segment, at, len: 60 },
+            state: RecordLocation { segment: segment + 1, at, len: state },
         }
     }
 
     #[test]
     fn a_job_takes_32_bytes() {
-        assert_eq!(size_of::<Entry>(), 32);
+        assert_eq!(size_of::<JobIndexEntry>(), 32);
     }
 
     #[test]
-    fn what_is_gone_gives_its_memory_back() {
+    fn removed_jobs_free_their_memory() {
         let mut index = JobIndex::default();
         for number in 0..100_000 {
-            index.set(JobNumber(number), Some(places(1, number as u32, 0)));
+            index.set(JobNumber(number), Some(locations_at(1, number as u32, 0)));
         }
         for number in 0..99_990 {
             index.set(JobNumber(number), None);
-            index.tidy();
+            index.shrink();
         }
         index.check_invariants();
         assert_eq!((index.live_bytes(), index.live_bytes_of(1), index.live_bytes_of(2)), (600, 600, 0));
-        assert!(index.entries.capacity() <= 4 * KEPT_DEAD, "{}", index.entries.capacity());
-        assert_eq!(index.get(JobNumber(99_995)), Some(places(1, 99_995, 0)));
+        assert!(index.entries.capacity() <= 4 * MIN_DEAD_TO_SHRINK, "{}", index.entries.capacity());
+        assert_eq!(index.get(JobNumber(99_995)), Some(locations_at(1, 99_995, 0)));
     }
 
     proptest! {
         #[test]
-        fn it_is_a_map_whose_changes_can_be_undone(
+        fn the_index_behaves_like_a_map_and_changes_can_be_undone(
             steps in proptest::collection::vec((0..40u64, proptest::option::of((0..3u32, 0..9u32, 0..5u32))), 0..200),
         ) {
             let mut index = JobIndex::default();
@@ -178,9 +177,9 @@ mod tests {
             let mut undo = Vec::new();
             for (number, change) in steps {
                 let number = JobNumber(number);
-                let change = change.map(|(segment, at, state)| places(segment, at, state));
+                let change = change.map(|(segment, at, state)| locations_at(segment, at, state));
                 let before = match change {
-                    Some(places) => model.insert(number, places),
+                    Some(locations) => model.insert(number, locations),
                     None => model.remove(&number),
                 };
                 prop_assert_eq!(index.set(number, change), before);

@@ -1,9 +1,9 @@
-//! The jobs of a master on disk: an append log in segments of 64 MiB.
+//! Persists a master's jobs in an append-only log with 64 MiB segments.
 //!
-//! A log, not a database, because of its speed: a batch costs one write and one `fdatasync`.
+//! A log is used instead of a database for speed: a batch costs one write and one `fdatasync`.
 //!
 //! ```text
-//!   jobs-00000001.log     header │ frame │ frame │ frame │ ignored: behind the end that the next header gives
+//!   jobs-00000001.log     header │ frame │ frame │ frame │ ignored: past the end recorded in the next header
 //!   jobs-00000002.log     header │ frame │ frame │ preallocated zeroes
 //!
 //!   header, 256 bytes     magic 8 │ version 4 │ segment 4 │ first batch 8 │ end of the previous segment 8
@@ -13,20 +13,20 @@
 //!   record                length 4 │ kind 1 │ job number │ in a copy: time of the original, ms │ content
 //! ```
 //!
-//! Numbers of fixed size are little-endian. Numbers in records are variable-length, seven bits per byte. The crc is
-//! the CRC-32 of all that follows it in the frame. Texts are a length and UTF-8. Record kinds: 1 put, 2 state, 3
-//! removal, 4 copied put, 5 copied state.
+//! Fixed-size integers are little-endian. Integers in records are varints, with seven bits per byte. The crc is the
+//! CRC-32 of the rest of the frame. Strings are length-prefixed UTF-8. Record kinds: 1 put, 2 state, 3 removal, 4
+//! copied put, 5 copied state.
 //!
-//! `store/log` describes how batches are stored, and what a restart and disk errors do. In this log:
-//! - Each batch says which earlier batch was the last synced one when it was written.
-//! - Earlier segments must be complete up to the end that the next header gives. A missing segment, or one of another
-//!   master or version, is refused.
-//! - After an error that leaves a segment in doubt, the header of the next one says where it was last known to be
-//!   complete. Only when that header is durable is the batch reported as failed. Later batches are tried normally.
+//! `store/log` describes how batches are stored, and how restarts and disk errors are handled. In this log:
+//! - Each batch records the last batch that had been synced when it was written.
+//! - Each earlier segment must be complete up to the end offset in the next segment's header. A missing segment, or one
+//!   from another master or version, is an error.
+//! - If an error leaves a segment's content uncertain, the next segment's header records its last known good offset.
+//!   The batch is reported as failed only once that header is durable. Later batches proceed normally.
 //!
-//! **Compaction.** When more than half of all bytes are obsolete, live records of the oldest segment are copied to
-//! the newest, a small step per batch. Once the copies are synced, an empty batch says that the oldest segment is not
-//! needed. Once that batch is synced, the file is removed.
+//! **Compaction.** When more than half of all bytes are obsolete, the live records of the oldest segment are copied to
+//! the newest, one small step per batch. Once the copies are synced, an empty batch marks the oldest segment as
+//! obsolete. Once that batch is synced, the file is removed.
 //!
 //! **With durability `os`**, batches do not wait for a sync; only the switch to a new segment does. A power cut may
 //! lose the last batches, each one completely.
@@ -46,32 +46,32 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-pub use boot::caught_up;
-pub(super) use boot::{BOOT, describe, remove_witnesses};
+pub use boot::mark_caught_up;
+pub(super) use boot::{BOOT, file_identity, remove_witnesses};
 use mutirao_state_machine::{Lineage, StoredJob, StoredState, Ticket};
 use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;
 
-use self::boot::Barrier;
-use self::log::Log;
+use self::boot::DowngradeBarrier;
+use self::log::JobLog;
 use super::log::disk::FileDisk;
-use super::{Dir, StateError, reserve};
+use super::{DataDir, StateError, reserve};
 
 /// The directory of the segments in the state directory.
 pub(super) const JOBS: &str = "jobs";
 
-/// What a start found on disk.
+/// The jobs and log state that were recovered from disk at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The number of this start: 1 or more, never repeated.
+    /// The boot number of this start. It is at least 1, and is never reused.
     pub boot: u32,
     /// The stored jobs, in ascending order. Their ages are measured with the wall clock.
     pub jobs: Vec<StoredJob>,
-    /// Describes the torn end of the log that was cut off, for the node's log output. No batch in it was ever
-    /// acknowledged, except with `os` before a power cut.
+    /// A log message that describes the torn tail that was truncated, if any. No batch in it was ever acknowledged,
+    /// except with durability `os` before a power failure.
     pub rolled_back: Option<String>,
-    /// Describes stored jobs that this start ignores because its durability is `memory`, for the node's log output.
+    /// A log message that describes stored jobs that are ignored because the durability is `memory`.
     pub left_alone: Option<String>,
     /// Total size of the log in bytes.
     pub bytes: u64,
@@ -84,26 +84,26 @@ pub struct Recovered {
 pub enum StoreNote {
     /// Every write up to this ticket is as durable as configured, except those reported as failed.
     Written {
-        /// The last of these writes.
+        /// The ticket of the last completed write.
         through: Ticket,
     },
-    /// All these writes failed. No restart will find any of them.
+    /// A range of writes has failed. None of them will be recovered after a restart.
     Failed {
-        /// The first of these writes.
+        /// The ticket of the first failed write.
         from: Ticket,
-        /// The last of these writes.
+        /// The ticket of the last failed write.
         through: Ticket,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// The stored jobs of a master, before the writing thread is started.
+/// A master's persistent job store, before its writer thread is started.
 pub struct JobStore {
-    /// `None`: nothing is stored.
-    log: Option<Log<FileDisk>>,
-    barrier: Barrier,
-    lineage: Lineage,
+    /// The job log, or `None` if nothing is persisted.
+    log: Option<JobLog<FileDisk>>,
+    barrier: DowngradeBarrier,
+    restore_history: Lineage,
 }
 
 impl fmt::Debug for JobStore {
@@ -114,44 +114,53 @@ impl fmt::Debug for JobStore {
 }
 
 impl JobStore {
-    /// Opens the jobs of `master` in its state directory and counts this start. The directory must stay locked while
-    /// the jobs are in use.
+    /// Opens the job store of `master` in its state directory, and advances the boot number. The directory must stay
+    /// locked while the store is in use.
     ///
-    /// With [`Durability::Memory`] the start is counted, but nothing is stored, and jobs of earlier starts are
-    /// ignored and kept.
+    /// With [`Durability::Memory`] the boot number still advances, but no jobs are stored. Previously stored jobs are
+    /// kept but not loaded.
     ///
-    /// A start writes to the disk. If the disk is full, it uses the space that earlier starts have reserved.
+    /// Opening the store writes to the disk. If the disk is full, it uses the space reserved by earlier starts.
     ///
     /// # Errors
     /// The log is damaged, or belongs to another master or version; then nothing is changed. Or the system reports an
     /// error.
     pub fn open(dir: &Path, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
-        JobStore::open_in(&Dir::plain(dir), durability, master)
+        JobStore::open_in(&DataDir::plain(dir), durability, master)
     }
 
-    /// Like [`JobStore::open`], in a directory that may be sealed.
+    /// Like [`JobStore::open`], in a directory that may be encrypted.
     #[doc(hidden)]
-    pub fn open_in(dir: &Dir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
-        reserve::with_room(&dir.path, || JobStore::open_once(dir, durability, master))
+    pub fn open_in(
+        dir: &DataDir,
+        durability: Durability,
+        master: &ServerId,
+    ) -> Result<(JobStore, Recovered), StateError> {
+        reserve::with_reserve(&dir.path, || JobStore::open_once(dir, durability, master))
     }
 
-    fn open_once(dir: &Dir, durability: Durability, master: &ServerId) -> Result<(JobStore, Recovered), StateError> {
+    fn open_once(
+        dir: &DataDir,
+        durability: Durability,
+        master: &ServerId,
+    ) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
         let last = boot::read(dir)?;
-        let count_start = |highest, has_newer| -> Result<(Barrier, Lineage), StateError> {
+        let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, Lineage), StateError> {
             let start = boot::advance(dir, last.as_ref(), has_newer, now)?;
-            let lineage = Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
-            Ok((Barrier { dir: dir.clone(), start }, lineage))
+            let restore_history =
+                Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
+            Ok((DowngradeBarrier { dir: dir.clone(), start }, restore_history))
         };
         if durability == Durability::Memory {
-            let left_alone = left_alone(dir, master, now);
-            let (barrier, lineage) = count_start(None, None)?;
+            let left_alone = describe_unused_log(dir, master, now);
+            let (barrier, restore_history) = count_start(None, None)?;
             let jobs = Vec::new();
             let bytes = 0;
             let segments = 0;
             let recovered =
                 Recovered { boot: barrier.start.boot, jobs, rolled_back: None, left_alone, bytes, segments };
-            return Ok((JobStore { log: None, barrier, lineage }, recovered));
+            return Ok((JobStore { log: None, barrier, restore_history }, recovered));
         }
         let disk = FileDisk::new(dir, JOBS)?;
         let mut scan = recover::scan(&disk, master, now)?;
@@ -163,36 +172,36 @@ impl JobStore {
             let what = format!("{counted}, and {} has jobs of start {highest}", dir.join(JOBS).display());
             return Err(StateError::Damaged { file: dir.join(BOOT), what });
         }
-        let has_newer = scan.jobs.iter().any(|job| may_run(job) && boot::is_newer(&job.spec));
-        let (barrier, lineage) = count_start(scan.highest, Some(has_newer))?;
+        let has_newer = scan.jobs.iter().any(|job| may_run(job) && boot::has_newer_option(&job.spec));
+        let (barrier, restore_history) = count_start(scan.highest, Some(has_newer))?;
         let jobs = std::mem::take(&mut scan.jobs);
         let rolled_back = scan.rolled_back.take();
         let log = recover::resume(disk, scan, master, durability == Durability::Fsync, log::SIZES, now)?;
         let bytes = log.bytes();
-        let segments = log.older.len() + 1;
+        let segments = log.older_segments.len() + 1;
         let recovered = Recovered { boot: barrier.start.boot, jobs, rolled_back, left_alone: None, bytes, segments };
-        Ok((JobStore { log: Some(log), barrier, lineage }, recovered))
+        Ok((JobStore { log: Some(log), barrier, restore_history }, recovered))
     }
 
-    /// What this start has found out about restores.
+    /// Whether and when the state was restored from a copy, as detected at this start.
     #[doc(hidden)]
-    pub fn lineage(&self) -> Lineage {
-        self.lineage
+    pub fn restore_history(&self) -> Lineage {
+        self.restore_history
     }
 
-    /// Starts the writing thread. It calls `tell` once per batch, in the order of the tickets.
-    pub fn start(self, tell: impl Fn(StoreNote) + Send + 'static) -> io::Result<JobWriter> {
-        writer::start(self.log, Some(self.barrier), tell)
+    /// Starts the writing thread. It calls `notify` once per batch, in the order of the tickets.
+    pub fn start(self, notify: impl Fn(StoreNote) + Send + 'static) -> io::Result<JobWriter> {
+        writer::start(self.log, Some(self.barrier), notify)
     }
 }
 
-/// Whether a job is open, or has failed and can be kicked.
+/// Whether a job is unfinished, or has failed and can be retried.
 fn may_run(job: &StoredJob) -> bool {
     !matches!(&job.state, StoredState::Ended(end) if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled))
 }
 
 /// Describes the content of a log that is not used in this run; `None` if it has no jobs.
-fn left_alone(dir: &Dir, master: &ServerId, now: u64) -> Option<String> {
+fn describe_unused_log(dir: &DataDir, master: &ServerId, now: u64) -> Option<String> {
     let jobs_dir = dir.join(JOBS);
     if !jobs_dir.is_dir() {
         return None;

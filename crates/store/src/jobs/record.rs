@@ -1,12 +1,11 @@
-//! Converts one change of a job to bytes and back.
+//! The binary encoding of job log records. Each record describes one change to a job.
 
 use std::time::Duration;
 
 use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredState};
 use mutirao_wire::{JobStatus, Json, ServiceName};
 
-/// The largest record, in bytes. It is far above the limit for a line on the wire, so a longer one can only be
-/// damage.
+/// The maximum size of a record. It is far above the line limit on the wire, so a longer record indicates corruption.
 pub(super) const MAX_RECORD_BYTES: usize = 8 << 20;
 
 /// Record kinds. A code is never reused with another meaning.
@@ -20,10 +19,10 @@ const COPIED_STATE: u8 = 5;
 const OPEN: u8 = 0;
 const ENDED: u8 = 1;
 const BEGUN: u8 = 2;
-const OPEN_SPARED: u8 = 3;
-const BEGUN_SPARED: u8 = 4;
+const OPEN_UNCOUNTED: u8 = 3;
+const BEGUN_UNCOUNTED: u8 = 4;
 
-/// The code of a status is its place in this list.
+/// A status is encoded as its index in this list.
 const STATUSES: [JobStatus; 7] = [
     JobStatus::Delayed,
     JobStatus::Queued,
@@ -51,9 +50,9 @@ pub(super) fn encode(write: &JobWrite, to: &mut Vec<u8>) -> usize {
     })
 }
 
-/// Appends the new description of a stored job, at wall clock time `now`. Returns its length in bytes. It has the form
-/// of a copy, which in every release replaces the record before it.
-pub(super) fn encode_again(number: JobNumber, spec: &JobSpec, now: u64, to: &mut Vec<u8>) -> usize {
+/// Appends a record that replaces the specification of a stored job, and returns its length in bytes. `now` is the wall
+/// clock time. It is encoded as a copied put, which every release treats as replacing the earlier record.
+pub(super) fn encode_replacement(number: JobNumber, spec: &JobSpec, now: u64, to: &mut Vec<u8>) -> usize {
     with_length(to, |to| {
         to.push(COPIED_PUT);
         put_int(to, number.0);
@@ -62,19 +61,19 @@ pub(super) fn encode_again(number: JobNumber, spec: &JobSpec, now: u64, to: &mut
     })
 }
 
-/// Appends a copy of `record`, which was first written at `stamp` unless it is itself a copy, to `to`. Returns its
-/// length in bytes. Removals are never copied.
+/// Appends a copy of `record` to `to`, and returns its length in bytes. `stamp` is the time of the original write, and
+/// is ignored if `record` is already a copy. Removals are never copied.
 pub(super) fn copy(record: &[u8], stamp: u64, to: &mut Vec<u8>) -> Result<usize, &'static str> {
-    let (number, part, own_stamp, content) = open(record)?;
+    let (number, part, own_stamp, content) = read_head(record)?;
     Ok(with_length(to, |to| {
-        to.push(if part == Part::Put { COPIED_PUT } else { COPIED_STATE });
+        to.push(if part == RecordKind::Put { COPIED_PUT } else { COPIED_STATE });
         put_int(to, number.0);
         put_int(to, own_stamp.unwrap_or(stamp));
         to.extend_from_slice(content.rest);
     }))
 }
 
-/// The records of a frame, each with its offset among them. Ends after an error.
+/// Iterates over the records of a frame and their offsets. Stops after the first error.
 pub(super) fn split(records: &[u8]) -> impl Iterator<Item = Result<(usize, &[u8]), &'static str>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -86,7 +85,7 @@ pub(super) fn split(records: &[u8]) -> impl Iterator<Item = Result<(usize, &[u8]
     })
 }
 
-/// The total length of the first record in `bytes`, or what is wrong with it.
+/// The total length of the first record in `bytes`, including its length prefix.
 fn length(bytes: &[u8]) -> Result<usize, &'static str> {
     let head: [u8; 4] = bytes.get(..4).and_then(|head| head.try_into().ok()).ok_or("a record without a length")?;
     let length = u32::from_le_bytes(head) as usize;
@@ -96,14 +95,14 @@ fn length(bytes: &[u8]) -> Result<usize, &'static str> {
     Ok(4 + length)
 }
 
-/// Reads one record, as [`split`] returns it. In a copy it has the time when the original was written, in milliseconds
-/// of the wall clock. Other records have the time of their frame.
+/// Decodes a record returned by [`split`]. For a copy, also returns the wall clock time of the original in
+/// milliseconds. Other records use the timestamp of their frame.
 pub(super) fn decode(record: &[u8]) -> Result<(JobWrite, Option<u64>), &'static str> {
-    let (number, part, stamp, mut content) = open(record)?;
+    let (number, part, stamp, mut content) = read_head(record)?;
     let write = match part {
-        Part::Put => JobWrite::Put { number, spec: content.spec()? },
-        Part::State => JobWrite::State { number, state: content.state()? },
-        Part::Remove => JobWrite::Remove { number },
+        RecordKind::Put => JobWrite::Put { number, spec: content.spec()? },
+        RecordKind::State => JobWrite::State { number, state: content.state()? },
+        RecordKind::Remove => JobWrite::Remove { number },
     };
     if !content.rest.is_empty() {
         return Err("a record with more in it than belongs there");
@@ -111,29 +110,29 @@ pub(super) fn decode(record: &[u8]) -> Result<(JobWrite, Option<u64>), &'static 
     Ok((write, stamp))
 }
 
-/// Reads the beginning of a record: the job, what is changed, and the time of the original if it is a copy.
-pub(super) fn open(record: &[u8]) -> Result<(JobNumber, Part, Option<u64>, Reader<'_>), &'static str> {
-    let mut reader = Reader { rest: record.get(4..).unwrap_or_default() };
+/// Decodes a record's header: the job number, the record kind and, for a copy, the time of the original.
+pub(super) fn read_head(record: &[u8]) -> Result<(JobNumber, RecordKind, Option<u64>, RecordReader<'_>), &'static str> {
+    let mut reader = RecordReader { rest: record.get(4..).unwrap_or_default() };
     let kind = reader.byte()?;
     let number = JobNumber(reader.int()?);
     Ok(match kind {
-        PUT => (number, Part::Put, None, reader),
-        STATE => (number, Part::State, None, reader),
-        REMOVE => (number, Part::Remove, None, reader),
-        COPIED_PUT => (number, Part::Put, Some(reader.int()?), reader),
-        COPIED_STATE => (number, Part::State, Some(reader.int()?), reader),
+        PUT => (number, RecordKind::Put, None, reader),
+        STATE => (number, RecordKind::State, None, reader),
+        REMOVE => (number, RecordKind::Remove, None, reader),
+        COPIED_PUT => (number, RecordKind::Put, Some(reader.int()?), reader),
+        COPIED_STATE => (number, RecordKind::State, Some(reader.int()?), reader),
         _ => return Err("a record of an unknown kind"),
     })
 }
 
 /// The kind of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
-    /// The job itself.
+pub(super) enum RecordKind {
+    /// The job's specification.
     Put,
-    /// Its state.
+    /// A change of the job's state.
     State,
-    /// Its removal.
+    /// The removal of the job.
     Remove,
 }
 
@@ -143,8 +142,8 @@ fn with_length(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> usize {
     write(to);
     let length = to.len() - start - 4;
     // Larger records are refused before they are written.
-    let shown = u32::try_from(length).unwrap_or(u32::MAX);
-    to[start..start + 4].copy_from_slice(&shown.to_le_bytes());
+    let prefix = u32::try_from(length).unwrap_or(u32::MAX);
+    to[start..start + 4].copy_from_slice(&prefix.to_le_bytes());
     4 + length
 }
 
@@ -162,14 +161,14 @@ fn put_spec(to: &mut Vec<u8>, spec: &JobSpec) {
 fn put_state(to: &mut Vec<u8>, state: &StoredState) {
     match state {
         StoredState::Open { attempt, spared } => {
-            to.push(if *spared == 0 { OPEN } else { OPEN_SPARED });
+            to.push(if *spared == 0 { OPEN } else { OPEN_UNCOUNTED });
             put_int(to, (*attempt).into());
-            put_spared(to, *spared);
+            put_uncounted(to, *spared);
         }
         StoredState::Begun { attempt, spared, worker } => {
-            to.push(if *spared == 0 { BEGUN } else { BEGUN_SPARED });
+            to.push(if *spared == 0 { BEGUN } else { BEGUN_UNCOUNTED });
             put_int(to, (*attempt).into());
-            put_spared(to, *spared);
+            put_uncounted(to, *spared);
             put_text(to, worker);
         }
         StoredState::Ended(end) => {
@@ -184,14 +183,15 @@ fn put_state(to: &mut Vec<u8>, state: &StoredState) {
     }
 }
 
-/// The count of uncounted attempts is written only if it is not 0. The state code before it says whether it follows.
-fn put_spared(to: &mut Vec<u8>, spared: u8) {
+/// Writes the number of attempts that do not count towards the limit, unless it is 0. The preceding state code says
+/// whether it is present.
+fn put_uncounted(to: &mut Vec<u8>, spared: u8) {
     if spared > 0 {
         to.push(spared);
     }
 }
 
-/// Variable-length integer: seven bits per byte, lowest first; the high bit says that more bytes follow.
+/// Writes a varint: seven bits per byte, least significant first, with the high bit set if more bytes follow.
 fn put_int(to: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         to.push(value as u8 | 0x80);
@@ -205,7 +205,7 @@ fn put_text(to: &mut Vec<u8>, text: &str) {
     to.extend_from_slice(text.as_bytes());
 }
 
-/// `None` is written as 0, a text as its length plus one and its bytes.
+/// Writes `None` as 0, and a string as its length plus one followed by its bytes.
 fn put_option(to: &mut Vec<u8>, text: Option<&str>) {
     put_int(to, text.map_or(0, |text| text.len() as u64 + 1));
     to.extend_from_slice(text.unwrap_or_default().as_bytes());
@@ -216,12 +216,12 @@ fn put_duration(to: &mut Vec<u8>, duration: Duration) {
     put_int(to, duration.subsec_nanos().into());
 }
 
-/// Reads values one after another.
-pub(super) struct Reader<'a> {
+/// A cursor that decodes the fields of a record.
+pub(super) struct RecordReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> RecordReader<'a> {
     fn byte(&mut self) -> Result<u8, &'static str> {
         let (first, rest) = self.rest.split_first().ok_or("a record that is cut short")?;
         self.rest = rest;
@@ -244,7 +244,7 @@ impl<'a> Reader<'a> {
         Err("a number that is too large")
     }
 
-    fn small(&mut self) -> Result<u32, &'static str> {
+    fn int_u32(&mut self) -> Result<u32, &'static str> {
         u32::try_from(self.int()?).map_err(|_| "a number that is too large")
     }
 
@@ -269,7 +269,7 @@ impl<'a> Reader<'a> {
 
     fn duration(&mut self) -> Result<Duration, &'static str> {
         let seconds = self.int()?;
-        let nanos = self.small()?;
+        let nanos = self.int_u32()?;
         if nanos >= 1_000_000_000 {
             return Err("a duration with too many nanoseconds");
         }
@@ -284,29 +284,29 @@ impl<'a> Reader<'a> {
         Ok(JobSpec {
             service: self.name()?,
             method: self.name()?,
-            // It was valid JSON when it was written, and the frame's checksum is correct.
+            // The parameters were valid JSON when they were written, and the frame's checksum is correct.
             params: Json::trusted(self.text()?),
             priority: self.byte()?,
             delay: self.duration()?,
             timeout: self.duration()?,
-            attempts: self.small()?,
+            attempts: self.int_u32()?,
             key: self.option()?.map(Into::into),
         })
     }
 
     fn state(&mut self) -> Result<StoredState, &'static str> {
         match self.byte()? {
-            OPEN => Ok(StoredState::Open { attempt: self.small()?, spared: 0 }),
-            OPEN_SPARED => Ok(StoredState::Open { attempt: self.small()?, spared: self.byte()? }),
-            BEGUN => Ok(StoredState::Begun { attempt: self.small()?, spared: 0, worker: self.text()?.into() }),
-            BEGUN_SPARED => {
-                let attempt = self.small()?;
+            OPEN => Ok(StoredState::Open { attempt: self.int_u32()?, spared: 0 }),
+            OPEN_UNCOUNTED => Ok(StoredState::Open { attempt: self.int_u32()?, spared: self.byte()? }),
+            BEGUN => Ok(StoredState::Begun { attempt: self.int_u32()?, spared: 0, worker: self.text()?.into() }),
+            BEGUN_UNCOUNTED => {
+                let attempt = self.int_u32()?;
                 let spared = self.byte()?;
                 Ok(StoredState::Begun { attempt, spared, worker: self.text()?.into() })
             }
             ENDED => Ok(StoredState::Ended(Box::new(JobEnd {
                 status: *STATUSES.get(usize::from(self.byte()?)).ok_or("an unknown status of a job")?,
-                attempt: self.small()?,
+                attempt: self.int_u32()?,
                 worker: self.option()?.map(Into::into),
                 result: self.option()?.map(Json::trusted),
                 reason: self.option()?.map(Into::into),
@@ -376,20 +376,20 @@ mod tests {
             prop_assert_eq!(encode(&write, &mut bytes), bytes.len());
             prop_assert_eq!(length(&bytes), Ok(bytes.len()));
             prop_assert_eq!(decode(&bytes), Ok((write.clone(), None)));
-            prop_assert_eq!(open(&bytes).unwrap().0, write.number());
+            prop_assert_eq!(read_head(&bytes).unwrap().0, write.number());
             if !matches!(write, JobWrite::Remove { .. }) {
                 let mut once = Vec::new();
                 let mut twice = Vec::new();
                 prop_assert_eq!(copy(&bytes, stamp, &mut once), Ok(once.len()));
                 prop_assert_eq!(copy(&once, !stamp, &mut twice), Ok(twice.len()));
-                prop_assert_eq!(open(&once).unwrap().1, open(&bytes).unwrap().1);
+                prop_assert_eq!(read_head(&once).unwrap().1, read_head(&bytes).unwrap().1);
                 prop_assert_eq!(decode(&once), Ok((write, Some(stamp))));
                 prop_assert_eq!(twice, once);
             }
         }
 
         #[test]
-        fn a_record_that_is_cut_is_refused(write in any_write(), cut in any::<prop::sample::Index>()) {
+        fn a_truncated_record_is_refused(write in any_write(), cut in any::<prop::sample::Index>()) {
             let mut bytes = Vec::new();
             encode(&write, &mut bytes);
             let cut = cut.index(bytes.len());
@@ -399,20 +399,20 @@ mod tests {
 
         #[test]
         fn any_bytes_are_a_record_or_an_error(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
-            let _ = (split(&bytes).count(), open(&bytes).is_ok(), decode(&bytes));
+            let _ = (split(&bytes).count(), read_head(&bytes).is_ok(), decode(&bytes));
         }
     }
 
     #[test]
-    fn numbers_take_their_whole_range_and_no_more() {
+    fn varints_cover_their_range_and_reject_overflow() {
         for value in [0, 127, 128, u64::from(u32::MAX), u64::MAX] {
             let mut bytes = Vec::new();
             put_int(&mut bytes, value);
-            assert_eq!(Reader { rest: &bytes }.int(), Ok(value));
+            assert_eq!(RecordReader { rest: &bytes }.int(), Ok(value));
         }
-        assert!(Reader { rest: &[0xff; 10] }.int().is_err());
+        assert!(RecordReader { rest: &[0xff; 10] }.int().is_err());
         let mut beyond = [0x80; 10];
         beyond[9] = 2;
-        assert!(Reader { rest: &beyond }.int().is_err());
+        assert!(RecordReader { rest: &beyond }.int().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the job log at a start, and prepares it for writing.
+//! Recovers the job log at startup, and opens it for writing.
 //!
 //! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
 
@@ -9,22 +9,22 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
 use mutirao_wire::ServerId;
 
-use super::frame::{self, HEADER_BYTES, Header, HeaderError, Jobs};
-use super::index::{JobIndex, JobLocations, Location};
-use super::log::{Log, Sizes};
+use super::frame::{self, HEADER_BYTES, HeaderError, JobsFormat, SegmentHeader};
+use super::index::{JobIndex, JobLocations, RecordLocation};
+use super::log::{JobLog, JobLogSizes};
 use super::record;
-use crate::log::append::{Appender, Boundary};
-use crate::log::disk::{Disk, FileDisk};
-use crate::log::recover::{Newest, damaged, read_all, read_frames, read_newest};
-use crate::log::{Format, Frame};
-use crate::{Dir, StateError};
+use crate::log::append::{Appender, BatchBoundary};
+use crate::log::disk::{FileDisk, LogDisk};
+use crate::log::recover::{NewestFile, damaged, read_all, read_frames, read_newest};
+use crate::log::{LogFormat, LogFrame};
+use crate::{DataDir, StateError};
 
 /// The result of reading the log.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct JobLogScan {
     /// The newest segment.
-    newest: Newest,
-    /// The segments before it that are needed, and where each ends.
+    newest: NewestFile,
+    /// The needed segments before the newest, and where each ends.
     older: SortedMap<u32, u64>,
     /// The oldest segment that is needed.
     oldest: u32,
@@ -34,22 +34,22 @@ pub(super) struct Scan {
     pub(super) jobs: Vec<StoredJob>,
     /// The highest job number in the log.
     pub(super) highest: Option<JobNumber>,
-    /// Describes what will be cut off, for people.
+    /// A human-readable description of what will be truncated.
     pub(super) rolled_back: Option<String>,
-    /// Segments that are not needed.
+    /// Obsolete segments, which can be deleted.
     leftovers: Vec<u32>,
 }
 
 /// Reads the whole log of `master`, at wall clock time `now`. Changes nothing.
-pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Scan, StateError> {
-    let damaged = |segment, at, what: &str| damaged::<Jobs>(disk, segment, at, what);
+pub(super) fn scan<D: LogDisk>(disk: &D, master: &ServerId, now: u64) -> Result<JobLogScan, StateError> {
+    let damaged = |segment, at, what: &str| damaged::<JobsFormat>(disk, segment, at, what);
     let mut headers = BTreeMap::new();
     let mut leftovers = Vec::new();
     let mut notes = Vec::new();
-    for segment in disk.list().map_err(disk.cannot("find", 1))?.into_iter().rev() {
-        let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.cannot("read", segment))?;
+    for segment in disk.list().map_err(disk.error_context("find", 1))?.into_iter().rev() {
+        let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.error_context("read", segment))?;
         let is_newest = headers.is_empty() && leftovers.is_empty();
-        match Header::decode(&bytes, disk.seal()) {
+        match SegmentHeader::decode(&bytes, disk.cipher()) {
             Ok(header) if header.master != *master => {
                 let what = format!("it holds jobs of server {}; this is server {master}", header.master);
                 return Err(damaged(segment, 0, &what));
@@ -58,21 +58,21 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
                 return Err(damaged(segment, 0, &format!("the file was renamed; it is segment {}", header.segment)));
             }
             Ok(header) => drop(headers.insert(segment, header)),
-            // Release 0.1 wrote headers in place, and a crash may have left one incomplete. No frame follows it then.
-            Err(HeaderError::Torn) if is_newest && Jobs::find(&read_all(disk, segment)?).next().is_none() => {
+            // Release 0.1 wrote headers in place, so a crash may have left a torn header with no frames after it.
+            Err(HeaderError::Torn) if is_newest && JobsFormat::find(&read_all(disk, segment)?).next().is_none() => {
                 leftovers.push(segment);
                 notes.push(format!("{} was incomplete after a crash and is removed", disk.path(segment).display()));
             }
             Err(HeaderError::Torn) => return Err(damaged(segment, 0, "its header is damaged")),
-            Err(HeaderError::Foreign(what)) => return Err(damaged(segment, 0, &what)),
+            Err(HeaderError::Unsupported(what)) => return Err(damaged(segment, 0, &what)),
         }
     }
     let Some((&newest, header)) = headers.last_key_value() else {
-        return Ok(Scan { rolled_back: notes.pop(), leftovers, ..Scan::default() });
+        return Ok(JobLogScan { rolled_back: notes.pop(), leftovers, ..JobLogScan::default() });
     };
     let last = read_all(disk, newest)?;
     let mut oldest = header.oldest;
-    let mut tail = read_newest::<Jobs>(disk, newest, &last, begin(header), |frame| {
+    let mut tail = read_newest::<JobsFormat>(disk, newest, &last, first_boundary(header), |frame| {
         oldest = frame::oldest(frame);
         Ok(())
     })?;
@@ -89,7 +89,7 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     }
     leftovers.extend(headers.keys().filter(|segment| **segment < oldest));
 
-    let mut content = Content::default();
+    let mut content = ReplayedJobs::default();
     let mut older = SortedMap::new();
     for segment in oldest..newest {
         let header = &headers[&segment];
@@ -101,8 +101,9 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
             let what = format!("the file is cut short; the next segment says that it ends at byte {end}");
             return Err(damaged(segment, bytes.len(), &what));
         };
-        let found =
-            read_frames::<Jobs>(disk, segment, kept, begin(header), |at, frame| content.add(segment, at, frame))?;
+        let found = read_frames::<JobsFormat>(disk, segment, kept, first_boundary(header), |at, frame| {
+            content.add(segment, at, frame)
+        })?;
         if found.end != end {
             return Err(damaged(segment, found.end as usize, "a stored batch is damaged"));
         }
@@ -115,38 +116,46 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
         older.insert(segment, end);
     }
     let last = &last[..tail.end.end as usize];
-    read_frames::<Jobs>(disk, newest, last, begin(header), |at, frame| content.add(newest, at, frame))?;
+    read_frames::<JobsFormat>(disk, newest, last, first_boundary(header), |at, frame| content.add(newest, at, frame))?;
     let highest = content.highest;
-    let (jobs, index) = content.collect(now).map_err(|what| damaged(newest, 0, &what))?;
+    let (jobs, index) = content.finish(now).map_err(|what| damaged(newest, 0, &what))?;
     let rolled_back = (!notes.is_empty()).then(|| notes.join("; "));
-    Ok(Scan { newest: tail, older, oldest, index, jobs, highest, rolled_back, leftovers })
+    Ok(JobLogScan { newest: tail, older, oldest, index, jobs, highest, rolled_back, leftovers })
 }
 
-/// Where the frames of a segment begin.
-fn begin(header: &Header) -> Boundary {
-    Boundary { batch: header.first_batch.saturating_sub(1), end: HEADER_BYTES as u64 }
+/// The position of the first frame in a segment.
+fn first_boundary(header: &SegmentHeader) -> BatchBoundary {
+    BatchBoundary { batch: header.first_batch.saturating_sub(1), end: HEADER_BYTES as u64 }
 }
 
 /// Copies the segments that are needed to another directory, batch by batch, without a torn tail.
-pub(crate) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), StateError> {
-    let from = FileDisk::new(from, Jobs::NAME)?;
-    let mut to = FileDisk::new(to, Jobs::NAME)?;
-    let Scan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
+pub(crate) fn convert(from: &DataDir, to: &DataDir, master: &ServerId) -> Result<(), StateError> {
+    let from = FileDisk::new(from, JobsFormat::NAME)?;
+    let mut to = FileDisk::new(to, JobsFormat::NAME)?;
+    let JobLogScan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
     for torn in rolled_back.iter() {
         log::warn!("jobs: {torn}");
     }
     let mut previous_end = 0;
     let mut buffer = Vec::new();
     for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {
-        let bytes = from.read(segment, 0, end as usize).map_err(from.cannot("read", segment))?;
-        let header = Header::decode(&bytes, from.seal());
-        let header = header.map_err(|_| damaged::<Jobs>(&from, segment, 0, "its header is damaged"))?;
-        let header = Header { previous_end, ..header };
-        let mut copy = header.encode(to.seal());
-        read_frames::<Jobs>(&from, segment, &bytes, begin(&header), |_, it| {
+        let bytes = from.read(segment, 0, end as usize).map_err(from.error_context("read", segment))?;
+        let header = SegmentHeader::decode(&bytes, from.cipher());
+        let header = header.map_err(|_| damaged::<JobsFormat>(&from, segment, 0, "its header is damaged"))?;
+        let header = SegmentHeader { previous_end, ..header };
+        let mut copy = header.encode(to.cipher());
+        read_frames::<JobsFormat>(&from, segment, &bytes, first_boundary(&header), |_, it| {
             frame::begin(&mut buffer);
             buffer.extend_from_slice(it.records);
-            frame::finish(&mut buffer, to.seal(), segment, it.batch, it.synced, frame::stamp(it), frame::oldest(it));
+            frame::finish(
+                &mut buffer,
+                to.cipher(),
+                segment,
+                it.batch,
+                it.synced,
+                frame::timestamp(it),
+                frame::oldest(it),
+            );
             copy.extend_from_slice(&buffer);
             Ok(())
         })?;
@@ -157,48 +166,59 @@ pub(crate) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), Sta
 }
 
 /// Repairs the log that was found, makes it durable, and opens it for writing, at wall clock time `now`.
-pub(super) fn resume<D: Disk>(
+pub(super) fn resume<D: LogDisk>(
     disk: D,
-    scan: Scan,
+    scan: JobLogScan,
     master: &ServerId,
     fsync: bool,
-    sizes: Sizes,
+    sizes: JobLogSizes,
     now: u64,
-) -> Result<Log<D>, StateError> {
-    let end = Appender::open(disk, &scan.newest, &scan.leftovers, fsync)?;
-    let Scan { index, older, oldest, .. } = scan;
+) -> Result<JobLog<D>, StateError> {
+    let appender = Appender::open(disk, &scan.newest, &scan.leftovers, fsync)?;
+    let JobLogScan { index, older: older_segments, oldest, .. } = scan;
     let undo = Vec::new();
     let frame = Vec::new();
     let master = master.clone();
-    let mut log = Log { end, sizes, master, index, older, oldest, copied: None, undo, undo_before: 0, frame };
-    let begun = log.settle().and_then(|()| log.append_empty_batch(now));
-    begun.map_err(|error| log.end.unusable(&error))?;
+    let mut log = JobLog {
+        appender,
+        sizes,
+        master,
+        index,
+        older_segments,
+        oldest,
+        compaction_offset: None,
+        undo,
+        undo_before: 0,
+        frame,
+    };
+    let begun = log.finalise_failure().and_then(|()| log.append_empty_batch(now));
+    begun.map_err(|error| log.appender.startup_error(&error))?;
     Ok(log)
 }
 
-/// The jobs in the frames that were read.
+/// The jobs reconstructed from the frames read so far.
 #[derive(Default)]
-struct Content {
-    found: BTreeMap<JobNumber, Found>,
+struct ReplayedJobs {
+    found: BTreeMap<JobNumber, ReplayedJob>,
     highest: Option<JobNumber>,
 }
 
-/// A job, collected from its records: content, time and location of each.
+/// The latest records of a job, each with its content, timestamp and location.
 #[derive(Default)]
-struct Found {
-    put: Option<(Box<JobSpec>, u64, Location)>,
-    state: Option<(StoredState, u64, Location)>,
+struct ReplayedJob {
+    put: Option<(Box<JobSpec>, u64, RecordLocation)>,
+    state: Option<(StoredState, u64, RecordLocation)>,
 }
 
-impl Content {
+impl ReplayedJobs {
     /// Applies the frame at this offset of a segment.
-    fn add(&mut self, segment: u32, at: usize, frame: &Frame<'_>) -> Result<(), String> {
+    fn add(&mut self, segment: u32, at: usize, frame: &LogFrame<'_>) -> Result<(), String> {
         for record in record::split(frame.records) {
             let (offset, bytes) = record?;
             let (write, own_stamp) = record::decode(bytes)?;
             let at = at + frame.head.len() + offset;
-            let place = Location { segment, at: at as u32, len: bytes.len() as u32 };
-            let stamp = own_stamp.unwrap_or(frame::stamp(frame));
+            let location = RecordLocation { segment, at: at as u32, len: bytes.len() as u32 };
+            let stamp = own_stamp.unwrap_or(frame::timestamp(frame));
             self.highest = self.highest.max(Some(write.number()));
             // A job's state may come before its put, if compaction has copied only the put.
             match write {
@@ -207,10 +227,10 @@ impl Content {
                     if put.is_some() && own_stamp.is_none() {
                         return Err("a job is stored a second time".to_owned());
                     }
-                    *put = Some((Box::new(spec), stamp, place));
+                    *put = Some((Box::new(spec), stamp, location));
                 }
                 JobWrite::State { number, state } => {
-                    self.found.entry(number).or_default().state = Some((state, stamp, place));
+                    self.found.entry(number).or_default().state = Some((state, stamp, location));
                 }
                 JobWrite::Remove { number } => drop(self.found.remove(&number)),
             }
@@ -219,17 +239,17 @@ impl Content {
     }
 
     /// The jobs with their ages at `now`, and the index of their records.
-    fn collect(self, now: u64) -> Result<(Vec<StoredJob>, JobIndex), String> {
+    fn finish(self, now: u64) -> Result<(Vec<StoredJob>, JobIndex), String> {
         let age = |stamp: u64| Duration::from_millis(now.saturating_sub(stamp));
         let mut jobs = Vec::with_capacity(self.found.len());
         let mut index = JobIndex::default();
-        for (number, Found { put, state }) in self.found {
+        for (number, ReplayedJob { put, state }) in self.found {
             let Some((spec, accepted, put)) = put else {
                 return Err(format!("job {} has a stored state but no content", number.0));
             };
-            let fresh = (StoredState::Open { attempt: 0, spared: 0 }, accepted, Location::default());
-            let (state, stored, place) = state.unwrap_or(fresh);
-            index.set(number, Some(JobLocations { put, state: place }));
+            let fresh = (StoredState::Open { attempt: 0, spared: 0 }, accepted, RecordLocation::default());
+            let (state, stored, location) = state.unwrap_or(fresh);
+            index.set(number, Some(JobLocations { put, state: location }));
             jobs.push(StoredJob { number, spec: *spec, state, age: age(accepted), state_age: age(stored) });
         }
         Ok((jobs, index))

@@ -1,4 +1,4 @@
-//! How the thread of the job log stores a batch and reports the result.
+//! The writer thread of the job log, which persists batches and reports the results.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,43 +6,43 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_state_machine::{JobWrite, Ticket};
 
-use super::boot::Barrier;
-use super::log::Log;
+use super::boot::DowngradeBarrier;
+use super::log::JobLog;
 use super::{JOBS, StoreNote};
-use crate::log::disk::Disk;
-use crate::log::writer::{LogWriter, Storing};
+use crate::log::disk::LogDisk;
+use crate::log::writer::{LogBackend, LogWriter};
 
-/// Pause before retrying [`Log::settle`].
-const RETRY: Duration = Duration::from_millis(500);
+/// The delay before retrying [`JobLog::finalise_failure`].
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The queue to the thread that stores jobs.
+/// The handle for sending writes to the job log's writer thread.
 pub type JobWriter = LogWriter<Ticket, Box<JobWrite>>;
 
 /// Starts the thread. Without a log, every write is reported as stored at once.
-pub(super) fn start<D: Disk + Send + 'static>(
-    log: Option<Log<D>>,
-    barrier: Option<Barrier>,
-    tell: impl Fn(StoreNote) + Send + 'static,
+pub(super) fn start<D: LogDisk + Send + 'static>(
+    log: Option<JobLog<D>>,
+    barrier: Option<DowngradeBarrier>,
+    notify: impl Fn(StoreNote) + Send + 'static,
 ) -> io::Result<JobWriter> {
     match log {
-        Some(log) => LogWriter::start(JOBS, JobThread { log, barrier, tell, held: None, failing: false }),
-        None => LogWriter::start_in_memory(JOBS, move |through| tell(StoreNote::Written { through })),
+        Some(log) => LogWriter::start(JOBS, JobThread { log, barrier, notify, pending_failure: None, failing: false }),
+        None => LogWriter::start_in_memory(JOBS, move |through| notify(StoreNote::Written { through })),
     }
 }
 
 struct JobThread<D, T> {
-    log: Log<D>,
-    barrier: Option<Barrier>,
-    tell: T,
-    /// The report of a failed batch, held back while a restart might still find the batch.
-    held: Option<StoreNote>,
+    log: JobLog<D>,
+    barrier: Option<DowngradeBarrier>,
+    notify: T,
+    /// A failure notification that is held back while the batch could still be recovered after a restart.
+    pending_failure: Option<StoreNote>,
     /// Whether the last batch failed. Only the first of consecutive failures is logged.
     failing: bool,
 }
 
-impl<D: Disk, T: Fn(StoreNote)> Storing<Ticket, Box<JobWrite>> for JobThread<D, T> {
+impl<D: LogDisk, T: Fn(StoreNote)> LogBackend<Ticket, Box<JobWrite>> for JobThread<D, T> {
     fn store(&mut self, waiting: &mut VecDeque<(Ticket, Box<JobWrite>)>) -> Option<Duration> {
-        if self.held.is_none() && !waiting.is_empty() {
+        if self.pending_failure.is_none() && !waiting.is_empty() {
             let writes = waiting.make_contiguous();
             let new_jobs = writes.iter().filter_map(|(_, write)| match &**write {
                 JobWrite::Put { spec, .. } => Some(spec),
@@ -60,22 +60,22 @@ impl<D: Disk, T: Fn(StoreNote)> Storing<Ticket, Box<JobWrite>> for JobThread<D, 
                     if std::mem::take(&mut self.failing) {
                         log::info!("jobs: storing works again");
                     }
-                    (self.tell)(StoreNote::Written { through });
+                    (self.notify)(StoreNote::Written { through });
                 }
                 Err(reason) => {
                     if !std::mem::replace(&mut self.failing, true) {
                         log::error!("jobs: cannot store jobs: {reason}");
                     }
-                    self.held = Some(StoreNote::Failed { from, through, reason });
+                    self.pending_failure = Some(StoreNote::Failed { from, through, reason });
                 }
             }
         }
-        self.held.as_ref()?;
-        if let Err(reason) = self.log.settle() {
+        self.pending_failure.as_ref()?;
+        if let Err(reason) = self.log.finalise_failure() {
             log::debug!("jobs: cannot begin a new segment after a failed write: {reason}; retrying");
-            return Some(RETRY);
+            return Some(RETRY_DELAY);
         }
-        self.held.take().into_iter().for_each(&self.tell);
+        self.pending_failure.take().into_iter().for_each(&self.notify);
         None
     }
 
@@ -92,7 +92,7 @@ impl<D: Disk, T: Fn(StoreNote)> Storing<Ticket, Box<JobWrite>> for JobThread<D, 
     }
 }
 
-/// Milliseconds of the wall clock since 1970.
+/// The wall clock time in milliseconds since 1970.
 pub(super) fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

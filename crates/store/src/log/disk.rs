@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use mutirao_sorted::Order;
 
 use crate::state_dir::io_error;
-use crate::{Dir, Seal, StateError, disk};
+use crate::{Cipher, DataDir, StateError, disk};
 
 /// A directory of numbered segment files. Numbers start at 1. Number 0 is a file under construction and is not
 /// listed.
 ///
 /// After an error the state of the changed file is unknown: all, part or none of the change may have happened.
-pub(crate) trait Disk {
+pub(crate) trait LogDisk {
     /// The existing segments, in ascending order.
     fn list(&self) -> io::Result<Vec<u32>>;
 
@@ -41,27 +41,25 @@ pub(crate) trait Disk {
     /// Makes earlier creations, renames and removals durable.
     fn sync_dir(&mut self) -> io::Result<()>;
 
-    /// The path of a segment, for messages.
+    /// The path of a segment, for error messages.
     fn path(&self, segment: u32) -> PathBuf;
 
-    /// How the records in the segments are stored.
-    fn seal(&self) -> &Seal;
+    /// The cipher for the records in the segments.
+    fn cipher(&self) -> &Cipher;
 
-    /// Completes an error with what failed at which segment.
-    fn cannot(&self, action: &'static str, segment: u32) -> impl FnOnce(io::Error) -> DiskError {
+    /// Returns a function that adds the operation and the segment's path to an I/O error.
+    fn error_context(&self, action: &'static str, segment: u32) -> impl FnOnce(io::Error) -> DiskError {
         move |error| DiskError { action, path: self.path(segment), error }
     }
 }
 
-/// An operation of a [`Disk`] that failed.
+/// An operation of a [`LogDisk`] that failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}: {error}", path.display())]
 pub(crate) struct DiskError {
     /// The operation, such as `read`.
     pub(crate) action: &'static str,
-    /// The file.
     pub(crate) path: PathBuf,
-    /// The system's error.
     pub(crate) error: io::Error,
 }
 
@@ -77,11 +75,11 @@ impl From<DiskError> for StateError {
     }
 }
 
-/// A directory of the file system.
+/// A `LogDisk` backed by a real directory.
 #[derive(Debug)]
 pub(crate) struct FileDisk {
     dir: PathBuf,
-    seal: Seal,
+    cipher: Cipher,
     /// The prefix of the segment names.
     kind: &'static str,
     /// The last used segment. Consecutive batches go to the same one.
@@ -91,18 +89,18 @@ pub(crate) struct FileDisk {
 impl FileDisk {
     /// Opens the directory `kind` in the state directory `dir`, creating it if it is missing. Its segments are called
     /// `kind-00000001.log` and so on.
-    pub(crate) fn new(dir: &Dir, kind: &'static str) -> Result<FileDisk, StateError> {
+    pub(crate) fn new(dir: &DataDir, kind: &'static str) -> Result<FileDisk, StateError> {
         let own = dir.join(kind);
         if !own.is_dir() {
             mutirao_os::create_dir(&own).map_err(io_error("make the directory", &own))?;
         }
-        Ok(FileDisk { dir: own, seal: dir.seal.clone(), kind, open: None })
+        Ok(FileDisk { dir: own, cipher: dir.cipher.clone(), kind, open: None })
     }
 
     /// Creates a segment with these bytes, and syncs it.
     pub(crate) fn put(&mut self, segment: u32, bytes: &[u8]) -> Result<(), DiskError> {
         let put = self.create(segment).and_then(|()| self.write(segment, 0, bytes)).and_then(|()| self.sync(segment));
-        put.map_err(self.cannot("write", segment))
+        put.map_err(self.error_context("write", segment))
     }
 
     fn file(&mut self, segment: u32) -> io::Result<&mut File> {
@@ -114,11 +112,11 @@ impl FileDisk {
     }
 }
 
-impl Disk for FileDisk {
+impl LogDisk for FileDisk {
     fn list(&self) -> io::Result<Vec<u32>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
-            found.extend(entry?.file_name().to_str().and_then(|name| segment_of(name, self.kind)));
+            found.extend(entry?.file_name().to_str().and_then(|name| parse_segment_number(name, self.kind)));
         }
         found.order();
         Ok(found)
@@ -181,13 +179,13 @@ impl Disk for FileDisk {
         self.dir.join(format!("{}-{segment:08}.log", self.kind))
     }
 
-    fn seal(&self) -> &Seal {
-        &self.seal
+    fn cipher(&self) -> &Cipher {
+        &self.cipher
     }
 }
 
-/// The number of the segment with this name, or `None` if the name is not one of this kind.
-pub(crate) fn segment_of(name: &str, kind: &str) -> Option<u32> {
+/// Parses the segment number from a file name. Returns `None` if it is not a segment of the log `kind`.
+pub(crate) fn parse_segment_number(name: &str, kind: &str) -> Option<u32> {
     let digits = name.strip_prefix(kind)?.strip_prefix('-')?.strip_suffix(".log")?;
     let plain = digits.len() >= 8 && digits.bytes().all(|byte| byte.is_ascii_digit());
     plain.then(|| digits.parse().ok()).flatten().filter(|number| *number > 0)
@@ -199,11 +197,11 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn what_is_made_is_its_owners_alone() {
+    fn created_files_are_private_to_their_owner() {
         use std::os::unix::fs::PermissionsExt;
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("group");
-        let mut disk = FileDisk::new(&Dir::plain(base.path()), "group").unwrap();
+        let mut disk = FileDisk::new(&DataDir::plain(base.path()), "group").unwrap();
         disk.create(1).unwrap();
         let mode = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&dir), mode(&disk.path(1))), (0o700, 0o600));
@@ -213,7 +211,7 @@ mod tests {
     fn segments_are_written_read_cut_and_removed() {
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("jobs");
-        let mut disk = FileDisk::new(&Dir::plain(base.path()), "jobs").unwrap();
+        let mut disk = FileDisk::new(&DataDir::plain(base.path()), "jobs").unwrap();
         assert_eq!(disk.list().unwrap(), Vec::<u32>::new());
         for segment in [2, 1, 100_000_000] {
             disk.create(segment).unwrap();

@@ -1,26 +1,26 @@
-//! An append log in numbered files. The log of the jobs and that of the group are both built on it.
+//! An append-only log stored in numbered files. Both the job log and the group log are built on it.
 //!
 //! ```text
-//!   group-00000003.log      beginning │ frame │ frame │ frame │ preallocated space
+//!   group-00000003.log      preamble │ frame │ frame │ frame │ preallocated space
 //! ```
 //!
-//! A log is a sequence of batches with consecutive numbers, also across files. Each batch is a frame with a checksum,
-//! and is stored completely or not at all: one write and one sync. A [`Format`] says what frames look like; the job log
-//! and the group log decide what the records in them mean, and when a new file begins.
+//! A log is a sequence of batches, numbered consecutively across files. Each batch is a checksummed frame, and is
+//! stored atomically with one write and one sync. A [`LogFormat`] defines the frame encoding. The job log and the group
+//! log define the records, and decide when to start a new file.
 //!
-//! **Restart** ([`recover`]). Reading follows the newest file to the first incomplete frame. If a complete frame behind
-//! it says that the broken one was synced, the log is damaged: it is refused and left unchanged. Otherwise the broken
-//! frame was never reported as stored. It is a torn tail, which is cut off and reported. Damage to the very last batch
-//! looks like a torn write, so each start and each orderly end appends an empty batch.
+//! **Restart** ([`recover`]). Recovery reads the newest file up to the first invalid frame. If a later valid frame
+//! shows that the invalid one had been synced, the log is corrupt: it is refused and left unchanged. Otherwise the
+//! frame was never acknowledged. It is a torn tail, which is truncated and reported. Corruption of the very last batch
+//! would look like a torn write, so an empty batch is appended at each startup and clean shutdown.
 //!
-//! **Errors** ([`append`]). After a failed write, the partial batch is cut off. After a failed sync, the content of the
-//! disk is unknown, and a later successful sync proves nothing about the earlier writes. So that file is never written
-//! to again, and a new one begins. A new file is written under another name (number 0), synced and renamed, so its
-//! beginning is never torn. One assumption about the disk remains: writing to a sector does not alter the bytes of the
-//! sector that stay the same.
+//! **Errors** ([`append`]). After a failed write, the partial batch is truncated. After a failed sync, the file's
+//! content is unknown, and a later successful sync proves nothing about the earlier writes. The file is therefore
+//! abandoned, and a new one is started. A new file is written under a temporary name (number 0), synced and renamed, so
+//! its preamble is never torn. The log assumes that a write to a sector does not corrupt the unchanged bytes of that
+//! sector.
 //!
-//! **Encryption.** The records of a frame are one sealed piece, and the checksum covers them as they are stored. So
-//! torn writes are found as without a key, and a complete frame that does not open is damage.
+//! **Encryption.** The records of a frame are encrypted as one unit, and the checksum covers the ciphertext. Torn
+//! writes are therefore detected as without a key, and a complete frame that fails to decrypt is damage.
 //!
 //! **Thread** ([`writer`]). The event loop queues writes and never waits. A thread stores all queued writes as one
 //! batch.
@@ -34,66 +34,68 @@ pub(super) mod writer;
 
 use std::borrow::Cow;
 
-use super::Seal;
+use super::Cipher;
 
-/// What the files of a log look like.
-pub(super) trait Format {
-    /// The name of the log: its directory, the prefix of its files, its thread and its messages.
+/// The on-disk format of a log.
+pub(super) trait LogFormat {
+    /// The name of the log, used for its directory, its file name prefix, its thread and its log messages.
     const NAME: &'static str;
     /// The first bytes of each frame.
     const MAGIC: &'static [u8];
-    /// The byte of preallocated space. After a power cut, file systems may leave zeroes in its place.
+    /// The byte that fills preallocated space. After a power failure, the file system may leave zeroes instead.
     const FILL: u8;
-    /// Whether to give back space at once if the disk has too little to preallocate. Otherwise the log keeps what it
-    /// got.
-    const SPARES_SPACE: bool;
-    /// What a complete frame proves about a broken one before it, for people.
-    const PROOF: &'static str;
-    /// What it costs to move a damaged log away, for people.
-    const COST: &'static str;
+    /// Whether to release the space immediately if a preallocation succeeds only in part. Otherwise the log keeps what
+    /// it got.
+    const RELEASES_SPACE: bool;
+    /// For error messages: what a complete frame proves about a broken one before it.
+    const PROOF_TEXT: &'static str;
+    /// For error messages: the consequence of moving a damaged log away.
+    const COST_TEXT: &'static str;
 
     /// The frame at the beginning of `bytes`, if it is complete and valid.
-    fn parse(bytes: &[u8]) -> Option<Frame<'_>>;
+    fn parse(bytes: &[u8]) -> Option<LogFrame<'_>>;
 
-    /// The fields of a head that mean something, apart from the number of the batch.
-    fn fields(_head: &[u8]) -> &[u8] {
+    /// The fields of a head that encryption must authenticate, apart from the batch number.
+    fn authenticated_fields(_head: &[u8]) -> &[u8] {
         &[]
     }
 
-    /// What the sealed records of a frame are bound to.
-    fn place(file: u32, batch: u64, head: &[u8]) -> Vec<u8> {
-        [Self::NAME.as_bytes(), &file.to_le_bytes(), &batch.to_le_bytes(), Self::fields(head)].concat()
+    /// The associated data to which the encrypted records of a frame are bound.
+    fn associated_data(file: u32, batch: u64, head: &[u8]) -> Vec<u8> {
+        [Self::NAME.as_bytes(), &file.to_le_bytes(), &batch.to_le_bytes(), Self::authenticated_fields(head)].concat()
     }
 
     /// All complete frames in `bytes`, at any offset, with their offsets.
-    fn find(bytes: &[u8]) -> impl Iterator<Item = (usize, Frame<'_>)> {
+    fn find(bytes: &[u8]) -> impl Iterator<Item = (usize, LogFrame<'_>)> {
         memchr::memmem::find_iter(bytes, Self::MAGIC).filter_map(|at| Some((at, Self::parse(&bytes[at..])?)))
     }
 }
 
 /// A complete frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Frame<'a> {
-    /// The number of its batch: one more than the previous one.
+pub(super) struct LogFrame<'a> {
+    /// The batch number: one more than the previous frame's.
     pub(super) batch: u64,
     /// The last batch that was synced when this one was written.
     pub(super) synced: u64,
-    /// The bytes before the records.
+    /// The frame header.
     pub(super) head: &'a [u8],
-    /// Its records.
+    /// The encoded records.
     pub(super) records: &'a [u8],
 }
 
-impl<'a> Frame<'a> {
-    /// The plain records of a frame in this file. The error is for people.
-    pub(super) fn open<F: Format>(&self, seal: &Seal, file: u32) -> Result<Cow<'a, [u8]>, String> {
-        if !seal.is_on() {
+impl<'a> LogFrame<'a> {
+    /// The plain records of a frame in this file. The error is human-readable.
+    pub(super) fn decrypt<F: LogFormat>(&self, cipher: &Cipher, file: u32) -> Result<Cow<'a, [u8]>, String> {
+        if !cipher.is_enabled() {
             return Ok(Cow::Borrowed(self.records));
         }
-        seal.open(&F::place(file, self.batch, self.head), self.records).map_err(|error| error.to_string())
+        cipher
+            .decrypt(&F::associated_data(file, self.batch, self.head), self.records)
+            .map_err(|error| error.to_string())
     }
 
-    /// Its total length in bytes.
+    /// The total length of the frame in bytes.
     pub(super) fn size(&self) -> usize {
         self.head.len() + self.records.len()
     }

@@ -1,4 +1,4 @@
-//! A simulated disk for tests. It fails, crashes and loses power when the test says so.
+//! A simulated disk for tests, with injectable errors, crashes and power failures.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,29 +6,29 @@ use std::sync::{Arc, Mutex};
 
 use mutirao_sorted::SortedMap;
 
-use super::disk::Disk;
-use crate::Seal;
+use super::disk::LogDisk;
+use crate::Cipher;
 
 thread_local! {
-    /// The seal of the disks that this thread makes.
-    static SEAL: std::cell::RefCell<Seal> = std::cell::RefCell::default();
+    /// The cipher of the disks that this thread creates.
+    static CIPHER: std::cell::RefCell<Cipher> = std::cell::RefCell::default();
 }
 
-/// The operations at which a test plants its fault: all, but with sealed disks only every seventh, unless
+/// The operations at which a test injects its fault: all of them, but with encrypted disks only every seventh, unless
 /// `SEAL_ALL_POINTS` is set.
-pub(crate) fn points(operations: usize) -> impl Iterator<Item = usize> {
-    let is_sampled = SEAL.with_borrow(Seal::is_on) && std::env::var_os("SEAL_ALL_POINTS").is_none();
+pub(crate) fn fault_points(operations: usize) -> impl Iterator<Item = usize> {
+    let is_sampled = CIPHER.with_borrow(Cipher::is_enabled) && std::env::var_os("SEAL_ALL_POINTS").is_none();
     (0..operations).step_by(if is_sampled { 7 } else { 1 })
 }
 
-/// Runs a test with sealed disks.
-pub(crate) fn sealed(test: fn()) {
-    SEAL.set(Seal::temporary());
+/// Runs a test with encrypted disks.
+pub(crate) fn with_encryption(test: fn()) {
+    CIPHER.set(Cipher::temporary());
     test();
-    SEAL.take();
+    CIPHER.take();
 }
 
-/// Bytes that the disk writes atomically.
+/// The number of bytes that the disk writes atomically.
 const SECTOR: usize = 64;
 
 #[derive(Clone, Default)]
@@ -63,7 +63,7 @@ fn overlay(file: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 
 /// A simulated fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum DiskFault {
     /// The process crashes: this operation and all later ones have no effect.
     Crash,
     /// The operation returns an error. A write may have happened in part, other operations not at all.
@@ -74,49 +74,49 @@ pub(crate) enum Fault {
 
 /// Which unsynced changes survive a power cut.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Keep {
-    /// The first bytes of the writes, and only synced names.
+pub(crate) enum SurvivingWrites {
+    /// This many bytes of the pending writes survive, and only the synced directory entries.
     Bytes(usize),
-    /// All writes and names.
+    /// All writes and directory entries survive.
     All,
-    /// A random selection of sectors and names, by this seed.
+    /// A random subset of sectors and directory entries survives, chosen with this seed.
     Sectors(u64),
 }
 
 #[derive(Clone, Default)]
-struct Machine {
+struct SimDiskState {
     inodes: Vec<SimFile>,
     names: SortedMap<u32, usize>,
     synced_names: SortedMap<u32, usize>,
     operations: usize,
-    /// The number of the first faulty operation, how many there are, and the fault.
-    fault: Option<(usize, usize, Fault)>,
+    /// The index of the first failing operation, the number of failing operations, and the fault.
+    fault: Option<(usize, usize, DiskFault)>,
     crashed: bool,
 }
 
 /// A handle to a simulated disk. Clones refer to the same disk.
 #[derive(Clone)]
-pub(crate) struct SimDisk(Arc<Mutex<Machine>>, Seal);
+pub(crate) struct SimLogDisk(Arc<Mutex<SimDiskState>>, Cipher);
 
-impl Default for SimDisk {
-    fn default() -> SimDisk {
-        SimDisk(Arc::default(), SEAL.with_borrow(Seal::clone))
+impl Default for SimLogDisk {
+    fn default() -> SimLogDisk {
+        SimLogDisk(Arc::default(), CIPHER.with_borrow(Cipher::clone))
     }
 }
 
-impl SimDisk {
+impl SimLogDisk {
     /// Makes `count` operations fail, beginning with number `from`, counted from this call.
-    pub(crate) fn fail(&self, from: usize, count: usize, fault: Fault) {
-        let mut machine = self.0.lock().unwrap();
-        machine.operations = 0;
-        machine.fault = Some((from, count, fault));
+    pub(crate) fn fail(&self, from: usize, count: usize, fault: DiskFault) {
+        let mut state = self.0.lock().unwrap();
+        state.operations = 0;
+        state.fault = Some((from, count, fault));
     }
 
-    /// Ends all faults and a crash. What was written before is still there.
+    /// Clears injected faults and the crashed state, keeping all written data.
     pub(crate) fn heal(&self) {
-        let mut machine = self.0.lock().unwrap();
-        machine.fault = None;
-        machine.crashed = false;
+        let mut state = self.0.lock().unwrap();
+        state.fault = None;
+        state.crashed = false;
     }
 
     pub(crate) fn operations(&self) -> usize {
@@ -129,20 +129,20 @@ impl SimDisk {
 
     /// Number of bytes that are written but not synced.
     pub(crate) fn unsynced(&self) -> usize {
-        let machine = self.0.lock().unwrap();
-        machine.inodes.iter().flat_map(|file| &file.pending).map(|(_, bytes)| bytes.len()).sum()
+        let state = self.0.lock().unwrap();
+        state.inodes.iter().flat_map(|file| &file.pending).map(|(_, bytes)| bytes.len()).sum()
     }
 
     /// A copy of the disk after a power cut.
-    pub(crate) fn power_cut(&self, keep: Keep) -> SimDisk {
-        let mut machine = self.0.lock().unwrap().clone();
-        let mut seed = if let Keep::Sectors(seed) = keep { seed } else { 0 };
+    pub(crate) fn power_cut(&self, keep: SurvivingWrites) -> SimLogDisk {
+        let mut state = self.0.lock().unwrap().clone();
+        let mut seed = if let SurvivingWrites::Sectors(seed) = keep { seed } else { 0 };
         let mut flip = move || {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             seed >> 62 & 1 == 1
         };
-        let mut left = if let Keep::Bytes(left) = keep { left } else { usize::MAX };
-        for file in &mut machine.inodes {
+        let mut left = if let SurvivingWrites::Bytes(left) = keep { left } else { usize::MAX };
+        for file in &mut state.inodes {
             let before = file.synced.clone();
             for (at, bytes) in std::mem::take(&mut file.pending) {
                 let kept = bytes.len().min(left);
@@ -151,7 +151,7 @@ impl SimDisk {
                     overlay(&mut file.synced, at, &bytes[..kept]);
                 }
             }
-            if let Keep::Sectors(_) = keep {
+            if let SurvivingWrites::Sectors(_) = keep {
                 if flip() && before.len() < file.synced.len() {
                     // The new file length was never stored.
                     file.synced.truncate(before.len());
@@ -167,13 +167,13 @@ impl SimDisk {
             file.current = file.synced.clone();
         }
         let names = match keep {
-            Keep::Bytes(_) => machine.synced_names.clone(),
-            Keep::All => machine.names.clone(),
-            Keep::Sectors(_) => {
-                let mut names = machine.synced_names.clone();
-                let both: Vec<u32> = names.keys().chain(machine.names.keys()).copied().collect();
+            SurvivingWrites::Bytes(_) => state.synced_names.clone(),
+            SurvivingWrites::All => state.names.clone(),
+            SurvivingWrites::Sectors(_) => {
+                let mut names = state.synced_names.clone();
+                let both: Vec<u32> = names.keys().chain(state.names.keys()).copied().collect();
                 for name in both {
-                    match machine.names.get(&name) {
+                    match state.names.get(&name) {
                         Some(inode) if flip() => drop(names.insert(name, *inode)),
                         None if flip() => drop(names.remove(&name)),
                         _ => {}
@@ -182,119 +182,119 @@ impl SimDisk {
                 names
             }
         };
-        machine.names = names.clone();
-        machine.synced_names = names;
-        machine.fault = None;
-        machine.crashed = false;
-        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
+        state.names = names.clone();
+        state.synced_names = names;
+        state.fault = None;
+        state.crashed = false;
+        SimLogDisk(Arc::new(Mutex::new(state)), self.1.clone())
     }
 
     /// A copy of the disk with flipped bits in one byte of a file.
-    pub(crate) fn flipped(&self, segment: u32, at: usize, bits: u8) -> SimDisk {
-        let mut machine = self.0.lock().unwrap().clone();
-        let inode = machine.names[&segment];
-        machine.inodes[inode].current[at] ^= bits;
-        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
+    pub(crate) fn flipped(&self, segment: u32, at: usize, bits: u8) -> SimLogDisk {
+        let mut state = self.0.lock().unwrap().clone();
+        let inode = state.names[&segment];
+        state.inodes[inode].current[at] ^= bits;
+        SimLogDisk(Arc::new(Mutex::new(state)), self.1.clone())
     }
 
     /// A copy of the disk with a file truncated to `to` bytes.
-    pub(crate) fn cut(&self, segment: u32, to: usize) -> SimDisk {
-        let mut machine = self.0.lock().unwrap().clone();
-        let file = machine.file(segment);
+    pub(crate) fn truncated(&self, segment: u32, to: usize) -> SimLogDisk {
+        let mut state = self.0.lock().unwrap().clone();
+        let file = state.file(segment);
         file.sync();
         file.current.truncate(to);
         file.synced.truncate(to);
-        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
+        SimLogDisk(Arc::new(Mutex::new(state)), self.1.clone())
     }
 
     /// A copy of the disk with a file renamed, or removed if `to` is `None`.
-    pub(crate) fn renamed(&self, segment: u32, to: Option<u32>) -> SimDisk {
-        let mut machine = self.0.lock().unwrap().clone();
-        let inode = machine.names.remove(&segment).unwrap();
-        machine.names.extend(to.map(|to| (to, inode)));
-        SimDisk(Arc::new(Mutex::new(machine)), self.1.clone())
+    pub(crate) fn renamed(&self, segment: u32, to: Option<u32>) -> SimLogDisk {
+        let mut state = self.0.lock().unwrap().clone();
+        let inode = state.names.remove(&segment).unwrap();
+        state.names.extend(to.map(|to| (to, inode)));
+        SimLogDisk(Arc::new(Mutex::new(state)), self.1.clone())
     }
 
-    fn operation(&self, work: impl FnOnce(&mut Machine, Option<Fault>)) -> io::Result<()> {
-        let mut machine = self.0.lock().unwrap();
-        let number = machine.operations;
-        machine.operations += 1;
-        if machine.crashed {
+    fn operation(&self, work: impl FnOnce(&mut SimDiskState, Option<DiskFault>)) -> io::Result<()> {
+        let mut state = self.0.lock().unwrap();
+        let number = state.operations;
+        state.operations += 1;
+        if state.crashed {
             return Err(io::Error::other("crashed"));
         }
-        let fault = machine.fault.filter(|(from, count, _)| (*from..from + count).contains(&number));
+        let fault = state.fault.filter(|(from, count, _)| (*from..from + count).contains(&number));
         match fault.map(|(_, _, fault)| fault) {
             None => {
-                work(&mut machine, None);
+                work(&mut state, None);
                 Ok(())
             }
             Some(fault) => {
-                machine.crashed = fault == Fault::Crash;
-                work(&mut machine, Some(fault));
+                state.crashed = fault == DiskFault::Crash;
+                work(&mut state, Some(fault));
                 Err(io::Error::from(io::ErrorKind::StorageFull))
             }
         }
     }
 
     /// An operation that takes effect completely or not at all.
-    fn change(&self, work: impl FnOnce(&mut Machine)) -> io::Result<()> {
-        self.operation(|machine, fault| {
-            if fault.is_none_or(|fault| fault == Fault::FailAfter) {
-                work(machine);
+    fn change(&self, work: impl FnOnce(&mut SimDiskState)) -> io::Result<()> {
+        self.operation(|state, fault| {
+            if fault.is_none_or(|fault| fault == DiskFault::FailAfter) {
+                work(state);
             }
         })
     }
 }
 
-impl Machine {
+impl SimDiskState {
     fn file(&mut self, segment: u32) -> &mut SimFile {
         let inode = self.names[&segment];
         &mut self.inodes[inode]
     }
 }
 
-impl Disk for SimDisk {
+impl LogDisk for SimLogDisk {
     fn list(&self) -> io::Result<Vec<u32>> {
         Ok(self.0.lock().unwrap().names.keys().copied().filter(|segment| *segment > 0).collect())
     }
 
     fn read(&self, segment: u32, at: u64, length: usize) -> io::Result<Vec<u8>> {
-        let mut machine = self.0.lock().unwrap();
-        let bytes = &machine.file(segment).current;
+        let mut state = self.0.lock().unwrap();
+        let bytes = &state.file(segment).current;
         let from = (at as usize).min(bytes.len());
         Ok(bytes[from..bytes.len().min(from.saturating_add(length))].to_vec())
     }
 
     fn create(&mut self, segment: u32) -> io::Result<()> {
-        self.change(|machine| {
-            machine.inodes.push(SimFile::default());
-            machine.names.insert(segment, machine.inodes.len() - 1);
+        self.change(|state| {
+            state.inodes.push(SimFile::default());
+            state.names.insert(segment, state.inodes.len() - 1);
         })
     }
 
     fn write(&mut self, segment: u32, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.operation(|machine, fault| {
+        self.operation(|state, fault| {
             let kept = match fault {
                 // `power_cut` decides what remains of this write.
-                None | Some(Fault::Crash | Fault::FailAfter) => bytes.len(),
-                Some(Fault::Fail) => bytes.len() / 2,
+                None | Some(DiskFault::Crash | DiskFault::FailAfter) => bytes.len(),
+                Some(DiskFault::Fail) => bytes.len() / 2,
             };
-            machine.file(segment).write(at as usize, &bytes[..kept]);
+            state.file(segment).write(at as usize, &bytes[..kept]);
         })
     }
 
     fn sync(&mut self, segment: u32) -> io::Result<()> {
-        self.operation(|machine, fault| match fault {
-            None => machine.file(segment).sync(),
-            Some(Fault::Crash | Fault::Fail) => {}
+        self.operation(|state, fault| match fault {
+            None => state.file(segment).sync(),
+            Some(DiskFault::Crash | DiskFault::Fail) => {}
             // After a failed sync, the system treats the data as written, so the next sync does not store it.
-            Some(Fault::FailAfter) => machine.file(segment).pending.clear(),
+            Some(DiskFault::FailAfter) => state.file(segment).pending.clear(),
         })
     }
 
     fn truncate(&mut self, segment: u32, to: u64) -> io::Result<()> {
-        self.change(|machine| {
-            let file = machine.file(segment);
+        self.change(|state| {
+            let file = state.file(segment);
             file.sync();
             file.current.truncate(to as usize);
             file.synced.truncate(to as usize);
@@ -302,25 +302,25 @@ impl Disk for SimDisk {
     }
 
     fn remove(&mut self, segment: u32) -> io::Result<()> {
-        self.change(|machine| {
-            machine.names.remove(&segment);
+        self.change(|state| {
+            state.names.remove(&segment);
         })
     }
 
     fn rename(&mut self, from: u32, to: u32) -> io::Result<()> {
-        self.change(|machine| {
-            let inode = machine.names.remove(&from).expect("only what is there is renamed");
-            machine.names.insert(to, inode);
+        self.change(|state| {
+            let inode = state.names.remove(&from).expect("only what is there is renamed");
+            state.names.insert(to, inode);
         })
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
-        self.change(|machine| {
-            machine.synced_names = machine.names.clone();
+        self.change(|state| {
+            state.synced_names = state.names.clone();
         })
     }
 
-    fn seal(&self) -> &Seal {
+    fn cipher(&self) -> &Cipher {
         &self.1
     }
 

@@ -7,46 +7,50 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
-/// How long a node that ends waits for the disk. Together with the goodbyes to peers, ending takes less than a second.
-const FLUSH_WITHIN: Duration = Duration::from_millis(500);
+/// How long to wait for the disk at shutdown. Including the goodbye messages to peers, shutdown takes less than a
+/// second.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause after a failed compaction, so that it does not compete with commits for a full disk.
-const COMPACT_AGAIN: Duration = Duration::from_secs(10);
+/// The delay after a failed compaction, so that it does not compete with commits for a full disk.
+const COMPACT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Pause before [`write_until_closed`] retries a failed write.
-const WRITE_AGAIN: Duration = Duration::from_secs(10);
+/// The delay before [`write_until_closed`] retries a failed write.
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// A log, as its thread sees it.
-pub(crate) trait Storing<T, W> {
-    /// Stores the first few of `waiting` as one batch, and reports the result. Called again if it leaves some.
+/// The interface through which the writing thread drives a log.
+pub(crate) trait LogBackend<T, W> {
+    /// Stores a prefix of `waiting` as one batch, and reports the result. It is called again if writes remain.
     ///
-    /// Returns a pause if the disk reported an error and this must be repeated. It is called then even if nothing
-    /// waits.
+    /// Returns a retry delay if the disk reported an error. The method is then called again even if no writes are
+    /// waiting.
     fn store(&mut self, waiting: &mut VecDeque<(T, W)>) -> Option<Duration>;
 
-    /// Whether [`Storing::compact`] may have something to do.
+    /// Whether [`LogBackend::compact`] may have something to do.
     fn wants_compaction(&self) -> bool;
 
     /// Takes one step of the compaction. An error does not affect what is stored.
     fn compact(&mut self) -> Result<(), String>;
 
-    /// Marks the last batch as synced, at the orderly end.
+    /// Marks the last batch as synced during a clean shutdown.
     fn close(&mut self);
 }
 
 /// The event loop's end of the queue to a thread that stores writes of type `W`, numbered by tickets of type `T`.
 ///
-/// Dropping it stores and syncs what is queued, waiting at most half a second.
+/// Dropping the writer stores and syncs all queued writes, waiting at most half a second.
 #[derive(Debug)]
 pub struct LogWriter<T, W> {
     /// Writes that were pushed since the last flush.
-    collected: Vec<(T, W)>,
-    thread: WritingThread<Vec<(T, W)>>,
+    buffered: Vec<(T, W)>,
+    thread: WriterThread<Vec<(T, W)>>,
 }
 
 impl<T: Send + 'static, W: Send + 'static> LogWriter<T, W> {
     /// Starts the thread for this log.
-    pub(crate) fn start(name: &'static str, log: impl Storing<T, W> + Send + 'static) -> io::Result<LogWriter<T, W>> {
+    pub(crate) fn start(
+        name: &'static str,
+        log: impl LogBackend<T, W> + Send + 'static,
+    ) -> io::Result<LogWriter<T, W>> {
         LogWriter::start_thread(name, move |queued| run(name, log, &queued))
     }
 
@@ -65,24 +69,24 @@ impl<T: Send + 'static, W: Send + 'static> LogWriter<T, W> {
         body: impl FnOnce(Receiver<Vec<(T, W)>>) + Send + 'static,
     ) -> io::Result<LogWriter<T, W>> {
         let (queue, queued) = unbounded();
-        let thread = WritingThread::start(name, name, queue, move || body(queued))?;
-        Ok(LogWriter { collected: Vec::new(), thread })
+        let thread = WriterThread::start(name, name, queue, move || body(queued))?;
+        Ok(LogWriter { buffered: Vec::new(), thread })
     }
 }
 
 impl<T, W> LogWriter<T, W> {
     /// Adds one write. It is not stored before [`LogWriter::flush`].
     pub fn push(&mut self, ticket: T, write: W) {
-        self.collected.push((ticket, write));
+        self.buffered.push((ticket, write));
     }
 
     /// Hands over all pushed writes without waiting. The event loop calls this once per iteration. Does nothing if
     /// there are none.
     pub fn flush(&mut self) {
-        if self.collected.is_empty() {
+        if self.buffered.is_empty() {
             return;
         }
-        let batch = std::mem::take(&mut self.collected);
+        let batch = std::mem::take(&mut self.buffered);
         // Sending fails only if the thread has crashed: it ends normally only after the sender is dropped.
         if let Err(refused) = self.thread.queue().send(batch) {
             let name = self.thread.name;
@@ -101,33 +105,33 @@ impl<T, W> Drop for LogWriter<T, W> {
     }
 }
 
-/// A thread that writes to disk until its queue is closed. Dropping this closes the queue, and waits for the end of
-/// the thread, at most half a second.
+/// A thread that writes to disk until its queue is closed. Dropping the handle closes the queue, and waits at most half
+/// a second for the thread to exit.
 #[derive(Debug)]
-pub(crate) struct WritingThread<M> {
-    /// How log messages call it.
+pub(crate) struct WriterThread<M> {
+    /// The name used in log messages.
     name: &'static str,
-    /// `None` tells the thread to end.
+    /// Set to `None` on drop, which makes the thread exit.
     queue: Option<Sender<M>>,
     ended: Receiver<()>,
 }
 
-impl<M> WritingThread<M> {
+impl<M> WriterThread<M> {
     /// Starts a thread. `body` must return when `queue` is closed and empty, and not before.
     pub(crate) fn start(
         thread: &str,
         name: &'static str,
         queue: Sender<M>,
         body: impl FnOnce() + Send + 'static,
-    ) -> io::Result<WritingThread<M>> {
+    ) -> io::Result<WriterThread<M>> {
         let (end, ended) = bounded(0);
         let run = move || {
             body();
-            // Wakes whoever drops the `WritingThread`.
+            // Wake the thread that is dropping the `WriterThread`.
             drop(end);
         };
         thread::Builder::new().name(thread.to_owned()).spawn(run)?;
-        Ok(WritingThread { name, queue: Some(queue), ended })
+        Ok(WriterThread { name, queue: Some(queue), ended })
     }
 
     /// The sending end of the queue.
@@ -136,19 +140,19 @@ impl<M> WritingThread<M> {
     }
 }
 
-impl<M> Drop for WritingThread<M> {
+impl<M> Drop for WriterThread<M> {
     fn drop(&mut self) {
         self.queue = None;
-        if self.ended.recv_timeout(FLUSH_WITHIN) == Err(RecvTimeoutError::Timeout) {
+        if self.ended.recv_timeout(FLUSH_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             let name = self.name;
-            let limit = FLUSH_WITHIN.as_millis();
+            let limit = FLUSH_TIMEOUT.as_millis();
             log::warn!("{name}: the disk did not finish within {limit} ms; ending without waiting for it");
         }
     }
 }
 
-/// Calls `write` with each message until the queue is closed and empty, and without one to retry after a failure. Of
-/// consecutive failures only the first is reported, and then the recovery.
+/// Calls `write` with each message until the queue is closed and empty, and with `None` to retry after a failure. Only
+/// the first of several consecutive failures is reported, followed by the recovery.
 pub(crate) fn write_until_closed<M>(
     queued: &Receiver<M>,
     mut write: impl FnMut(Option<M>) -> io::Result<()>,
@@ -157,7 +161,7 @@ pub(crate) fn write_until_closed<M>(
     let mut failing = false;
     let mut closed = false;
     while !closed {
-        let received = queued.recv_timeout(if failing { WRITE_AGAIN } else { Duration::MAX });
+        let received = queued.recv_timeout(if failing { WRITE_RETRY_DELAY } else { Duration::MAX });
         closed = matches!(received, Err(RecvTimeoutError::Disconnected));
         let result = write(received.ok());
         if std::mem::replace(&mut failing, result.is_err()) != failing {
@@ -167,7 +171,7 @@ pub(crate) fn write_until_closed<M>(
 }
 
 /// Runs until the queue is closed and everything in it is stored, or the disk reports an error.
-fn run<T, W>(name: &str, mut log: impl Storing<T, W>, queued: &Receiver<Vec<(T, W)>>) {
+fn run<T, W>(name: &str, mut log: impl LogBackend<T, W>, queued: &Receiver<Vec<(T, W)>>) {
     let mut waiting = VecDeque::new();
     let mut retry_at = None;
     let mut compact_from = Instant::now();
@@ -185,7 +189,7 @@ fn run<T, W>(name: &str, mut log: impl Storing<T, W>, queued: &Receiver<Vec<(T, 
         let is_open = !matches!(received, Err(RecvTimeoutError::Disconnected));
         waiting.extend(received.into_iter().chain(queued.try_iter()).flatten());
         if !is_open || retry_at.is_none_or(|at| at <= Instant::now()) {
-            retry_at = log.store(&mut waiting).map(|pause| Instant::now() + pause);
+            retry_at = log.store(&mut waiting).map(|delay| Instant::now() + delay);
         }
         if !is_open && (retry_at.is_some() || waiting.is_empty()) {
             return log.close();
@@ -193,7 +197,7 @@ fn run<T, W>(name: &str, mut log: impl Storing<T, W>, queued: &Receiver<Vec<(T, 
         let compacts = retry_at.is_none() && log.wants_compaction() && compact_from <= Instant::now();
         if compacts && let Err(reason) = log.compact() {
             log::warn!("{name}: cannot compact the log: {reason}; retrying");
-            compact_from = Instant::now() + COMPACT_AGAIN;
+            compact_from = Instant::now() + COMPACT_RETRY_DELAY;
         }
     }
 }

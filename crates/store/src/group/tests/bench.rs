@@ -9,7 +9,7 @@ use super::*;
 use crate::group::{GroupNote, GroupStore};
 
 /// How long each measurement takes.
-const LONG: Duration = Duration::from_millis(700);
+const MEASURE_TIME: Duration = Duration::from_millis(700);
 
 #[test]
 #[ignore = "a measurement"]
@@ -24,7 +24,7 @@ fn commits_with_one_and_with_many_in_flight() {
         let first = next;
         let mut syncs = 0;
         let started = Instant::now();
-        while started.elapsed() < LONG {
+        while started.elapsed() < MEASURE_TIME {
             while next < written + in_flight {
                 next += 1;
                 writer.push(LogTicket(next), append(next, next, 1));

@@ -3,14 +3,15 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::log::disk::Disk;
-use crate::log::sim_disk::{Fault, Keep, points, sealed};
+use crate::log::disk::LogDisk;
+use crate::log::sim_disk::{DiskFault, SurvivingWrites, fault_points, with_encryption};
 
-/// The disk after the whole script, without an orderly end, and the number of operations.
-fn finished() -> (SimDisk, Outcome, usize) {
-    let disk = SimDisk::default();
+/// Runs the whole script without a clean shutdown. Returns the disk, the allowed states and the number of disk
+/// operations.
+fn run_to_end() -> (SimLogDisk, AllowedStates, usize) {
+    let disk = SimLogDisk::default();
     let (mut log, found) = open(&disk).unwrap();
-    let mut outcome = Outcome::new(found);
+    let mut outcome = AllowedStates::new(found);
     run(&mut log, &script(), &mut outcome);
     assert_eq!(outcome.0.len(), 1, "everything is stored");
     let operations = disk.operations();
@@ -18,41 +19,42 @@ fn finished() -> (SimDisk, Outcome, usize) {
 }
 
 /// Runs the script on a disk with one series of faults.
-fn faulty(at: usize, count: usize, fault: Fault) -> (SimDisk, Outcome) {
-    let disk = SimDisk::default();
+fn run_with_faults(at: usize, count: usize, fault: DiskFault) -> (SimLogDisk, AllowedStates) {
+    let disk = SimLogDisk::default();
     disk.fail(at, count, fault);
-    let mut outcome = Outcome::new(StoredGroup::fresh(id(0)));
+    let mut outcome = AllowedStates::new(StoredGroup::fresh(id(0)));
     if let Ok((mut log, _)) = open(&disk) {
         run(&mut log, &script(), &mut outcome);
     }
     (disk, outcome)
 }
 
-/// Checks that every acknowledged write is there, and of the others only complete batches without gaps.
-fn check(disk: &SimDisk, outcome: &Outcome, what: &str) -> StoredGroup {
+/// Checks that every acknowledged write has survived, and that other writes survived only as complete, consecutive
+/// batches.
+fn check(disk: &SimLogDisk, outcome: &AllowedStates, what: &str) -> StoredGroup {
     let found = scan(disk).unwrap_or_else(|error| panic!("{what}: {error}")).group;
     assert!(outcome.0.contains(&found), "{what}: {found:#?}\n{outcome:#?}");
     found
 }
 
 /// Checks that a recovered log continues without losing anything.
-fn check_that_it_goes_on(disk: &SimDisk, what: &str) {
+fn check_log_continues(disk: &SimLogDisk, what: &str) {
     let (mut log, found) = open(disk).unwrap();
-    let mut outcome = Outcome::new(found);
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, what);
+    let mut outcome = AllowedStates::new(found);
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, what);
     let term = outcome.last().term + 1;
     let next = outcome.last().last() + 1;
     let batches = [vec![vote(term, 1, 0)], vec![append(next, next + 1, term)], vec![snapshot(next, term)]];
     for batch in batches {
         run(&mut log, &[batch], &mut outcome);
         assert_eq!(outcome.0.len(), 1, "{what}: everything is stored");
-        check(&disk.power_cut(Keep::Bytes(0)), &outcome, what);
+        check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, what);
     }
 }
 
 #[test]
 fn the_script_is_compacted_and_replays() {
-    let (disk, outcome, _) = finished();
+    let (disk, outcome, _) = run_to_end();
     let files = disk.clone().list().unwrap();
     assert!(files.len() == 1 && files[0] > 3, "{files:?}");
     assert_eq!(scan(&disk).unwrap().group, *outcome.last());
@@ -60,29 +62,29 @@ fn the_script_is_compacted_and_replays() {
 }
 
 #[test]
-fn every_cut_of_the_file_is_a_prefix_of_what_was_written() {
+fn truncation_at_any_offset_recovers_a_prefix_of_the_writes() {
     // With a single file and no compaction, each frame is one batch.
-    let disk = SimDisk::default();
-    let sizes = Sizes { compact: u64::MAX, ..SMALL };
+    let disk = SimLogDisk::default();
+    let sizes = GroupLogSizes { compact_threshold: u64::MAX, ..SMALL };
     let first = scan(&disk).unwrap();
     let mut log = recover::resume(disk.clone(), &first, &master(), sizes).unwrap();
-    let mut outcome = Outcome::new(first.group);
-    let mut ends = vec![(log.end.written.end, outcome.last().clone())];
-    let mut file = log.end.disk.list().unwrap();
+    let mut outcome = AllowedStates::new(first.group);
+    let mut ends = vec![(log.appender.written.end, outcome.last().clone())];
+    let mut file = log.appender.disk.list().unwrap();
     for batch in script() {
         run(&mut log, &[batch], &mut outcome);
-        if log.end.disk.list().unwrap() != file {
-            // Another group begins a new file.
-            file = log.end.disk.list().unwrap();
+        if log.appender.disk.list().unwrap() != file {
+            // Switching to another group starts a new file.
+            file = log.appender.disk.list().unwrap();
             ends.clear();
         }
-        ends.push((log.end.written.end, outcome.last().clone()));
+        ends.push((log.appender.written.end, outcome.last().clone()));
     }
     let file = file[0];
     let base = ends[0].0;
     assert!(ends.len() > 1);
-    for cut in 0..=log.end.written.end {
-        let disk = disk.cut(file, cut as usize);
+    for cut in 0..=log.appender.written.end {
+        let disk = disk.truncated(file, cut as usize);
         if cut < base {
             let error = scan(&disk).unwrap_err().to_string();
             assert!(error.contains("at byte 0: its first batch is damaged"), "{cut}: {error}");
@@ -92,49 +94,49 @@ fn every_cut_of_the_file_is_a_prefix_of_what_was_written() {
         let whole = ends.iter().rev().find(|(end, _)| *end <= cut).unwrap();
         assert_eq!(found.group, whole.1, "cut at {cut}");
         assert_eq!(found.newest.torn.is_some(), whole.0 != cut, "cut at {cut}: {:?}", found.newest.torn);
-        check_that_it_goes_on(&disk, &format!("cut at {cut}"));
+        check_log_continues(&disk, &format!("cut at {cut}"));
     }
 }
 
 #[test]
 #[ignore = "slow: plants a fault at every point"]
-fn a_crash_at_any_point_loses_nothing_that_was_told() {
-    let (_, _, operations) = finished();
-    for at in points(operations) {
-        let (disk, outcome) = faulty(at, 1, Fault::Crash);
+fn a_crash_at_any_point_loses_no_acknowledged_write() {
+    let (_, _, operations) = run_to_end();
+    for at in fault_points(operations) {
+        let (disk, outcome) = run_with_faults(at, 1, DiskFault::Crash);
         disk.heal();
         let what = format!("crash at operation {at}");
         check(&disk, &outcome, &what);
         for kept in 0..=disk.unsynced() {
-            check(&disk.power_cut(Keep::Bytes(kept)), &outcome, &format!("{what}, {kept} bytes kept"));
+            check(&disk.power_cut(SurvivingWrites::Bytes(kept)), &outcome, &format!("{what}, {kept} bytes kept"));
         }
-        check(&disk.power_cut(Keep::All), &outcome, &what);
+        check(&disk.power_cut(SurvivingWrites::All), &outcome, &what);
         for seed in 0..40 {
-            let cut = disk.power_cut(Keep::Sectors(seed));
+            let cut = disk.power_cut(SurvivingWrites::Sectors(seed));
             check(&cut, &outcome, &format!("{what}, sectors {seed}"));
-            check_that_it_goes_on(&cut, &what);
+            check_log_continues(&cut, &what);
         }
-        check_that_it_goes_on(&disk.power_cut(Keep::Bytes(disk.unsynced() / 2)), &what);
-        check_that_it_goes_on(&disk, &what);
+        check_log_continues(&disk.power_cut(SurvivingWrites::Bytes(disk.unsynced() / 2)), &what);
+        check_log_continues(&disk, &what);
     }
 }
 
 #[test]
-fn a_crash_while_it_is_opened_again_loses_nothing() {
-    let (disk, outcome, _) = finished();
+fn a_crash_during_recovery_loses_nothing() {
+    let (disk, outcome, _) = run_to_end();
     for kept in [0, 30, 90] {
         for at in 0.. {
             // A torn batch, and another crash during its repair.
-            let torn = disk.power_cut(Keep::All);
+            let torn = disk.power_cut(SurvivingWrites::All);
             let (mut log, _) = open(&torn).unwrap();
-            torn.fail(1, 1, Fault::Crash);
+            torn.fail(1, 1, DiskFault::Crash);
             let mut outcome = outcome.clone();
             run(&mut log, &[vec![vote(50, 1, 0)]], &mut outcome);
-            let torn = torn.power_cut(Keep::Bytes(kept));
-            torn.fail(at, 1, Fault::Crash);
+            let torn = torn.power_cut(SurvivingWrites::Bytes(kept));
+            torn.fail(at, 1, DiskFault::Crash);
             let opened = open(&torn).is_ok();
             torn.heal();
-            for keep in [Keep::Bytes(0), Keep::All, Keep::Sectors(at as u64)] {
+            for keep in [SurvivingWrites::Bytes(0), SurvivingWrites::All, SurvivingWrites::Sectors(at as u64)] {
                 check(&torn.power_cut(keep), &outcome, &format!("{kept} bytes, operation {at}"));
             }
             if opened {
@@ -146,68 +148,68 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 
 #[test]
 #[ignore = "slow: plants a fault at every point"]
-fn an_operation_that_fails_loses_nothing_and_is_made_good() {
-    let (_, _, operations) = finished();
-    for fault in [Fault::Fail, Fault::FailAfter] {
-        for (at, count) in points(operations).flat_map(|at| (1..=5).map(move |count| (at, count))) {
-            let (disk, outcome) = faulty(at, count, fault);
+fn a_failed_operation_loses_nothing_and_is_retried() {
+    let (_, _, operations) = run_to_end();
+    for fault in [DiskFault::Fail, DiskFault::FailAfter] {
+        for (at, count) in fault_points(operations).flat_map(|at| (1..=5).map(move |count| (at, count))) {
+            let (disk, outcome) = run_with_faults(at, count, fault);
             disk.heal();
             let what = format!("{fault:?} of {count} at operation {at}");
-            for keep in [Keep::Bytes(0), Keep::All, Keep::Sectors(at as u64)] {
+            for keep in [SurvivingWrites::Bytes(0), SurvivingWrites::All, SurvivingWrites::Sectors(at as u64)] {
                 check(&disk.power_cut(keep), &outcome, &what);
             }
             check(&disk, &outcome, &what);
-            check_that_it_goes_on(&disk, &what);
+            check_log_continues(&disk, &what);
         }
     }
 }
 
 #[test]
-fn a_disk_that_is_full_for_long_keeps_what_it_has_and_takes_the_rest_later() {
-    let (disk, mut outcome, _) = finished();
+fn a_full_disk_loses_nothing_and_pending_writes_are_stored_later() {
+    let (disk, mut outcome, _) = run_to_end();
     let before = outcome.last().clone();
     let (mut log, _) = open(&disk).unwrap();
     for term in 10..40 {
         // All operations fail except truncation.
-        disk.fail(0, if term % 2 == 0 { 1 } else { 9 }, Fault::Fail);
+        disk.fail(0, if term % 2 == 0 { 1 } else { 9 }, DiskFault::Fail);
         let mut state = outcome.last().clone();
-        log.take(vote(term, 1, 0)).unwrap();
+        log.enqueue(vote(term, 1, 0)).unwrap();
         state.apply(vote(term, 1, 0)).unwrap();
         outcome.0.push(state);
-        disk.fail(0, usize::MAX / 2, Fault::Fail);
+        disk.fail(0, usize::MAX / 2, DiskFault::Fail);
         log.store().unwrap_err();
-        check(&disk.power_cut(Keep::All), &outcome, "full");
+        check(&disk.power_cut(SurvivingWrites::All), &outcome, "full");
     }
-    assert_eq!(check(&disk.power_cut(Keep::Bytes(0)), &outcome, "full"), before);
+    assert_eq!(check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, "full"), before);
     disk.heal();
     log.store().unwrap();
-    let found = check(&disk.power_cut(Keep::Bytes(0)), &outcome, "room again");
+    let found = check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, "room again");
     assert_eq!(found.term, 39);
 }
 
 #[test]
 fn after_a_sync_that_failed_the_file_is_not_written_to_again() {
-    let (disk, mut outcome, _) = finished();
+    let (disk, mut outcome, _) = run_to_end();
     let (mut log, _) = open(&disk).unwrap();
     let file = disk.clone().list().unwrap();
-    disk.fail(1, 1, Fault::FailAfter);
-    log.take(vote(10, 1, 0)).unwrap();
+    disk.fail(1, 1, DiskFault::FailAfter);
+    log.enqueue(vote(10, 1, 0)).unwrap();
     let reason = log.store().unwrap_err().to_string();
     assert!(reason.contains("cannot sync"), "{reason}");
     log.store().unwrap();
     assert_eq!(disk.clone().list().unwrap(), [file[0] + 1]);
     let mut state = outcome.last().clone();
     state.apply(vote(10, 1, 0)).unwrap();
-    outcome = Outcome::new(state);
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, "the next file");
+    outcome = AllowedStates::new(state);
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, "the next file");
 }
 
 #[test]
-fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
+fn a_flipped_bit_is_refused_or_drops_the_last_batch_with_a_warning() {
     for orderly in [true, false] {
-        let disk = SimDisk::default();
+        let disk = SimLogDisk::default();
         let (mut log, found) = open(&disk).unwrap();
-        let mut outcome = Outcome::new(found);
+        let mut outcome = AllowedStates::new(found);
         run(&mut log, &script()[..6], &mut outcome);
         let before_last = outcome.last().clone();
         run(&mut log, &[vec![vote(9, 2, 3)]], &mut outcome);
@@ -220,8 +222,8 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
             for bits in [1, 0x80, 0xff] {
                 let what = format!("byte {at}, bits {bits}");
                 match scan(&disk.flipped(file, at, bits)) {
-                    Err(StateError::Damaged { what: said, .. }) => {
-                        assert!(said.contains("at byte ") && !said.contains(SECRET), "{said}");
+                    Err(StateError::Damaged { what: message, .. }) => {
+                        assert!(message.contains("at byte ") && !message.contains(SECRET), "{message}");
                         refused += 1;
                     }
                     Err(error) => panic!("{what}: {error}"),
@@ -237,49 +239,57 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
 }
 
 #[test]
-fn what_does_not_belong_is_refused_by_name() {
-    let (disk, _, _) = finished();
+fn mismatched_files_are_refused_with_the_reason() {
+    let (disk, _, _) = run_to_end();
     let file = disk.clone().list().unwrap()[0];
     let renamed = scan(&disk.renamed(file, Some(file + 1))).unwrap_err().to_string();
     assert!(renamed.contains(&format!("the file was renamed; it is file {file}")), "{renamed}");
     let other = ServerId::new("other").unwrap();
-    let foreign = recover::scan(&disk, &other, id(0)).unwrap_err().to_string();
-    assert!(foreign.contains(&format!("holds the group of server {}; this is server other", master())), "{foreign}");
-    assert!(foreign.contains("move dir away") && foreign.contains("--fresh"), "{foreign}");
-    assert!(!foreign.contains(SECRET), "{foreign}");
+    let of_other_master = recover::scan(&disk, &other, id(0)).unwrap_err().to_string();
+    assert!(
+        of_other_master.contains(&format!("holds the group of server {}; this is server other", master())),
+        "{of_other_master}"
+    );
+    assert!(of_other_master.contains("move dir away") && of_other_master.contains("--fresh"), "{of_other_master}");
+    assert!(!of_other_master.contains(SECRET), "{of_other_master}");
 }
 
 #[test]
-fn a_compaction_that_fails_at_any_point_loses_nothing_that_is_told_after_it() {
-    for (at, fault) in (0..7).flat_map(|at| [(at, Fault::Fail), (at, Fault::FailAfter)]) {
-        let disk = SimDisk::default();
+fn a_compaction_that_fails_at_any_point_loses_no_later_acknowledged_write() {
+    for (at, fault) in (0..7).flat_map(|at| [(at, DiskFault::Fail), (at, DiskFault::FailAfter)]) {
+        let disk = SimLogDisk::default();
         let (mut log, found) = open(&disk).unwrap();
-        let mut outcome = Outcome::new(found);
+        let mut outcome = AllowedStates::new(found);
         run(&mut log, &[vec![belong(1)], vec![append(1, 2, 1)]], &mut outcome);
         let mut state = outcome.last().clone();
         for write in [leave(1), vote(7, 1, 0)] {
-            log.take(write.clone()).unwrap();
+            log.enqueue(write.clone()).unwrap();
             state.apply(write).unwrap();
             log.store().unwrap();
-            // Only one error: the thread pauses before it tries again.
+            // Expect only one error, because the thread waits before it retries.
             if log.wants_compaction() && state.term == 0 {
                 disk.fail(at, 1, fault);
                 assert_eq!(log.compact().is_ok(), at > 4, "{fault:?} at {at}");
                 disk.heal();
             }
-            for keep in [Keep::Bytes(0), Keep::All, Keep::Sectors(at as u64), Keep::Sectors(at as u64 + 100)] {
-                check(&disk.power_cut(keep), &Outcome::new(state.clone()), &format!("{fault:?} at {at}"));
+            for keep in [
+                SurvivingWrites::Bytes(0),
+                SurvivingWrites::All,
+                SurvivingWrites::Sectors(at as u64),
+                SurvivingWrites::Sectors(at as u64 + 100),
+            ] {
+                check(&disk.power_cut(keep), &AllowedStates::new(state.clone()), &format!("{fault:?} at {at}"));
             }
         }
     }
 }
 
 #[test]
-fn the_key_of_a_group_that_was_left_is_gone() {
-    let disk = SimDisk::default();
+fn leaving_a_group_deletes_its_key() {
+    let disk = SimLogDisk::default();
     let (mut log, found) = open(&disk).unwrap();
-    let mut outcome = Outcome::new(found);
-    let holds_key = |disk: &SimDisk| {
+    let mut outcome = AllowedStates::new(found);
+    let holds_key = |disk: &SimLogDisk| {
         let disk = disk.clone();
         let files = disk.list().unwrap();
         files
@@ -294,20 +304,20 @@ fn the_key_of_a_group_that_was_left_is_gone() {
 
 #[test]
 fn writes_that_contradict_are_refused_and_change_nothing() {
-    let disk = SimDisk::default();
+    let disk = SimLogDisk::default();
     let (mut log, found) = open(&disk).unwrap();
-    let mut outcome = Outcome::new(found);
+    let mut outcome = AllowedStates::new(found);
     run(&mut log, &[vec![belong(1), append(1, 2, 1), vote(1, 1, 1)]], &mut outcome);
-    for (write, said) in
+    for (write, message) in
         [(append(4, 4, 1), "gap"), (vote(1, 2, 1), "vote"), (vote(0, 0, 1), "term"), (snapshot(0, 0), "back")]
     {
-        let error = log.take(write).unwrap_err();
-        assert!(error.contains(said), "{error}");
+        let error = log.enqueue(write).unwrap_err();
+        assert!(error.contains(message), "{error}");
     }
     // A number that cannot be read back.
     let members = VoterSets { voters: vec![RaftId(0)], ..VoterSets::default() };
     let head = SnapshotHead { index: 2, term: 1, members };
-    let error = log.take(GroupWrite::Snapshot { head, text: String::new() }).unwrap_err();
+    let error = log.enqueue(GroupWrite::Snapshot { head, text: String::new() }).unwrap_err();
     assert!(error.contains("VOTERS"), "{error}");
     log.store().unwrap();
     check(&disk, &outcome, "refused");
@@ -316,17 +326,17 @@ fn writes_that_contradict_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn compaction_keeps_the_file_short_and_a_log_that_lives_is_left_alone() {
-    let disk = SimDisk::default();
+fn compaction_keeps_the_file_short_but_skips_a_log_of_live_entries() {
+    let disk = SimLogDisk::default();
     let (mut log, found) = open(&disk).unwrap();
-    let mut outcome = Outcome::new(found);
+    let mut outcome = AllowedStates::new(found);
     for term in 1..400 {
         run(
             &mut log,
             &[vec![vote(term, 1, 0)], vec![append(term, term, term)], vec![snapshot(term, term)]],
             &mut outcome,
         );
-        assert!(log.end.written.end < 2 * SMALL.compact, "{} bytes", log.end.written.end);
+        assert!(log.appender.written.end < 2 * SMALL.compact_threshold, "{} bytes", log.appender.written.end);
     }
     check(&disk, &outcome, "short");
     let files = disk.clone().list().unwrap();
@@ -342,25 +352,25 @@ fn compaction_keeps_the_file_short_and_a_log_that_lives_is_left_alone() {
 
 #[test]
 #[ignore = "slow: plants a fault at every point"]
-fn sealed_logs_survive_crashes() {
-    sealed(a_crash_at_any_point_loses_nothing_that_was_told);
-    sealed(a_crash_while_it_is_opened_again_loses_nothing);
-    sealed(every_cut_of_the_file_is_a_prefix_of_what_was_written);
+fn encrypted_logs_survive_crashes() {
+    with_encryption(a_crash_at_any_point_loses_no_acknowledged_write);
+    with_encryption(a_crash_during_recovery_loses_nothing);
+    with_encryption(truncation_at_any_offset_recovers_a_prefix_of_the_writes);
 }
 
 #[test]
-fn sealed_logs_survive_errors_and_refuse_damage() {
-    sealed(an_operation_that_fails_loses_nothing_and_is_made_good);
-    sealed(a_disk_that_is_full_for_long_keeps_what_it_has_and_takes_the_rest_later);
-    sealed(after_a_sync_that_failed_the_file_is_not_written_to_again);
-    sealed(a_compaction_that_fails_at_any_point_loses_nothing_that_is_told_after_it);
-    sealed(a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so);
+fn encrypted_logs_survive_errors_and_refuse_damage() {
+    with_encryption(a_failed_operation_loses_nothing_and_is_retried);
+    with_encryption(a_full_disk_loses_nothing_and_pending_writes_are_stored_later);
+    with_encryption(after_a_sync_that_failed_the_file_is_not_written_to_again);
+    with_encryption(a_compaction_that_fails_at_any_point_loses_no_later_acknowledged_write);
+    with_encryption(a_flipped_bit_is_refused_or_drops_the_last_batch_with_a_warning);
 }
 
 #[test]
-fn a_sealed_file_does_not_open_under_another_number() {
-    sealed(|| {
-        let (disk, _, _) = finished();
+fn an_encrypted_file_does_not_open_under_another_number() {
+    with_encryption(|| {
+        let (disk, _, _) = run_to_end();
         let file = disk.list().unwrap()[0];
         let error = scan(&disk.renamed(file, Some(file + 1))).unwrap_err().to_string();
         assert!(error.contains("misplaced"), "{error}");
@@ -371,26 +381,26 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
     #[ignore = "slow: .ci/run disks"]
-    fn any_history_with_any_faults_is_that_of_the_model(
+    fn any_history_with_any_faults_matches_the_model(
         lives in proptest::collection::vec((
             proptest::collection::vec(proptest::collection::vec((0..9u8, 0..5u64), 1..5), 1..25),
             (0..80usize, 1..6usize, 0..4u8),
             (0..4u8, any::<u64>()),
         ), 1..6),
     ) {
-        let mut disk = SimDisk::default();
-        let mut outcome = Outcome::new(StoredGroup::fresh(id(0)));
+        let mut disk = SimLogDisk::default();
+        let mut outcome = AllowedStates::new(StoredGroup::fresh(id(0)));
         for (batches, (at, count, fault), (cut, seed)) in lives {
             disk.heal();
             match fault {
-                0 => disk.fail(at, 1, Fault::Crash),
-                1 => disk.fail(at, count, Fault::Fail),
-                2 => disk.fail(at, count, Fault::FailAfter),
+                0 => disk.fail(at, 1, DiskFault::Crash),
+                1 => disk.fail(at, count, DiskFault::Fail),
+                2 => disk.fail(at, count, DiskFault::FailAfter),
                 _ => {}
             }
             if let Ok((mut log, found)) = open(&disk) {
                 prop_assert!(outcome.0.contains(&found));
-                outcome = Outcome::new(found.clone());
+                outcome = AllowedStates::new(found.clone());
                 let mut state = found;
                 for batch in &batches {
                     let writes: Vec<GroupWrite> = batch.iter().map(|(kind, back)| {
@@ -412,9 +422,9 @@ proptest! {
                 }
             }
             disk = match cut {
-                0 => disk.power_cut(Keep::Bytes(seed as usize % (disk.unsynced() + 1))),
-                1 => disk.power_cut(Keep::Sectors(seed)),
-                2 => disk.power_cut(Keep::All),
+                0 => disk.power_cut(SurvivingWrites::Bytes(seed as usize % (disk.unsynced() + 1))),
+                1 => disk.power_cut(SurvivingWrites::Sectors(seed)),
+                2 => disk.power_cut(SurvivingWrites::All),
                 _ => disk,
             };
             disk.heal();

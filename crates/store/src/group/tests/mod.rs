@@ -7,16 +7,16 @@ mod store;
 use mutirao_state_machine::{GroupWrite, Membership, StoredGroup};
 use mutirao_wire::{Command, GroupId, Json, LedgerEntry, LedgerItem, RaftId, ServerId, SnapshotHead, VoterSets};
 
-use super::log::{Log, Sizes};
-use super::recover::{self, Scan};
+use super::log::{GroupLogFile, GroupLogSizes};
+use super::recover::{self, GroupLogScan};
 use crate::StateError;
 use crate::log::disk::DiskError;
-use crate::log::sim_disk::SimDisk;
+use crate::log::sim_disk::SimLogDisk;
 
-/// So small that a short history is compacted often.
-const SMALL: Sizes = Sizes { fill: 200, compact: 1_500, round: 1 << 20 };
+/// Size limits so small that a short history is compacted often.
+const SMALL: GroupLogSizes = GroupLogSizes { preallocate: 200, compact_threshold: 1_500, max_batch: 1 << 20 };
 
-/// Part of the keys in these tests, and of nothing else.
+/// A marker that appears only in the group keys of these tests.
 const SECRET: &str = "5ec2e7";
 
 fn master() -> ServerId {
@@ -68,7 +68,8 @@ fn snapshot(index: u64, term: u64) -> GroupWrite {
     GroupWrite::Snapshot { head: SnapshotHead { index, term, members }, text: format!("{{\"at\":{index}}}\n#") }
 }
 
-/// A member that follows, is overruled, takes snapshots, leaves, joins another group, and founds one.
+/// The writes of a member that follows a leader, has entries overwritten, takes snapshots, leaves, joins another group
+/// and founds one.
 fn script() -> Vec<Vec<GroupWrite>> {
     let mut batches = vec![vec![belong(1), vote(1, 0, 0)], vec![vote(1, 2, 0)], vec![append(1, 3, 1), vote(1, 2, 2)]];
     for term in 2..8 {
@@ -88,11 +89,11 @@ fn script() -> Vec<Vec<GroupWrite>> {
     batches
 }
 
-fn scan(disk: &SimDisk) -> Result<Scan, StateError> {
+fn scan(disk: &SimLogDisk) -> Result<GroupLogScan, StateError> {
     recover::scan(disk, &master(), id(0))
 }
 
-fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, StoredGroup), StateError> {
+fn open(disk: &SimLogDisk) -> Result<(GroupLogFile<SimLogDisk>, StoredGroup), StateError> {
     let scan = scan(disk)?;
     let log = recover::resume(disk.clone(), &scan, &master(), SMALL)?;
     Ok((log, scan.group))
@@ -100,11 +101,11 @@ fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, StoredGroup), StateError> {
 
 /// The states that a restart may find: the last acknowledged one and all later ones.
 #[derive(Clone, Debug)]
-struct Outcome(Vec<StoredGroup>);
+struct AllowedStates(Vec<StoredGroup>);
 
-impl Outcome {
-    fn new(found: StoredGroup) -> Outcome {
-        Outcome(vec![found])
+impl AllowedStates {
+    fn new(found: StoredGroup) -> AllowedStates {
+        AllowedStates(vec![found])
     }
 
     fn last(&self) -> &StoredGroup {
@@ -112,16 +113,16 @@ impl Outcome {
     }
 }
 
-/// Stores a history, with compaction after each batch. Failed batches are retried with the next one, as the thread
-/// does.
-fn run(log: &mut Log<SimDisk>, script: &[Vec<GroupWrite>], outcome: &mut Outcome) {
+/// Writes a script to the log, compacting after each batch. Like the writer thread, it retries a failed batch together
+/// with the next one.
+fn run(log: &mut GroupLogFile<SimLogDisk>, script: &[Vec<GroupWrite>], outcome: &mut AllowedStates) {
     for batch in script {
-        if log.end.disk.has_crashed() {
+        if log.appender.disk.has_crashed() {
             return;
         }
         let mut state = outcome.last().clone();
         for write in batch {
-            log.take(write.clone()).unwrap();
+            log.enqueue(write.clone()).unwrap();
             state.apply(write.clone()).unwrap();
         }
         outcome.0.push(state);

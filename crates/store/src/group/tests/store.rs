@@ -9,7 +9,7 @@ use mutirao_state_machine::LogTicket;
 
 use super::*;
 use crate::group::{GROUP, GroupNote, GroupStore, GroupWriter, describe, writer};
-use crate::log::sim_disk::{Fault, Keep};
+use crate::log::sim_disk::{DiskFault, SurvivingWrites};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -72,7 +72,7 @@ fn a_description_names_the_snapshot_and_not_the_key() {
 }
 
 #[test]
-fn what_is_queued_is_stored_at_the_end() {
+fn queued_writes_are_stored_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
     for index in 1..=3_000 {
@@ -88,12 +88,12 @@ fn what_is_queued_is_stored_at_the_end() {
 }
 
 #[test]
-fn a_disk_that_is_ill_is_told_once_and_nothing_is_written_before_it_is_well() {
-    let disk = SimDisk::default();
+fn a_failing_disk_is_reported_once_and_nothing_is_written_until_it_recovers() {
+    let disk = SimLogDisk::default();
     let (log, _) = super::open(&disk).unwrap();
     let (send, notes) = unbounded();
     let mut writer = writer::start(Some(log), move |note| drop(send.send(note))).unwrap();
-    disk.fail(0, usize::MAX / 2, Fault::FailAfter);
+    disk.fail(0, usize::MAX / 2, DiskFault::FailAfter);
     writer.push(LogTicket(1), belong(1));
     writer.flush();
     match notes.recv_timeout(DEADLINE).unwrap() {
@@ -104,7 +104,7 @@ fn a_disk_that_is_ill_is_told_once_and_nothing_is_written_before_it_is_well() {
     writer.flush();
     let before = disk.operations();
     let started = Instant::now();
-    // It keeps trying.
+    // The writer keeps retrying.
     while disk.operations() < before + 3 {
         assert!(notes.recv_timeout(Duration::from_millis(5)).is_err(), "a note while nothing is written");
         assert!(started.elapsed() < DEADLINE);
@@ -112,12 +112,12 @@ fn a_disk_that_is_ill_is_told_once_and_nothing_is_written_before_it_is_well() {
     disk.heal();
     assert_eq!(notes.recv_timeout(DEADLINE).unwrap(), GroupNote::Well);
     wait(&notes, 2);
-    let cut = disk.power_cut(Keep::Bytes(0));
+    let cut = disk.power_cut(SurvivingWrites::Bytes(0));
     assert_eq!(super::open(&cut).unwrap().1.term, 3);
 }
 
 #[test]
-fn after_a_write_that_contradicts_nothing_is_stored_any_more() {
+fn an_inconsistent_write_blocks_all_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
     writer.push(LogTicket(1), belong(1));
@@ -149,7 +149,7 @@ fn in_memory_everything_is_written_at_once() {
 }
 
 #[test]
-fn a_torn_file_is_cut_and_a_damaged_one_kept() {
+fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path()).0);
     for (ticket, write) in [(1, belong(1)), (2, append(1, 1, 1))] {
@@ -165,8 +165,8 @@ fn a_torn_file_is_cut_and_a_damaged_one_kept() {
     text.extend_from_slice(b"#9 300 0123abcd\n{\"VOTE\":{");
     fs::write(&file, &text).unwrap();
     let (store, found, rolled_back) = open_store(dir.path());
-    let said = rolled_back.unwrap();
-    assert!(found.entries.len() == 1 && said.contains("group-00000001.log: at byte "), "{said}");
+    let message = rolled_back.unwrap();
+    assert!(found.entries.len() == 1 && message.contains("group-00000001.log: at byte "), "{message}");
     drop(store);
     let mut text = fs::read(&file).unwrap();
     let at = memchr::memmem::find(&text, b"{\"n\":1}").unwrap();

@@ -12,13 +12,13 @@ use super::*;
 use crate::jobs::{JobStore, JobWriter, StoreNote};
 
 /// How long each measurement takes.
-const LONG: Duration = Duration::from_millis(700);
+const MEASURE_TIME: Duration = Duration::from_millis(700);
 
 /// Stores batches of `size` jobs, one after another. Returns batches per second.
-fn through_the_store(writer: &mut JobWriter, notes: &Receiver<StoreNote>, size: u64, next: &mut u64) -> f64 {
+fn bench_store(writer: &mut JobWriter, notes: &Receiver<StoreNote>, size: u64, next: &mut u64) -> f64 {
     let started = Instant::now();
     let mut batches = 0;
-    while started.elapsed() < LONG {
+    while started.elapsed() < MEASURE_TIME {
         for _ in 0..size {
             *next += 1;
             writer.push(Ticket(*next), Box::new(put(*next)));
@@ -35,12 +35,12 @@ fn through_the_store(writer: &mut JobWriter, notes: &Receiver<StoreNote>, size: 
     f64::from(batches) / started.elapsed().as_secs_f64()
 }
 
-/// Appends the same bytes to a plain file.
-fn plain(file: &mut File, bytes: usize) -> f64 {
+/// The baseline: appends and syncs `bytes` bytes at a time to a plain file. Returns batches per second.
+fn bench_plain_file(file: &mut File, bytes: usize) -> f64 {
     let bytes = vec![b'x'; bytes];
     let started = Instant::now();
     let mut batches = 0;
-    while started.elapsed() < LONG {
+    while started.elapsed() < MEASURE_TIME {
         file.write_all(&bytes).unwrap();
         file.sync_data().unwrap();
         batches += 1;
@@ -59,8 +59,8 @@ fn commits_next_to_a_plain_file() {
     let mut next = 0;
     for round in 1..=3 {
         for size in [1, 100] {
-            let plain = plain(&mut file, 48 + 55 * size as usize);
-            let ours = through_the_store(&mut writer, &notes, size, &mut next);
+            let plain = bench_plain_file(&mut file, 48 + 55 * size as usize);
+            let ours = bench_store(&mut writer, &notes, size, &mut next);
             let jobs = ours * size as f64;
             println!("round {round}, {size:3} a batch: {ours:6.0} commits/s, {jobs:7.0} jobs/s; plain {plain:6.0}/s");
         }

@@ -3,14 +3,14 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::log::disk::Disk;
-use crate::log::sim_disk::{Fault, Keep, points, sealed};
+use crate::log::disk::LogDisk;
+use crate::log::sim_disk::{DiskFault, SurvivingWrites, fault_points, with_encryption};
 
-/// The disk after the whole script, without an orderly end, and the number of operations.
-fn finished(fsync: bool) -> (SimDisk, Outcome, usize) {
-    let disk = SimDisk::default();
+/// Runs the whole script without a clean shutdown. Returns the disk, the outcome and the number of disk operations.
+fn run_to_end(fsync: bool) -> (SimLogDisk, ScriptOutcome, usize) {
+    let disk = SimLogDisk::default();
     let (mut log, _) = open(&disk, fsync).unwrap();
-    let mut outcome = Outcome::default();
+    let mut outcome = ScriptOutcome::default();
     run(&mut log, &script(), &mut outcome);
     assert_eq!(outcome.stored.len(), script().len());
     let operations = disk.operations();
@@ -18,84 +18,85 @@ fn finished(fsync: bool) -> (SimDisk, Outcome, usize) {
 }
 
 /// Runs the script on a disk with one series of faults.
-fn faulty(fsync: bool, at: usize, count: usize, fault: Fault) -> (SimDisk, Outcome) {
-    let disk = SimDisk::default();
+fn run_with_faults(fsync: bool, at: usize, count: usize, fault: DiskFault) -> (SimLogDisk, ScriptOutcome) {
+    let disk = SimLogDisk::default();
     disk.fail(at, count, fault);
-    let mut outcome = Outcome::default();
+    let mut outcome = ScriptOutcome::default();
     if let Ok((mut log, _)) = open(&disk, fsync) {
         run(&mut log, &script(), &mut outcome);
     }
     (disk, outcome)
 }
 
-fn found(disk: &SimDisk) -> Model {
+fn recovered_jobs(disk: &SimLogDisk) -> JobLogModel {
     as_model(&scan(disk).unwrap_or_else(|error| panic!("{error}")).jobs)
 }
 
-/// Checks that every acknowledged batch is there, and that an unacknowledged one is there completely or not at all.
-fn check(disk: &SimDisk, outcome: &Outcome, what: &str) {
-    let found = found(disk);
+/// Checks that every acknowledged batch has survived, and that an unacknowledged batch survived completely or not at
+/// all.
+fn check(disk: &SimLogDisk, outcome: &ScriptOutcome, what: &str) {
+    let found = recovered_jobs(disk);
     assert!(found == outcome.last() || found == outcome.with_unknown(), "{what}: {found:#?}\n{outcome:#?}");
 }
 
 /// Checks that a recovered log continues without losing anything.
-fn check_that_it_goes_on(disk: &SimDisk, what: &str) {
+fn check_log_continues(disk: &SimLogDisk, what: &str) {
     let (mut log, jobs) = open(disk, true).unwrap();
-    let mut outcome = Outcome { stored: vec![as_model(&jobs)], unknown: None };
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, what);
+    let mut outcome = ScriptOutcome { stored: vec![as_model(&jobs)], unknown: None };
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, what);
     run(&mut log, &[vec![put(100)], vec![attempt(100, 1), put(101)], vec![remove(101)]], &mut outcome);
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, what);
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, what);
     assert!(outcome.unknown.is_none() && outcome.last().contains_key(&number(100)));
 }
 
 #[test]
 fn the_script_has_segments_and_compactions() {
-    let (disk, outcome, _) = finished(true);
+    let (disk, outcome, _) = run_to_end(true);
     let segments = disk.clone().list().unwrap();
     assert!(segments[0] > 2 && segments.len() > 1, "{segments:?}");
     assert!(outcome.last().contains_key(&number(1)), "copied forward all the way");
-    assert_eq!(found(&disk), outcome.last());
+    assert_eq!(recovered_jobs(&disk), outcome.last());
 }
 
 #[test]
 #[ignore = "slow: plants a fault at every point"]
-fn a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half() {
-    let (_, _, operations) = finished(true);
-    for at in points(operations) {
-        let (disk, outcome) = faulty(true, at, 1, Fault::Crash);
+fn a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_partial_batch() {
+    let (_, _, operations) = run_to_end(true);
+    for at in fault_points(operations) {
+        let (disk, outcome) = run_with_faults(true, at, 1, DiskFault::Crash);
         disk.heal();
         let what = format!("crash at operation {at}");
         check(&disk, &outcome, &what);
         for kept in 0..=disk.unsynced() {
-            check(&disk.power_cut(Keep::Bytes(kept)), &outcome, &format!("{what}, {kept} bytes kept"));
+            check(&disk.power_cut(SurvivingWrites::Bytes(kept)), &outcome, &format!("{what}, {kept} bytes kept"));
         }
-        check(&disk.power_cut(Keep::All), &outcome, &what);
+        check(&disk.power_cut(SurvivingWrites::All), &outcome, &what);
         for seed in 0..40 {
-            let cut = disk.power_cut(Keep::Sectors(seed));
+            let cut = disk.power_cut(SurvivingWrites::Sectors(seed));
             check(&cut, &outcome, &format!("{what}, sectors {seed}"));
-            check_that_it_goes_on(&cut, &what);
+            check_log_continues(&cut, &what);
         }
-        check_that_it_goes_on(&disk.power_cut(Keep::Bytes(disk.unsynced() / 2)), &what);
-        check_that_it_goes_on(&disk, &what);
+        check_log_continues(&disk.power_cut(SurvivingWrites::Bytes(disk.unsynced() / 2)), &what);
+        check_log_continues(&disk, &what);
     }
 }
 
 #[test]
-fn a_crash_while_it_is_opened_again_loses_nothing() {
-    let (disk, outcome, _) = finished(true);
+fn a_crash_during_recovery_loses_nothing() {
+    let (disk, outcome, _) = run_to_end(true);
     for kept in [0, 30, 90] {
         for at in 0.. {
             // A torn batch, and another crash during its repair.
-            let torn = disk.power_cut(Keep::All);
+            let torn = disk.power_cut(SurvivingWrites::All);
             let (mut log, _) = open(&torn, true).unwrap();
-            torn.fail(1, 1, Fault::Crash);
-            let mut outcome = Outcome { unknown: None, ..outcome.clone() };
+            torn.fail(1, 1, DiskFault::Crash);
+            let mut outcome = ScriptOutcome { unknown: None, ..outcome.clone() };
             run(&mut log, &[vec![put(200)]], &mut outcome);
-            let torn = torn.power_cut(Keep::Bytes(kept));
-            torn.fail(at, 1, Fault::Crash);
+            let torn = torn.power_cut(SurvivingWrites::Bytes(kept));
+            torn.fail(at, 1, DiskFault::Crash);
             let opened = open(&torn, true).is_ok();
             torn.heal();
-            for keep in [Keep::Bytes(0), Keep::All, Keep::Sectors(at as u64)] {
+            for keep in [SurvivingWrites::Bytes(0), SurvivingWrites::All, SurvivingWrites::Sectors(at as u64)] {
                 check(&torn.power_cut(keep), &outcome, &format!("{kept} bytes, operation {at}"));
             }
             if opened {
@@ -108,41 +109,41 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 #[test]
 #[ignore = "slow: plants a fault at every point"]
 fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches() {
-    let (_, _, operations) = finished(false);
-    for at in points(operations) {
-        let (disk, outcome) = faulty(false, at, 1, Fault::Crash);
+    let (_, _, operations) = run_to_end(false);
+    for at in fault_points(operations) {
+        let (disk, outcome) = run_with_faults(false, at, 1, DiskFault::Crash);
         disk.heal();
         check(&disk, &outcome, &format!("crash at operation {at}"));
         let mut possible = outcome.stored.clone();
-        possible.extend([Model::new(), outcome.with_unknown()]);
+        possible.extend([JobLogModel::new(), outcome.with_unknown()]);
         let step = (disk.unsynced() / 50).max(1);
-        let bytes = (0..=disk.unsynced()).step_by(step).map(Keep::Bytes);
-        for keep in bytes.chain((0..20).map(Keep::Sectors)) {
+        let bytes = (0..=disk.unsynced()).step_by(step).map(SurvivingWrites::Bytes);
+        for keep in bytes.chain((0..20).map(SurvivingWrites::Sectors)) {
             let cut = disk.power_cut(keep);
-            let found = found(&cut);
+            let found = recovered_jobs(&cut);
             assert!(possible.contains(&found), "operation {at}, {keep:?}: {found:#?}");
-            check_that_it_goes_on(&cut, &format!("operation {at}, {keep:?}"));
+            check_log_continues(&cut, &format!("operation {at}, {keep:?}"));
         }
     }
 }
 
 #[test]
 #[ignore = "slow: plants a fault at every point"]
-fn an_operation_that_fails_loses_nothing_and_brings_nothing_back() {
+fn a_failed_operation_neither_loses_nor_resurrects_a_write() {
     for fsync in [true, false] {
-        let (_, _, operations) = finished(fsync);
-        for fault in [Fault::Fail, Fault::FailAfter] {
-            for (at, count) in points(operations).flat_map(|at| (1..=4).map(move |count| (at, count))) {
-                let (disk, outcome) = faulty(fsync, at, count, fault);
+        let (_, _, operations) = run_to_end(fsync);
+        for fault in [DiskFault::Fail, DiskFault::FailAfter] {
+            for (at, count) in fault_points(operations).flat_map(|at| (1..=4).map(move |count| (at, count))) {
+                let (disk, outcome) = run_with_faults(fsync, at, count, fault);
                 disk.heal();
                 let what = format!("{fault:?} of {count} at operation {at}");
                 check(&disk, &outcome, &what);
                 if fsync {
-                    check(&disk.power_cut(Keep::Bytes(0)), &outcome, &what);
-                    check(&disk.power_cut(Keep::All), &outcome, &what);
-                    check(&disk.power_cut(Keep::Sectors(at as u64)), &outcome, &what);
+                    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, &what);
+                    check(&disk.power_cut(SurvivingWrites::All), &outcome, &what);
+                    check(&disk.power_cut(SurvivingWrites::Sectors(at as u64)), &outcome, &what);
                 }
-                check_that_it_goes_on(&disk, &what);
+                check_log_continues(&disk, &what);
             }
         }
     }
@@ -150,36 +151,36 @@ fn an_operation_that_fails_loses_nothing_and_brings_nothing_back() {
 
 #[test]
 fn a_disk_that_is_full_for_long_fails_every_batch_and_works_again_later() {
-    let (disk, mut outcome, _) = finished(true);
+    let (disk, mut outcome, _) = run_to_end(true);
     let before = outcome.last();
     let (mut log, _) = open(&disk, true).unwrap();
     // Every second operation works: writes fail, truncations succeed.
     for count in 300..340 {
-        disk.fail(0, 2, Fault::Fail);
+        disk.fail(0, 2, DiskFault::Fail);
         run(&mut log, &[vec![put(count), end(1)]], &mut outcome);
     }
     assert_eq!(outcome.last(), before);
     disk.heal();
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, "full");
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, "full");
     run(&mut log, &[vec![put(340), remove(1)]], &mut outcome);
     assert!(outcome.last().contains_key(&number(340)));
-    check(&disk.power_cut(Keep::Bytes(0)), &outcome, "room again");
+    check(&disk.power_cut(SurvivingWrites::Bytes(0)), &outcome, "room again");
 }
 
 #[test]
-fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
+fn a_flipped_bit_is_refused_or_drops_the_last_batch_with_a_warning() {
     for orderly in [true, false] {
-        let (disk, mut outcome, _) = finished(true);
+        let (disk, mut outcome, _) = run_to_end(true);
         let (mut log, _) = open(&disk, true).unwrap();
         // Several batches in the newest segment.
         run(&mut log, &[vec![put(50), put(51)], vec![remove(50)], vec![attempt(51, 1)], vec![put(52)]], &mut outcome);
         for next in 53..80 {
-            if log.end.written.end > 600 {
+            if log.appender.written.end > 600 {
                 break;
             }
             run(&mut log, &[vec![put(next)]], &mut outcome);
         }
-        assert!(log.end.written.end > 600, "{} bytes", log.end.written.end);
+        assert!(log.appender.written.end > 600, "{} bytes", log.appender.written.end);
         if orderly {
             log.close(4_000);
         }
@@ -190,8 +191,8 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
                 for bits in [1, 0x80, 0xff] {
                     let what = format!("segment {segment}, byte {at}, bits {bits}");
                     match scan(&disk.flipped(segment, at, bits)) {
-                        Err(StateError::Damaged { what: said, .. }) => {
-                            assert!(said.contains("at byte "), "{said}");
+                        Err(StateError::Damaged { what: message, .. }) => {
+                            assert!(message.contains("at byte "), "{message}");
                             refused += 1;
                         }
                         Err(error) => panic!("{what}: {error}"),
@@ -209,24 +210,31 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
 }
 
 #[test]
-fn what_does_not_belong_is_refused_by_name() {
-    let (disk, _, _) = finished(true);
+fn mismatched_files_are_refused_with_the_reason() {
+    let (disk, _, _) = run_to_end(true);
     let segments = disk.clone().list().unwrap();
     let first = segments[0];
     let last = segments[segments.len() - 1];
-    let said = |disk: &SimDisk| scan(disk).unwrap_err().to_string();
-    assert!(said(&disk.renamed(first, None)).contains("the file is missing"), "{}", said(&disk.renamed(first, None)));
-    let renamed = said(&disk.renamed(last, Some(last + 1)));
+    let message = |disk: &SimLogDisk| scan(disk).unwrap_err().to_string();
+    assert!(
+        message(&disk.renamed(first, None)).contains("the file is missing"),
+        "{}",
+        message(&disk.renamed(first, None))
+    );
+    let renamed = message(&disk.renamed(last, Some(last + 1)));
     assert!(renamed.contains(&format!("the file was renamed; it is segment {last}")), "{renamed}");
     let other = ServerId::new("other").unwrap();
-    let foreign = recover::scan(&disk, &other, 0).unwrap_err().to_string();
-    assert!(foreign.contains(&format!("holds jobs of server {}; this is server other", master())), "{foreign}");
-    assert!(foreign.contains("move dir away") && foreign.contains("--fresh"), "{foreign}");
+    let of_other_master = recover::scan(&disk, &other, 0).unwrap_err().to_string();
+    assert!(
+        of_other_master.contains(&format!("holds jobs of server {}; this is server other", master())),
+        "{of_other_master}"
+    );
+    assert!(of_other_master.contains("move dir away") && of_other_master.contains("--fresh"), "{of_other_master}");
 }
 
 #[test]
 fn ages_are_those_of_the_first_write_after_any_number_of_copies() {
-    let (disk, _, _) = finished(true);
+    let (disk, _, _) = run_to_end(true);
     let jobs = recover::scan(&disk, &master(), 5_000).unwrap().jobs;
     assert!(jobs.iter().all(|job| job.age.as_millis() == 1_000 && job.state_age.as_millis() == 1_000), "{jobs:#?}");
     let back = recover::scan(&disk, &master(), 3_000).unwrap().jobs;
@@ -235,9 +243,9 @@ fn ages_are_those_of_the_first_write_after_any_number_of_copies() {
 
 #[test]
 fn compaction_ends_and_keeps_the_log_short() {
-    let disk = SimDisk::default();
+    let disk = SimLogDisk::default();
     let (mut log, _) = open(&disk, true).unwrap();
-    let mut outcome = Outcome::default();
+    let mut outcome = ScriptOutcome::default();
     run(&mut log, &[vec![put(1), put(2), put(3)]], &mut outcome);
     for count in 10..400 {
         run(&mut log, &[vec![put(count)], vec![end(count)], vec![remove(count)]], &mut outcome);
@@ -248,41 +256,41 @@ fn compaction_ends_and_keeps_the_log_short() {
         steps += 1;
         assert!(steps < 100);
     }
-    assert!(log.bytes() < 4 * SMALL.segment && log.older.len() < 3, "{} bytes", log.bytes());
-    assert_eq!(found(&disk), outcome.last());
+    assert!(log.bytes() < 4 * SMALL.segment && log.older_segments.len() < 3, "{} bytes", log.bytes());
+    assert_eq!(recovered_jobs(&disk), outcome.last());
     assert_eq!(outcome.last().len(), 3);
 }
 
 #[test]
 #[ignore = "slow: repeats the tests above with a sealed log"]
-fn sealed_logs_survive_crashes() {
-    sealed(a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half);
-    sealed(a_crash_while_it_is_opened_again_loses_nothing);
-    sealed(with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches);
+fn encrypted_logs_survive_crashes() {
+    with_encryption(a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_partial_batch);
+    with_encryption(a_crash_during_recovery_loses_nothing);
+    with_encryption(with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches);
 }
 
 #[test]
 #[ignore = "slow: repeats the tests above with a sealed log"]
-fn sealed_logs_survive_errors_and_refuse_damage() {
-    sealed(the_script_has_segments_and_compactions);
-    sealed(an_operation_that_fails_loses_nothing_and_brings_nothing_back);
-    sealed(a_disk_that_is_full_for_long_fails_every_batch_and_works_again_later);
-    sealed(a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so);
-    sealed(what_does_not_belong_is_refused_by_name);
-    sealed(ages_are_those_of_the_first_write_after_any_number_of_copies);
+fn encrypted_logs_survive_errors_and_refuse_damage() {
+    with_encryption(the_script_has_segments_and_compactions);
+    with_encryption(a_failed_operation_neither_loses_nor_resurrects_a_write);
+    with_encryption(a_disk_that_is_full_for_long_fails_every_batch_and_works_again_later);
+    with_encryption(a_flipped_bit_is_refused_or_drops_the_last_batch_with_a_warning);
+    with_encryption(mismatched_files_are_refused_with_the_reason);
+    with_encryption(ages_are_those_of_the_first_write_after_any_number_of_copies);
 }
 
 #[test]
-fn a_sealed_batch_with_a_changed_head_is_refused_although_its_checksums_fit() {
-    sealed(|| {
-        let mut disk = SimDisk::default();
-        run(&mut open(&disk, true).unwrap().0, &[vec![put(1)]], &mut Outcome::default());
+fn an_encrypted_batch_with_a_changed_head_is_refused_although_its_checksums_match() {
+    with_encryption(|| {
+        let mut disk = SimLogDisk::default();
+        run(&mut open(&disk, true).unwrap().0, &[vec![put(1)]], &mut ScriptOutcome::default());
         let at = crate::jobs::frame::HEADER_BYTES;
         let mut bytes = disk.read(1, at as u64, usize::MAX).unwrap();
-        let length = crate::jobs::frame::measure(&bytes).unwrap();
+        let length = crate::jobs::frame::frame_len(&bytes).unwrap();
         bytes.truncate(length);
-        // The same records and numbers, at another time.
-        crate::jobs::frame::finish(&mut bytes, &crate::Seal::default(), 1, 1, 0, 77, 1);
+        // Rebuild the frame with the same records and numbers, but another timestamp.
+        crate::jobs::frame::finish(&mut bytes, &crate::Cipher::default(), 1, 1, 0, 77, 1);
         disk.write(1, at as u64, &bytes).unwrap();
         let error = scan(&disk).unwrap_err().to_string();
         assert!(error.contains("at byte 256: the key is right, but the data is damaged"), "{error}");
@@ -292,11 +300,11 @@ fn a_sealed_batch_with_a_changed_head_is_refused_although_its_checksums_fit() {
 #[test]
 fn a_log_of_several_segments_is_converted_in_both_directions() {
     use crate::log::disk::FileDisk;
-    use crate::{Dir, Seal};
+    use crate::{Cipher, DataDir};
     let base = tempfile::tempdir().unwrap();
-    let (disk, _, _) = finished(true);
-    let dirs = [("a", Seal::default()), ("b", Seal::temporary()), ("c", Seal::default())]
-        .map(|(name, seal)| Dir { path: base.path().join(name), seal });
+    let (disk, _, _) = run_to_end(true);
+    let dirs = [("a", Cipher::default()), ("b", Cipher::temporary()), ("c", Cipher::default())]
+        .map(|(name, cipher)| DataDir { path: base.path().join(name), cipher });
     let mut first = FileDisk::new(&dirs[0], "jobs").unwrap();
     for segment in disk.list().unwrap() {
         first.put(segment, &disk.read(segment, 0, usize::MAX).unwrap()).unwrap();
@@ -316,28 +324,28 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
     #[ignore = "slow: .ci/run disks"]
-    fn any_history_with_any_faults_is_that_of_the_model(
+    fn any_history_with_any_faults_matches_the_model(
         lives in proptest::collection::vec((
             proptest::collection::vec(any_batch(), 1..25),
             (0..80usize, 1..5usize, 0..4u8),
             (0..4u8, any::<u64>()),
         ), 1..6),
     ) {
-        let mut disk = SimDisk::default();
+        let mut disk = SimLogDisk::default();
         let mut next = 1;
-        let mut outcome = Outcome::default();
+        let mut outcome = ScriptOutcome::default();
         for (batches, (at, count, fault), (cut, seed)) in lives {
             disk.heal();
             match fault {
-                0 => disk.fail(at, 1, Fault::Crash),
-                1 => disk.fail(at, count, Fault::Fail),
-                2 => disk.fail(at, count, Fault::FailAfter),
+                0 => disk.fail(at, 1, DiskFault::Crash),
+                1 => disk.fail(at, count, DiskFault::Fail),
+                2 => disk.fail(at, count, DiskFault::FailAfter),
                 _ => {}
             }
             if let Ok((mut log, jobs)) = open(&disk, true) {
                 let jobs = as_model(&jobs);
                 prop_assert!(jobs == outcome.last() || jobs == outcome.with_unknown());
-                outcome = Outcome { stored: vec![jobs], unknown: None };
+                outcome = ScriptOutcome { stored: vec![jobs], unknown: None };
                 let script: Vec<Vec<JobWrite>> = batches.iter().map(|batch| batch.iter().map(|(kind, back)| {
                     let old = u64::saturating_sub(next, *back);
                     match kind {
@@ -353,13 +361,13 @@ proptest! {
                 run(&mut log, &script, &mut outcome);
             }
             disk = match cut {
-                0 => disk.power_cut(Keep::Bytes(seed as usize % (disk.unsynced() + 1))),
-                1 => disk.power_cut(Keep::Sectors(seed)),
-                2 => disk.power_cut(Keep::All),
+                0 => disk.power_cut(SurvivingWrites::Bytes(seed as usize % (disk.unsynced() + 1))),
+                1 => disk.power_cut(SurvivingWrites::Sectors(seed)),
+                2 => disk.power_cut(SurvivingWrites::All),
                 _ => disk,
             };
             disk.heal();
-            let found = found(&disk);
+            let found = recovered_jobs(&disk);
             prop_assert!(found == outcome.last() || found == outcome.with_unknown(), "{found:#?} {outcome:#?}");
         }
     }

@@ -10,15 +10,15 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
 use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
-use super::log::{Log, Sizes};
-use super::recover::{self, Scan};
+use super::log::{JobLog, JobLogSizes};
+use super::recover::{self, JobLogScan};
 use crate::StateError;
-use crate::log::sim_disk::SimDisk;
+use crate::log::sim_disk::SimLogDisk;
 
-/// So small that a short history has several segments and is compacted often.
-const SMALL: Sizes = Sizes { segment: 900, fill: 200, step: 300, round: 1 << 20 };
+/// Size limits so small that a short history has several segments and is compacted often.
+const SMALL: JobLogSizes = JobLogSizes { segment: 900, preallocate: 200, step: 300, max_batch: 1 << 20 };
 
-type Model = SortedMap<JobNumber, (JobSpec, StoredState)>;
+type JobLogModel = SortedMap<JobNumber, (JobSpec, StoredState)>;
 
 fn master() -> ServerId {
     ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").unwrap()
@@ -64,7 +64,7 @@ fn remove(count: u64) -> JobWrite {
     JobWrite::Remove { number: number(count) }
 }
 
-fn apply(model: &mut Model, batch: &[JobWrite]) {
+fn apply(model: &mut JobLogModel, batch: &[JobWrite]) {
     for write in batch {
         match write.clone() {
             JobWrite::Put { number, spec } => {
@@ -79,12 +79,12 @@ fn apply(model: &mut Model, batch: &[JobWrite]) {
     }
 }
 
-fn as_model(jobs: &[StoredJob]) -> Model {
+fn as_model(jobs: &[StoredJob]) -> JobLogModel {
     assert!(jobs.windows(2).all(|pair| pair[0].number < pair[1].number));
     jobs.iter().map(|job| (job.number, (job.spec.clone(), job.state.clone()))).collect()
 }
 
-/// Jobs that are accepted, run, end and are removed, and a few that stay from the beginning.
+/// A sequence of batches in which most jobs are accepted, run, finish and are removed, while a few stay throughout.
 fn script() -> Vec<Vec<JobWrite>> {
     let mut batches = vec![vec![put(1), put(2), attempt(2, 1)]];
     for count in (3..33).step_by(2) {
@@ -101,39 +101,39 @@ fn script() -> Vec<Vec<JobWrite>> {
     batches
 }
 
-fn scan(disk: &SimDisk) -> Result<Scan, StateError> {
+fn scan(disk: &SimLogDisk) -> Result<JobLogScan, StateError> {
     recover::scan(disk, &master(), 5_000)
 }
 
-fn open(disk: &SimDisk, fsync: bool) -> Result<(Log<SimDisk>, Vec<StoredJob>), StateError> {
+fn open(disk: &SimLogDisk, fsync: bool) -> Result<(JobLog<SimLogDisk>, Vec<StoredJob>), StateError> {
     let mut scan = scan(disk)?;
     let jobs = std::mem::take(&mut scan.jobs);
     recover::resume(disk.clone(), scan, &master(), fsync, SMALL, 5_000).map(|log| (log, jobs))
 }
 
-/// The result of a history.
+/// The result of running a script.
 #[derive(Clone, Debug, Default)]
-struct Outcome {
+struct ScriptOutcome {
     /// The model after each acknowledged batch.
-    stored: Vec<Model>,
+    stored: Vec<JobLogModel>,
     /// The batch that was neither acknowledged nor reported as failed.
     unknown: Option<Vec<JobWrite>>,
 }
 
-impl Outcome {
-    fn last(&self) -> Model {
+impl ScriptOutcome {
+    fn last(&self) -> JobLogModel {
         self.stored.last().cloned().unwrap_or_default()
     }
 
-    fn with_unknown(&self) -> Model {
+    fn with_unknown(&self) -> JobLogModel {
         let mut model = self.last();
         apply(&mut model, self.unknown.as_deref().unwrap_or_default());
         model
     }
 }
 
-/// Stores a history, with a compaction step after each batch. Stops when the result of a batch is unknown.
-fn run(log: &mut Log<SimDisk>, script: &[Vec<JobWrite>], outcome: &mut Outcome) {
+/// Writes a script to the log, with a compaction step after each batch. Stops when the result of a batch is unknown.
+fn run(log: &mut JobLog<SimLogDisk>, script: &[Vec<JobWrite>], outcome: &mut ScriptOutcome) {
     for batch in script {
         let writes: Vec<_> = batch.iter().map(|write| (Ticket(1), Box::new(write.clone()))).collect();
         let (taken, result) = log.commit(&writes, 4_000);
@@ -145,11 +145,11 @@ fn run(log: &mut Log<SimDisk>, script: &[Vec<JobWrite>], outcome: &mut Outcome) 
                 apply(&mut model, batch);
                 outcome.stored.push(model);
             }
-            Err(_) if log.end.disk.has_crashed() || (0..3).all(|_| log.settle().is_err()) => {
+            Err(_) if log.appender.disk.has_crashed() || (0..3).all(|_| log.finalise_failure().is_err()) => {
                 outcome.unknown = Some(batch.clone());
                 return;
             }
-            Err(_) => assert!(!log.end.abandoned),
+            Err(_) => assert!(!log.appender.abandoned),
         }
         let _: Result<(), String> = log.compact(4_000);
         log.index.check_invariants();

@@ -9,7 +9,7 @@ use mutirao_wire::Durability;
 
 use super::*;
 use crate::jobs::{BOOT, JOBS, JobStore, JobWriter, Recovered, StoreNote, writer};
-use crate::log::sim_disk::{Fault, Keep};
+use crate::log::sim_disk::{DiskFault, SurvivingWrites};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -37,7 +37,7 @@ fn wait(notes: &Receiver<StoreNote>, through: u64) {
 #[test]
 fn jobs_survive_and_starts_are_counted() {
     let dir = tempfile::tempdir().unwrap();
-    let mut model = Model::new();
+    let mut model = JobLogModel::new();
     for boot in 1..=3 {
         let durability = if boot == 2 { Durability::Os } else { Durability::Fsync };
         let (store, recovered) = open_store(dir.path(), durability);
@@ -46,7 +46,7 @@ fn jobs_survive_and_starts_are_counted() {
         let (mut writer, notes) = start(store);
         let first = u64::from(boot) * 10;
         let batch = [put(first), put(first + 1), attempt(first, 1), end(first + 1), remove(first)];
-        // A job of this start: its number contains the number of the start.
+        // Job numbers must contain the current boot number.
         let batch = batch.map(|write| in_boot(write, boot));
         for (ticket, write) in (1..).zip(&batch) {
             writer.push(Ticket(ticket), Box::new(write.clone()));
@@ -69,7 +69,7 @@ fn in_boot(write: JobWrite, boot: u32) -> JobWrite {
 }
 
 #[test]
-fn what_is_queued_is_stored_at_the_end() {
+fn queued_writes_are_stored_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
     for count in 1..=5_000 {
@@ -85,13 +85,13 @@ fn what_is_queued_is_stored_at_the_end() {
 }
 
 #[test]
-fn a_batch_is_not_said_to_have_failed_before_that_is_sure() {
-    let disk = SimDisk::default();
+fn a_batch_is_reported_as_failed_only_once_that_is_certain() {
+    let disk = SimLogDisk::default();
     let (log, _) = super::open(&disk, true).unwrap();
     let (send, notes) = unbounded();
     let mut writer = writer::start(Some(log), None, move |note| drop(send.send(note))).unwrap();
     // The write succeeds, its sync fails, and no new segment can be created.
-    disk.fail(1, usize::MAX / 2, Fault::FailAfter);
+    disk.fail(1, usize::MAX / 2, DiskFault::FailAfter);
     writer.push(Ticket(1), Box::new(put(1)));
     writer.push(Ticket(2), Box::new(put(2)));
     writer.flush();
@@ -110,13 +110,13 @@ fn a_batch_is_not_said_to_have_failed_before_that_is_sure() {
     writer.push(Ticket(3), Box::new(put(3)));
     writer.flush();
     wait(&notes, 3);
-    let cut = disk.power_cut(Keep::All);
+    let cut = disk.power_cut(SurvivingWrites::All);
     let (_, jobs) = super::open(&cut, true).unwrap();
     assert_eq!(jobs.iter().map(|job| job.number).collect::<Vec<_>>(), [number(3)]);
 }
 
 #[test]
-fn memory_counts_starts_stores_nothing_and_leaves_what_is_there() {
+fn memory_durability_counts_boots_and_leaves_the_log_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let (store, recovered) = open_store(dir.path(), Durability::Memory);
     assert_eq!((recovered.boot, recovered.left_alone), (1, None));
@@ -141,7 +141,7 @@ fn memory_counts_starts_stores_nothing_and_leaves_what_is_there() {
 }
 
 #[test]
-fn a_start_is_never_counted_twice() {
+fn a_boot_number_is_never_reused() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store(dir.path(), Durability::Fsync);
     let (mut writer, notes) = start(store);
@@ -149,18 +149,19 @@ fn a_start_is_never_counted_twice() {
     writer.flush();
     wait(&notes, 1);
     drop(writer);
-    // A start that cannot be counted is refused. A directory with the temporary file's name makes the count fail.
+    // Startup fails if the boot number cannot be written. A directory with the temporary file's name makes the write
+    // fail.
     fs::create_dir(dir.path().join(format!(".{BOOT}.tmp"))).unwrap();
     let error = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap_err();
     assert!(matches!(error, StateError::Io { action: "write", .. }), "{error}");
     fs::remove_dir(dir.path().join(format!(".{BOOT}.tmp"))).unwrap();
     assert_eq!(open_store(dir.path(), Durability::Fsync).1.boot, 2);
-    // A start is also refused if the count was lost.
+    // Startup also fails if the boot number was lost.
     fs::remove_file(dir.path().join(BOOT)).unwrap();
     let error = JobStore::open(dir.path(), Durability::Fsync, &master()).unwrap_err().to_string();
     assert!(error.contains(BOOT) && error.contains("no start is counted") && error.contains("start 1"), "{error}");
     assert!(!dir.path().join(BOOT).exists());
-    // Deleting the jobs does not reset the count.
+    // Deleting the jobs does not reset the boot number.
     fs::write(dir.path().join(BOOT), "{\"format\":1,\"boot\":9}").unwrap();
     fs::remove_dir_all(dir.path().join(JOBS)).unwrap();
     assert!(open_store(dir.path(), Durability::Fsync).1.boot > 9);
@@ -170,7 +171,7 @@ fn a_start_is_never_counted_twice() {
 }
 
 #[test]
-fn a_torn_file_is_cut_and_a_damaged_one_kept() {
+fn a_torn_file_is_truncated_and_a_corrupt_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (mut writer, notes) = start(open_store(dir.path(), Durability::Fsync).0);
     for ticket in 1..=2 {
@@ -185,8 +186,8 @@ fn a_torn_file_is_cut_and_a_damaged_one_kept() {
     bytes[end] = 7;
     fs::write(&file, &bytes[..end + 9]).unwrap();
     let (store, recovered) = open_store(dir.path(), Durability::Fsync);
-    let said = recovered.rolled_back.unwrap();
-    assert!(recovered.jobs.len() == 2 && said.contains("jobs-00000001.log: at byte "), "{said}");
+    let message = recovered.rolled_back.unwrap();
+    assert!(recovered.jobs.len() == 2 && message.contains("jobs-00000001.log: at byte "), "{message}");
     drop(store);
     let mut bytes = fs::read(&file).unwrap();
     let job = memchr::memmem::find(&bytes, b"{\"n\":2}").unwrap();
@@ -226,7 +227,7 @@ fn version_0_1_is_kept_out_until_a_start_finds_no_job_with_a_newer_option() {
 
 #[test]
 fn a_job_with_a_new_description_keeps_its_state_and_its_age() {
-    let disk = SimDisk::default();
+    let disk = SimLogDisk::default();
     let (mut log, _) = super::open(&disk, true).unwrap();
     let changed = JobSpec { delay: Duration::from_secs(3), ..spec(2) };
     let again = JobWrite::Put { number: number(1), spec: changed.clone() };

@@ -6,9 +6,9 @@
 //!   3fa9c1d2-worker-2                      the second worker without a name
 //! ```
 //!
-//! A directory belongs to a master by the port alone, and to a worker by its name alone, because machine and address
-//! change with each container and each DHCP lease. They are part of the name because release 0.1 looks only for the
-//! full name.
+//! A master's directory is matched by port alone, and a worker's by name alone, because the machine and address change
+//! with each container and DHCP lease. They are still part of the name because release 0.1 only looks for the full
+//! name.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -20,10 +20,10 @@ use uuid::Uuid;
 use super::identity::IDENTITY;
 use super::{group, jobs};
 
-/// The node whose state is looked for, as the operator identifies it.
+/// Identifies the node whose state directory is being searched for.
 #[derive(Clone, Copy, Debug)]
 pub enum Owner<'a> {
-    /// The master that listens here.
+    /// The master that listens on this address.
     Master(SocketAddr),
     /// The worker of this name.
     Worker(&'a str),
@@ -52,25 +52,25 @@ impl Owner<'_> {
         }
     }
 
-    /// Whether `dir` itself is the state directory of such a node, and not the base of several.
-    pub(super) fn is_kept_in(self, dir: &Path) -> bool {
+    /// Whether `dir` is itself the state directory of this kind of node, rather than a base directory.
+    pub(super) fn is_state_dir(self, dir: &Path) -> bool {
         let is_master = [jobs::BOOT, jobs::JOBS, group::GROUP].iter().any(|name| dir.join(name).exists());
         dir.join(IDENTITY).exists() && is_master == matches!(self, Owner::Master(_))
     }
 }
 
-/// The directories under `base` that hold state of `owner`, sorted by name. A directory that several links lead to is
-/// listed once. An unreadable base counts as empty.
-pub(super) fn of_owner(base: &Path, owner: Owner<'_>) -> Vec<PathBuf> {
-    found(base, |name| owner.may_own(name))
+/// The directories under `base` that hold state of `owner`, sorted by name. Several symlinks to one directory count
+/// once. An unreadable base counts as empty.
+pub(super) fn dirs_of_owner(base: &Path, owner: Owner<'_>) -> Vec<PathBuf> {
+    find_dirs(base, |name| owner.may_own(name))
 }
 
 /// The directories under `base` that hold state of a master on any port.
-pub(super) fn of_masters(base: &Path) -> Vec<PathBuf> {
-    found(base, |name| without_machine(name).and_then(port_of).is_some())
+pub(super) fn master_dirs(base: &Path) -> Vec<PathBuf> {
+    find_dirs(base, |name| without_machine(name).and_then(port_of).is_some())
 }
 
-fn found(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+fn find_dirs(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let entries = fs::read_dir(base).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries
         .filter(|entry| entry.file_name().to_str().is_some_and(&fits))
@@ -90,7 +90,7 @@ pub(super) fn holds_state(dir: &Path) -> bool {
 }
 
 /// Whether the name of the directory says that it was last used on this machine.
-pub(super) fn is_of_machine(dir: &Path, machine: &str) -> bool {
+pub(super) fn belongs_to_machine(dir: &Path, machine: &str) -> bool {
     let name = dir.file_name().and_then(|name| name.to_str());
     name.is_some_and(|name| name.starts_with(&machine_hash(machine)))
 }
@@ -112,7 +112,7 @@ fn without_machine(directory: &str) -> Option<&str> {
     (machine.len() == 8 && machine.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(rest)
 }
 
-/// The port of a master, from the part of the name with address and port.
+/// Parses a master's port from the `ADDRESS-PORT` part of a directory name.
 fn port_of(rest: &str) -> Option<u16> {
     let (ip, port) = rest.rsplit_once('-')?;
     ip.replace('_', ":").parse::<IpAddr>().ok()?;
@@ -131,7 +131,7 @@ pub(super) fn machine_hash(machine: &str) -> String {
     hash(&format!("mutirao state {machine}"))
 }
 
-/// Eight hexadecimal digits.
+/// Hashes a string to eight hexadecimal digits.
 fn hash(text: &str) -> String {
     Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).simple().to_string()[..8].to_owned()
 }
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_workers_are_kept_apart_whatever_is_in_them() {
+    fn distinct_worker_names_get_distinct_directories() {
         let names = ["w", "W", "../w", "é", "è", "_", "1"];
         for (n, name) in names.iter().enumerate() {
             let directory = Owner::Worker(name).directory("a", 1);
@@ -190,16 +190,16 @@ mod tests {
         for name in ["11111111-127.0.0.1-9101", "22222222-127.0.0.1-9101", "33333333-127.0.0.1-9102"] {
             fs::create_dir(base.path().join(name)).unwrap();
         }
-        assert_eq!(of_owner(base.path(), owner), Vec::<PathBuf>::new(), "they are empty");
+        assert_eq!(dirs_of_owner(base.path(), owner), Vec::<PathBuf>::new(), "they are empty");
         for name in ["22222222-127.0.0.1-9101", "33333333-127.0.0.1-9102"] {
             fs::write(base.path().join(name).join(IDENTITY), "").unwrap();
         }
         let expected = base.path().join("22222222-127.0.0.1-9101");
         #[cfg(unix)]
         std::os::unix::fs::symlink(&expected, base.path().join("44444444-127.0.0.1-9101")).unwrap();
-        assert_eq!(of_owner(base.path(), owner), [expected]);
-        assert_eq!(of_masters(base.path()).len(), 2);
-        assert_eq!(of_owner(&base.path().join("nowhere"), owner), Vec::<PathBuf>::new());
+        assert_eq!(dirs_of_owner(base.path(), owner), [expected]);
+        assert_eq!(master_dirs(base.path()).len(), 2);
+        assert_eq!(dirs_of_owner(&base.path().join("nowhere"), owner), Vec::<PathBuf>::new());
     }
 
     #[test]
@@ -207,10 +207,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let master = master("127.0.0.1:9101");
         let worker = Owner::Worker("w");
-        assert!(!master.is_kept_in(dir.path()) && !worker.is_kept_in(dir.path()));
+        assert!(!master.is_state_dir(dir.path()) && !worker.is_state_dir(dir.path()));
         fs::write(dir.path().join(IDENTITY), "").unwrap();
-        assert!(!master.is_kept_in(dir.path()) && worker.is_kept_in(dir.path()));
+        assert!(!master.is_state_dir(dir.path()) && worker.is_state_dir(dir.path()));
         fs::write(dir.path().join(jobs::BOOT), "").unwrap();
-        assert!(master.is_kept_in(dir.path()) && !worker.is_kept_in(dir.path()));
+        assert!(master.is_state_dir(dir.path()) && !worker.is_state_dir(dir.path()));
     }
 }

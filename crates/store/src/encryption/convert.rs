@@ -1,11 +1,12 @@
-//! Opens a state directory with a key, and converts all its data: to sealed, or back to plain.
+//! Opens a state directory with a key, and converts all its data from plain to encrypted or back.
 //!
-//! 1. A converted copy of everything is made in `converting/` and synced. Until the next step it is only a leftover.
-//! 2. The keyring is written with the note that the copy is complete. This is the commit.
-//! 3. Each part of the copy replaces its original. A start that finds the note repeats this step.
-//! 4. `identity.json` gets its final content: the keyring without the note, or the plain id.
+//! 1. A converted copy of all data is written to `converting/` and synced. Until the next step, a restart discards it.
+//! 2. The keyring is written with a flag that marks the copy as complete. This is the commit point.
+//! 3. Each part of the copy replaces its original. A restart that finds the flag repeats this step.
+//! 4. `identity.json` gets its final content: the keyring without the flag, or the plain id.
 //!
-//! So no store ever finds a mixture, and `identity.json` keeps earlier releases out while there is one.
+//! As a result, no store sees a mix of encrypted and plain files, and `identity.json` prevents earlier releases from
+//! starting while such a mix exists.
 
 use std::path::Path;
 use std::{fs, io};
@@ -13,12 +14,12 @@ use std::{fs, io};
 use mutirao_wire::ServerId;
 use serde::de::IgnoredAny;
 
-use super::keyring::{Keyring, SealError, SealKey, Target};
-use super::{Dir, Seal};
+use super::keyring::{ConversionTarget, Keyring, SealError, SealKey};
+use super::{Cipher, DataDir};
 use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::state_dir::{io_error, unreadable};
-use crate::{StateDir, StateError, course, dialects, favours, files, group, history, jobs, peers, revocations, values};
+use crate::{StateDir, StateError, course, credit, dialects, files, group, history, jobs, peers, revocations, values};
 
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
@@ -28,17 +29,17 @@ pub(crate) const SMALL_FILES: [&str; 8] = [
     dialects::DIALECTS,
     revocations::FILE,
     course::FILE,
-    favours::FILE,
+    credit::FILE,
     peers::FILE,
-    crate::passes::FILE,
+    crate::transfer_key::FILE,
     crate::guests::FILE,
 ];
 
 pub(crate) const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
 
 impl StateDir {
-    /// Opens the keyring, if the directory is sealed, and completes a conversion that was interrupted. Call this before
-    /// anything is read. If the state is to be discarded (`fresh`), a keyring that cannot be opened is no error.
+    /// Opens the keyring, if the directory is encrypted, and completes an interrupted conversion. Call this before
+    /// anything is read. If the state is to be discarded (`fresh`), a keyring that cannot be opened is not an error.
     #[doc(hidden)]
     pub fn unlock(&mut self, key: Option<&SealKey>, fresh: bool) -> Result<(), SealError> {
         crate::backup::check_complete(self.path(), fresh)?;
@@ -53,13 +54,13 @@ impl StateDir {
             }
             Err(error) => return Err(error),
         }
-        self.move_in().map_err(|error| self.failed(error))?;
-        crate::backup::keep_revocations(&self.dir(), key);
+        self.install_staged().map_err(|error| self.conversion_error(error))?;
+        crate::backup::import_revocations(&self.dir(), key);
         Ok(())
     }
 
-    /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to sealed. A sealed
-    /// directory then follows the changes of the key.
+    /// Converts the data of `owner` if needed: to plain with `unseal` or without a key, otherwise to encrypted. An
+    /// encrypted directory then follows changes of the key.
     #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
         let path = self.path().to_owned();
@@ -68,57 +69,58 @@ impl StateDir {
         let Some(key) = key else { return Ok(()) };
         match (&self.keyring, unseal) {
             (None, false) => {
-                let identity = fs::read_to_string(path.join(IDENTITY)).map_err(|error| self.failed(error))?;
+                let identity = fs::read_to_string(path.join(IDENTITY)).map_err(|error| self.conversion_error(error))?;
                 let keyring = Keyring::new(&path, IDENTITY, key, identity);
-                self.stage(keyring.seal(), owner)?;
+                self.stage(keyring.cipher(), owner)?;
                 self.keyring = Some(keyring);
-                self.commit(Target::Sealed)?;
+                self.commit(ConversionTarget::Encrypted)?;
             }
             (Some(_), true) => {
-                self.stage(Seal::default(), owner)?;
-                self.commit(Target::Plain)?;
+                self.stage(Cipher::default(), owner)?;
+                self.commit(ConversionTarget::Plain)?;
                 log::warn!("seal: the state is not encrypted any more; leave out --seal-key-file and --unseal now");
             }
             _ => {}
         }
         if let Some(keyring) = &mut self.keyring {
-            keyring.follow(key).map_err(io_error("start a thread for", &path))?;
+            keyring.watch_key(key).map_err(io_error("start a thread for", &path))?;
             log::info!("seal: the state is encrypted with key {}", keyring.fingerprint());
         }
         Ok(())
     }
 
-    /// Makes the converted copy. After an error it is gone.
-    fn stage(&self, seal: Seal, owner: &ServerId) -> Result<(), SealError> {
-        // Reading sets these three aside if they are damaged, which must not stop the conversion.
+    /// Writes the converted copy to the staging directory, which is removed on error.
+    fn stage(&self, cipher: Cipher, owner: &ServerId) -> Result<(), SealError> {
+        // Loading these three files discards them if they are corrupt, so that they cannot block the conversion.
         self.dialects();
-        drop(favours::load(&self.dir()));
+        drop(credit::load(&self.dir()));
         drop(peers::PeersStore::open(&self.dir()));
         let from = self.dir();
-        let to = Dir { path: self.path().join(STAGE), seal };
-        let bytes = check(&from.path).map_err(|error| self.failed(error))?;
+        let to = DataDir { path: self.path().join(STAGE), cipher };
+        let bytes = check_convertible(&from.path).map_err(|error| self.conversion_error(error))?;
         if bytes > 0 {
-            log::warn!("seal: converting {bytes} bytes of {:?} data to {:?}", from.seal, to.seal);
+            log::warn!("seal: converting {bytes} bytes of {:?} data to {:?}", from.cipher, to.cipher);
         }
         copy(&from, &to, owner).map_err(|error| {
             let _: io::Result<()> = remove(&to.path);
             match error {
-                StateError::Io { action, path, error } => {
-                    self.failed(io::Error::new(error.kind(), format!("cannot {action} {}: {error}", path.display())))
-                }
+                StateError::Io { action, path, error } => self.conversion_error(io::Error::new(
+                    error.kind(),
+                    format!("cannot {action} {}: {error}", path.display()),
+                )),
                 error => error.into(),
             }
         })
     }
 
-    fn commit(&mut self, target: Target) -> Result<(), SealError> {
+    fn commit(&mut self, target: ConversionTarget) -> Result<(), SealError> {
         let noted = self.keyring.iter().try_for_each(|keyring| keyring.update(|ring| ring.moving = Some(target)));
-        noted.and_then(|()| self.move_in()).map_err(|error| self.failed(error))
+        noted.and_then(|()| self.install_staged()).map_err(|error| self.conversion_error(error))
     }
 
     /// Replaces the originals with the copy, if the keyring says that it is complete.
-    fn move_in(&mut self) -> io::Result<()> {
-        let Some((keyring, target)) = self.keyring.as_ref().and_then(|it| Some((it, it.moving()?))) else {
+    fn install_staged(&mut self) -> io::Result<()> {
+        let Some((keyring, target)) = self.keyring.as_ref().and_then(|it| Some((it, it.pending_conversion()?))) else {
             return Ok(());
         };
         let dir = self.path();
@@ -129,14 +131,14 @@ impl StateDir {
                 fs::rename(stage.join(name), dir.join(name))?;
             }
         }
-        // Crashes and repairs leave these behind, with plain text.
+        // Crashes and repairs can leave these files behind, and they contain plaintext.
         let leftovers = SMALL_FILES.iter().flat_map(|name| [format!(".{name}.tmp"), format!("{name}.damaged")]);
         for name in leftovers.chain([files::WORK, files::SETUPS, files::DATASETS].map(str::to_owned)) {
             remove(&dir.join(name))?;
         }
         mutirao_os::sync_dir(dir)?;
         remove(&stage)?;
-        if target == Target::Sealed {
+        if target == ConversionTarget::Encrypted {
             return keyring.update(|ring| ring.moving = None);
         }
         mutirao_os::replace(dir, IDENTITY, keyring.content().as_bytes())?;
@@ -144,17 +146,17 @@ impl StateDir {
         Ok(())
     }
 
-    fn failed(&self, error: io::Error) -> SealError {
+    fn conversion_error(&self, error: io::Error) -> SealError {
         SealError::Conversion { dir: self.path().to_owned(), error }
     }
 }
 
-fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
+fn copy(from: &DataDir, to: &DataDir, owner: &ServerId) -> Result<(), StateError> {
     mutirao_os::create_dir(&to.path).map_err(io_error("make the directory", &to.path))?;
     for name in SMALL_FILES {
         let file = from.join(name);
         let Some(content) = from.read(name).map_err(unreadable(&file))? else { continue };
-        // Once it is sealed, nobody could repair it.
+        // Once the file is encrypted, nobody could repair it.
         if let Err(error) = serde_json::from_slice::<IgnoredAny>(&content) {
             return Err(StateError::Damaged { file, what: format!("not JSON ({error})") });
         }
@@ -164,8 +166,8 @@ fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
         let path = to.join(name);
         mutirao_os::create_dir(&path).map_err(io_error("make the directory", &path))?;
         match name {
-            group::GROUP => group::frame::convert::<group::frame::Group>(from, to)?,
-            values::VALUES => group::frame::convert::<values::Values>(from, to)?,
+            group::GROUP => group::frame::convert::<group::frame::GroupFormat>(from, to)?,
+            values::VALUES => group::frame::convert::<values::ValuesFormat>(from, to)?,
             jobs::JOBS => jobs::convert(from, to, owner)?,
             history::HISTORY => history::convert(from, to).map_err(io_error("copy", &from.join(name)))?,
             _ => files::convert(from, to)?,
@@ -176,7 +178,7 @@ fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
 }
 
 /// Checks that the data can be replaced, and that the disk has room for a copy. Returns its size in bytes.
-fn check(dir: &Path) -> io::Result<u64> {
+fn check_convertible(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for path in DIRECTORIES.map(|name| dir.join(name)) {
         let Some(metadata) = if_found(fs::symlink_metadata(&path))? else { continue };
@@ -214,7 +216,8 @@ mod tests {
     use crate::group::GroupStore;
     use crate::jobs::JobStore;
 
-    /// Starts as a master does. Returns the directory, the id, the state id of the group and the count of starts.
+    /// Opens the state like a starting master. Returns the directory, the node id, the group's state id and the boot
+    /// number.
     fn start(base: &Path, key: Option<&SealKey>, unseal: bool) -> (StateDir, ServerId, String, u32) {
         let mut dir = StateDir::open(base, "127.0.0.1:9101".parse().unwrap()).unwrap();
         dir.unlock(key, false).unwrap();
@@ -228,16 +231,17 @@ mod tests {
     #[test]
     fn a_conversion_that_ends_after_any_step_is_repeated_or_completed() {
         let key = SealKey::from(Secret::new("k".repeat(32)).unwrap());
-        for (target, steps) in
-            [Target::Sealed, Target::Plain].into_iter().flat_map(|it| (0..9usize).map(move |n| (it, n)))
+        for (target, steps) in [ConversionTarget::Encrypted, ConversionTarget::Plain]
+            .into_iter()
+            .flat_map(|it| (0..9usize).map(move |n| (it, n)))
         {
             let base = tempfile::tempdir().unwrap();
-            let unseal = target == Target::Plain;
+            let unseal = target == ConversionTarget::Plain;
             let (mut dir, id, group, _) = start(base.path(), Some(&key), !unseal);
             let path = dir.path().to_owned();
             let new = || Keyring::new(&path, IDENTITY, &key, fs::read_to_string(path.join(IDENTITY)).unwrap());
             let new = (!unseal).then(new);
-            dir.stage(new.as_ref().map(Keyring::seal).unwrap_or_default(), &id).unwrap();
+            dir.stage(new.as_ref().map(Keyring::cipher).unwrap_or_default(), &id).unwrap();
             let keyring = new.or(dir.keyring.take()).unwrap();
             for step in 0..steps {
                 let name = [jobs::BOOT, group::GROUP, jobs::JOBS, STAGE][step.saturating_sub(1) / 2];
@@ -249,7 +253,7 @@ mod tests {
             }
             drop((keyring, dir));
             let (dir, same_id, same_group, boot) = start(base.path(), Some(&key), unseal);
-            assert_eq!((same_id, same_group, boot, dir.dir().seal.is_on()), (id, group, 2, !unseal), "{steps}");
+            assert_eq!((same_id, same_group, boot, dir.dir().cipher.is_enabled()), (id, group, 2, !unseal), "{steps}");
             assert!(!path.join(STAGE).exists());
         }
     }

@@ -1,8 +1,8 @@
-//! The mark: a file that shows other machines that a node is using a state directory.
+//! The *mark*: a heartbeat file that shows other machines that a state directory is in use.
 //!
-//! The lock does that on one machine. On a network file system the lock may not work: some of them do not forward
-//! locks, and a file server drops the locks of a machine that slept. So a running node rewrites a line in the file
-//! `mark` every second:
+//! On a single machine, the file lock is enough. On a network file system it may not be: some do not forward locks, and
+//! a file server drops the locks of a suspended machine. A running node therefore rewrites one line in the file `mark`
+//! every second:
 //!
 //! ```text
 //!   running 0000000042 5f3d8c1e 0d1b7c52-41a2-4f0e-9f6e-2b8f0c6d3a11 lab-1      state, counter, node, boot id, machine name
@@ -14,8 +14,8 @@
 //! - The mark is older than a minute.
 //! - The mark has the boot id of this machine, as after a container is recreated. Then the lock is reliable.
 //!
-//! A running node that finds another node's mark in place of its own, as after a long sleep, has lost the directory
-//! and must end.
+//! If a running node finds that another node has overwritten its mark, for example after a long suspend, it has lost
+//! the directory and must exit.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -27,44 +27,43 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_os::Stamp;
 use uuid::Uuid;
 
-/// Name of the file.
 pub(super) const MARK: &str = "mark";
 
 /// Interval between two updates of the mark.
-const BEAT: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to watch the mark of another machine. Several intervals, because a busy machine or file server may be
 /// late.
-const WATCH: Duration = Duration::from_secs(5);
+const WATCH_TIME: Duration = Duration::from_secs(5);
 
 /// A mark that is older than this belongs to a dead node and is not watched.
-const OLD: Duration = Duration::from_secs(60);
+const STALE_AFTER: Duration = Duration::from_secs(60);
 
-/// How long a node that ends waits for the disk.
-const END_WITHIN: Duration = Duration::from_millis(500);
+/// How long to wait for the disk at shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The machine that writes a mark.
 #[derive(Clone, Debug)]
-struct Machine {
-    /// The boot id: differs after each boot, and is the same in all containers of a machine. The machine's name where
-    /// the system has no boot id.
+struct MachineIdentity {
+    /// The boot id, which changes with each boot and is shared by all containers on a machine. Falls back to the host
+    /// name if the OS has none.
     boot: String,
     name: String,
 }
 
-impl Machine {
-    fn this() -> Machine {
+impl MachineIdentity {
+    fn current() -> MachineIdentity {
         let name = sysinfo::System::host_name().unwrap_or_else(|| "localhost".to_owned());
         let name: String = name.split_whitespace().collect::<Vec<_>>().join("-");
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned());
-        Machine { boot: boot.unwrap_or_else(|_| name.clone()), name }
+        MachineIdentity { boot: boot.unwrap_or_else(|_| name.clone()), name }
     }
 }
 
-/// This node's mark in its state directory. Dropping it writes that the node has stopped.
+/// This node's heartbeat file in its state directory. Dropping it records that the node has stopped.
 #[derive(Debug)]
-pub(super) struct Mark {
-    line: Line,
+pub(super) struct InUseMark {
+    line: MarkLine,
     /// The thread that renews the mark. Dropping the sender ends the thread; the receiver disconnects once it has
     /// ended.
     renewal: Option<(Sender<()>, Receiver<()>)>,
@@ -72,29 +71,29 @@ pub(super) struct Mark {
 
 /// The content of the mark, and its file.
 #[derive(Clone, Debug)]
-struct Line {
+struct MarkLine {
     file: PathBuf,
-    beat: u64,
+    counter: u64,
     node: String,
-    machine: Machine,
+    machine: MachineIdentity,
     /// Whether the mark was ever written. If the disk was full, the file may still hold an old mark of another node.
     is_written: bool,
 }
 
-impl Mark {
-    /// Writes this node's mark into `dir`, which the caller has locked. `now` is the modification time that the file
-    /// system of `dir` has just given to a file, because the clocks of other machines may differ.
+impl InUseMark {
+    /// Writes this node's mark into `dir`, which the caller has locked. `now` must be the mtime of a file just written
+    /// to that file system, because the clocks of machines may differ.
     ///
     /// # Errors
-    /// The name of the other machine that is using the directory.
-    pub(super) fn claim(dir: &Path, now: SystemTime) -> Result<Mark, String> {
-        Mark::claim_as(Machine::this(), dir, now, WATCH)
+    /// Fails with the name of the other machine if that machine is using the directory.
+    pub(super) fn claim(dir: &Path, now: SystemTime) -> Result<InUseMark, String> {
+        InUseMark::claim_as(MachineIdentity::current(), dir, now, WATCH_TIME)
     }
 
-    fn claim_as(machine: Machine, dir: &Path, now: SystemTime, watch: Duration) -> Result<Mark, String> {
+    fn claim_as(machine: MachineIdentity, dir: &Path, now: SystemTime, watch: Duration) -> Result<InUseMark, String> {
         let node = Uuid::new_v4().simple().to_string()[..8].to_owned();
-        let mut line = Line { file: dir.join(MARK), beat: 0, node, machine, is_written: false };
-        if let Some(other) = line.of_another_machine(now) {
+        let mut line = MarkLine { file: dir.join(MARK), counter: 0, node, machine, is_written: false };
+        if let Some(other) = line.possible_holder(now) {
             log::info!(
                 "state: {} was recently in use on {other}; checking for {} s whether it still is",
                 dir.display(),
@@ -105,31 +104,31 @@ impl Mark {
             }
         }
         line.write("running");
-        Ok(Mark { line, renewal: None })
+        Ok(InUseMark { line, renewal: None })
     }
 
     /// Updates the path after the directory was renamed.
-    pub(super) fn moved_to(&mut self, dir: &Path) {
+    pub(super) fn set_dir(&mut self, dir: &Path) {
         self.line.file = dir.join(MARK);
     }
 
     /// Starts a thread that renews the mark every second. If another machine takes the directory over, the thread
     /// calls `lost` once, with the name of that machine, and ends.
-    pub(super) fn renew(&mut self, lost: impl FnOnce(String) + Send + 'static) -> io::Result<()> {
-        self.renew_every(BEAT, lost)
+    pub(super) fn start_renewal(&mut self, lost: impl FnOnce(String) + Send + 'static) -> io::Result<()> {
+        self.renew_every(RENEW_INTERVAL, lost)
     }
 
-    fn renew_every(&mut self, beat: Duration, lost: impl FnOnce(String) + Send + 'static) -> io::Result<()> {
-        let (end, told_to_end) = bounded::<()>(0);
+    fn renew_every(&mut self, interval: Duration, lost: impl FnOnce(String) + Send + 'static) -> io::Result<()> {
+        let (end, stop_signal) = bounded::<()>(0);
         let (alive, ended) = bounded::<()>(0);
         let mut line = self.line.clone();
         thread::Builder::new().name("mark".to_owned()).spawn(move || {
             let _alive = alive;
-            while told_to_end.recv_timeout(beat) == Err(RecvTimeoutError::Timeout) {
+            while stop_signal.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if let Some(other) = line.taken_by() {
                     return lost(other);
                 }
-                line.beat += 1;
+                line.counter += 1;
                 line.write("running");
             }
         })?;
@@ -138,11 +137,11 @@ impl Mark {
     }
 }
 
-impl Drop for Mark {
+impl Drop for InUseMark {
     fn drop(&mut self) {
         if let Some((end, ended)) = self.renewal.take() {
             drop(end);
-            if ended.recv_timeout(END_WITHIN) == Err(RecvTimeoutError::Timeout) {
+            if ended.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
@@ -152,16 +151,16 @@ impl Drop for Mark {
     }
 }
 
-impl Line {
+impl MarkLine {
     /// Overwrites the line in place, so that a full disk does not matter. An error is only logged, because the lock
     /// is the main protection.
     fn write(&mut self, state: &str) {
-        let Line { file, beat, node, machine, .. } = &*self;
-        let text = format!("{state} {beat:010} {node} {} {}\n", machine.boot, machine.name);
+        let MarkLine { file, counter, node, machine, .. } = &*self;
+        let text = format!("{state} {counter:010} {node} {} {}\n", machine.boot, machine.name);
         let written =
             OpenOptions::new().write(true).create(true).truncate(false).open(file).and_then(|mut file: File| {
                 file.write_all(text.as_bytes())?;
-                // Truncating costs as much as all the rest, even if it changes nothing.
+                // Avoid needless truncation, which costs as much as the rest of the write.
                 if file.metadata()?.len() == text.len() as u64 { Ok(()) } else { file.set_len(text.len() as u64) }
             });
         match written {
@@ -172,33 +171,33 @@ impl Line {
 
     /// The name of the machine whose node may still be using the directory: another machine, or this one before its
     /// last boot.
-    fn of_another_machine(&self, now: SystemTime) -> Option<String> {
+    fn possible_holder(&self, now: SystemTime) -> Option<String> {
         let text = fs::read_to_string(&self.file).ok()?;
-        let (state, _, boot, name) = parts(&text)?;
+        let (state, _, boot, name) = parse_mark(&text)?;
         let written = fs::metadata(&self.file).and_then(|data| data.modified()).ok()?;
         // A modification time in the future counts as recent: a clock was set back.
-        let is_old = now.duration_since(written).is_ok_and(|age| age > OLD);
+        let is_old = now.duration_since(written).is_ok_and(|age| age > STALE_AFTER);
         (state == "running" && boot != self.machine.boot && !is_old).then(|| name.to_owned())
     }
 
     /// Whether another node renews the mark within `watch`.
     fn changes_within(&self, watch: Duration) -> bool {
-        let look = || (fs::read(&self.file).ok(), Stamp::at(&self.file).ok().map(|stamp| stamp.size_and_time()));
-        let before = look();
+        let sample = || (fs::read(&self.file).ok(), Stamp::at(&self.file).ok().map(|stamp| stamp.size_and_time()));
+        let before = sample();
         let end = Instant::now() + watch;
         while Instant::now() < end {
             thread::sleep(watch / 25);
-            if look() != before {
+            if sample() != before {
                 return true;
             }
         }
         false
     }
 
-    /// The machine of another node that has overwritten this mark.
+    /// The host name of another node that has overwritten this mark, if any.
     fn taken_by(&self) -> Option<String> {
         let text = fs::read_to_string(&self.file).ok()?;
-        let (_, node, _, name) = parts(&text)?;
+        let (_, node, _, name) = parse_mark(&text)?;
         (self.is_written && node != self.node).then(|| name.to_owned())
     }
 }
@@ -206,18 +205,18 @@ impl Line {
 /// The name of the machine that last marked `dir`.
 pub(super) fn machine(dir: &Path) -> Option<String> {
     let text = fs::read_to_string(dir.join(MARK)).ok()?;
-    parts(&text).map(|(.., name)| name.to_owned())
+    parse_mark(&text).map(|(.., name)| name.to_owned())
 }
 
 /// The name of another machine whose node uses `dir`, judged by the mark alone.
 pub(super) fn other_machine(dir: &Path) -> Option<String> {
     let text = fs::read_to_string(dir.join(MARK)).ok()?;
-    let (state, _, boot, name) = parts(&text)?;
-    (state == "running" && boot != Machine::this().boot).then(|| name.to_owned())
+    let (state, _, boot, name) = parse_mark(&text)?;
+    (state == "running" && boot != MachineIdentity::current().boot).then(|| name.to_owned())
 }
 
-/// State, node, boot id and machine name; `None` if the line is incomplete.
-fn parts(text: &str) -> Option<(&str, &str, &str, &str)> {
+/// Parses a mark into its state, node, boot id and host name. Returns `None` if the line is incomplete.
+fn parse_mark(text: &str) -> Option<(&str, &str, &str, &str)> {
     let mut words = text.strip_suffix('\n')?.split(' ');
     let state = words.next()?;
     let _beat = words.next()?;
@@ -231,24 +230,29 @@ mod tests {
 
     const SHORT: Duration = Duration::from_millis(250);
 
-    fn machine(name: &str) -> Machine {
-        Machine { boot: format!("boot-of-{name}"), name: name.to_owned() }
+    fn machine(name: &str) -> MachineIdentity {
+        MachineIdentity { boot: format!("boot-of-{name}"), name: name.to_owned() }
     }
 
-    fn claim(name: &str, dir: &Path, now: SystemTime) -> Result<Mark, String> {
-        Mark::claim_as(machine(name), dir, now, SHORT)
+    fn claim(name: &str, dir: &Path, now: SystemTime) -> Result<InUseMark, String> {
+        InUseMark::claim_as(machine(name), dir, now, SHORT)
     }
 
     /// Simulates a killed node: its mark is not updated.
-    fn kill(mark: Mark) {
+    fn kill(mark: InUseMark) {
         std::mem::forget(mark);
     }
 
     /// Whether a node of this machine would watch the mark before it claims the directory.
     fn is_watched(name: &str, dir: &Path, now: SystemTime) -> bool {
-        let line =
-            Line { file: dir.join(MARK), beat: 0, node: String::new(), machine: machine(name), is_written: false };
-        line.of_another_machine(now).is_some()
+        let line = MarkLine {
+            file: dir.join(MARK),
+            counter: 0,
+            node: String::new(),
+            machine: machine(name),
+            is_written: false,
+        };
+        line.possible_holder(now).is_some()
     }
 
     #[test]
@@ -256,7 +260,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = claim("lab-1", dir.path(), SystemTime::now()).unwrap();
         first.renew_every(SHORT / 10, |other| panic!("taken by {other}")).unwrap();
-        assert_eq!(Mark::claim_as(machine("lab-2"), dir.path(), SystemTime::now(), WATCH).unwrap_err(), "lab-1");
+        assert_eq!(
+            InUseMark::claim_as(machine("lab-2"), dir.path(), SystemTime::now(), WATCH_TIME).unwrap_err(),
+            "lab-1"
+        );
     }
 
     #[test]
@@ -265,9 +272,9 @@ mod tests {
         let now = SystemTime::now();
         let mark = claim("lab-1", dir.path(), now).unwrap();
         assert!(is_watched("lab-2", dir.path(), now), "it may still run there");
-        assert!(is_watched("lab-2", dir.path(), now - OLD * 100), "a clock was set back");
+        assert!(is_watched("lab-2", dir.path(), now - STALE_AFTER * 100), "a clock was set back");
         assert!(!is_watched("lab-1", dir.path(), now), "here the lock tells the truth");
-        assert!(!is_watched("lab-2", dir.path(), now + OLD * 2), "an old mark is that of a dead node");
+        assert!(!is_watched("lab-2", dir.path(), now + STALE_AFTER * 2), "an old mark is that of a dead node");
         drop(mark);
         assert!(!is_watched("lab-2", dir.path(), now), "the node has stopped");
     }
@@ -282,12 +289,12 @@ mod tests {
     }
 
     #[test]
-    fn who_finds_another_mark_over_its_own_is_told_and_leaves_it() {
+    fn a_node_whose_mark_was_overwritten_is_notified_and_leaves_the_new_mark() {
         let dir = tempfile::tempdir().unwrap();
         let mut slept = claim("lab-1", dir.path(), SystemTime::now()).unwrap();
-        let mark = claim("lab-2", dir.path(), SystemTime::now() + OLD * 2).unwrap();
-        let (tell, told) = bounded(1);
-        slept.renew_every(SHORT / 10, move |other| tell.send(other).unwrap()).unwrap();
+        let mark = claim("lab-2", dir.path(), SystemTime::now() + STALE_AFTER * 2).unwrap();
+        let (notify, told) = bounded(1);
+        slept.renew_every(SHORT / 10, move |other| notify.send(other).unwrap()).unwrap();
         assert_eq!(told.recv_timeout(Duration::from_secs(10)).unwrap(), "lab-2");
         let line = fs::read_to_string(dir.path().join(MARK)).unwrap();
         drop(slept);
@@ -297,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_mark_or_a_longer_one_is_no_obstacle() {
+    fn a_truncated_or_overlong_mark_does_not_block_a_claim() {
         let dir = tempfile::tempdir().unwrap();
         for text in ["", "running", "running 1 2 3", "\u{0}\u{0}", &"x ".repeat(500)] {
             fs::write(dir.path().join(MARK), text).unwrap();

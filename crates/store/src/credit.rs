@@ -1,7 +1,8 @@
-//! `favours.json`: the slot time that a master has lent to and borrowed from each partner.
+//! Persists lending credit in `favours.json`: the slot time that a master has lent to and borrowed from each other
+//! master.
 //!
-//! No job depends on it, so no fault of this file stops a node. A damaged file is renamed. One that is newer, or that
-//! the system cannot read, stays as it is, and nothing is stored in this run.
+//! No job depends on this file, so problems with it never stop a node. A corrupt file is renamed. An unreadable file,
+//! or one in a newer format, is left untouched, and this process then stores no credit.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -11,45 +12,46 @@ use mutirao_wire::ServerId;
 use mutirao_wire::favours::Favours;
 use serde::{Deserialize, Serialize};
 
-use super::Dir;
-use super::writer::NewestWriter;
+use super::DataDir;
+use super::writer::SnapshotWriter;
 
 pub(super) const FILE: &str = "favours.json";
 const FORMAT: u64 = 1;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Stored {
+struct CreditFile {
     format: u64,
-    /// By the id of the partner.
-    peers: SortedMap<String, Totals>,
+    /// The totals, by the id of the other master.
+    peers: SortedMap<String, StoredCredit>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Totals {
+struct StoredCredit {
     name: String,
     lent_ms: u64,
     borrowed_ms: u64,
 }
 
-/// The part of the file that every format has.
+/// The fields that are common to all format versions.
 #[derive(Deserialize)]
-struct Head {
+struct CreditFileHeader {
     format: u64,
 }
 
-/// Writes the account on a thread of its own. Dropping it writes what is queued, waiting at most half a second.
+/// Writes the lending credit on its own thread. Dropping the store writes what is queued, waiting at most half a
+/// second.
 #[derive(Debug)]
-pub struct FavoursStore {
-    dir: Dir,
-    /// Started by the first save, because many masters never lend.
-    writer: Option<NewestWriter<Stored>>,
+pub struct CreditStore {
+    dir: DataDir,
+    /// The writer thread. It is started by the first save, because many masters never lend.
+    writer: Option<SnapshotWriter<CreditFile>>,
 }
 
-impl FavoursStore {
-    /// The store, and the totals that it holds. `None`, after a warning, if the file must not be replaced.
-    pub fn open(dir: &Dir) -> Option<(FavoursStore, Vec<Favours>)> {
+impl CreditStore {
+    /// Opens the store and loads its totals. Logs a warning and returns `None` if the file must not be overwritten.
+    pub fn open(dir: &DataDir) -> Option<(CreditStore, Vec<Favours>)> {
         match load(dir) {
-            Ok(stored) => Some((FavoursStore { dir: dir.clone(), writer: None }, stored)),
+            Ok(stored) => Some((CreditStore { dir: dir.clone(), writer: None }, stored)),
             Err(error) => {
                 let outcome = "it is left as it is; the account of favours begins at zero and is not stored";
                 log::warn!("{}: {error}; {outcome}", dir.join(FILE).display());
@@ -58,10 +60,10 @@ impl FavoursStore {
         }
     }
 
-    /// Queues the totals for writing, and returns at once. A write that fails is logged and repeated.
+    /// Queues the totals for writing without blocking. A failed write is logged and retried.
     pub fn save(&mut self, totals: Vec<Favours>) {
         if self.writer.is_none() {
-            let started = NewestWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
+            let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
             let warn = |error: &io::Error| log::warn!("state: cannot start a thread for {FILE}: {error}");
             self.writer = started.inspect_err(warn).ok();
         }
@@ -72,7 +74,7 @@ impl FavoursStore {
 }
 
 /// The stored totals. A damaged file is renamed, with a warning, and counts as empty.
-pub(super) fn load(dir: &Dir) -> io::Result<Vec<Favours>> {
+pub(super) fn load(dir: &DataDir) -> io::Result<Vec<Favours>> {
     let damage = match dir.read(FILE).and_then(|bytes| bytes.map_or(Ok(Vec::new()), |bytes| parse(&bytes))) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
         other => return other,
@@ -84,15 +86,15 @@ pub(super) fn load(dir: &Dir) -> io::Result<Vec<Favours>> {
     Ok(Vec::new())
 }
 
-/// Damage is an error of the kind `InvalidData`.
+/// Parses the file. Fails with `InvalidData` if it is corrupt.
 fn parse(bytes: &[u8]) -> io::Result<Vec<Favours>> {
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
-    let Head { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
+    let CreditFileHeader { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
     if format != FORMAT {
         return Err(io::Error::other(format!("it has format {format}; this version reads format {FORMAT}")));
     }
-    let Stored { peers, .. } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    let favours = |(peer, totals): (String, Totals)| {
+    let CreditFile { peers, .. } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
+    let to_credit = |(peer, totals): (String, StoredCredit)| {
         Ok(Favours {
             peer: ServerId::new(peer).ok_or_else(|| damaged("a key of `peers` is no id".to_owned()))?,
             name: totals.name,
@@ -102,21 +104,21 @@ fn parse(bytes: &[u8]) -> io::Result<Vec<Favours>> {
             borrowed_slots: 0,
         })
     };
-    peers.into_iter().map(favours).collect()
+    peers.into_iter().map(to_credit).collect()
 }
 
-fn to_stored(totals: Vec<Favours>) -> Stored {
+fn to_stored(totals: Vec<Favours>) -> CreditFile {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let peers = totals.into_iter().map(|Favours { peer, name, lent, borrowed, .. }| {
-        (peer.to_string(), Totals { name, lent_ms: millis(lent), borrowed_ms: millis(borrowed) })
+        (peer.to_string(), StoredCredit { name, lent_ms: millis(lent), borrowed_ms: millis(borrowed) })
     });
-    Stored { format: FORMAT, peers: peers.collect() }
+    CreditFile { format: FORMAT, peers: peers.collect() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Seal;
+    use crate::Cipher;
 
     const FORMAT_1: &str = r#"{"format":1,"peers":{"B":{"name":"beta","lent_ms":147600000,"borrowed_ms":1500}}}"#;
 
@@ -131,34 +133,38 @@ mod tests {
     #[test]
     fn nothing_is_written_without_a_save() {
         let base = tempfile::tempdir().unwrap();
-        assert_eq!(FavoursStore::open(&Dir::plain(base.path())).unwrap().1, []);
+        assert_eq!(CreditStore::open(&DataDir::plain(base.path())).unwrap().1, []);
         assert_eq!(fs::read_dir(base.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn a_damaged_file_is_set_aside() {
         let base = tempfile::tempdir().unwrap();
-        let plain = Dir::plain(base.path());
-        let sealed = Dir { seal: Seal::temporary(), ..plain.clone() };
+        let plain = DataDir::plain(base.path());
+        let encrypted = DataDir { cipher: Cipher::temporary(), ..plain.clone() };
         let without_id = FORMAT_1.replace("\"B\"", "\"\"");
         let negative = FORMAT_1.replace("1500", "-1");
-        for (dir, text) in
-            [(&plain, ""), (&plain, &FORMAT_1[..30]), (&plain, &without_id), (&plain, &negative), (&sealed, FORMAT_1)]
-        {
+        for (dir, text) in [
+            (&plain, ""),
+            (&plain, &FORMAT_1[..30]),
+            (&plain, &without_id),
+            (&plain, &negative),
+            (&encrypted, FORMAT_1),
+        ] {
             fs::write(dir.join(FILE), text).unwrap();
-            assert_eq!(FavoursStore::open(dir).unwrap().1, [], "{text}");
+            assert_eq!(CreditStore::open(dir).unwrap().1, [], "{text}");
             assert_eq!(fs::read_to_string(dir.join("favours.json.damaged")).unwrap(), text);
             assert!(!dir.join(FILE).exists(), "{text}");
         }
     }
 
     #[test]
-    fn a_newer_file_stays_and_gets_no_store() {
+    fn a_newer_format_is_left_untouched_and_disables_the_store() {
         let base = tempfile::tempdir().unwrap();
-        let dir = Dir::plain(base.path());
+        let dir = DataDir::plain(base.path());
         let newer = r#"{"format":2,"peers":[]}"#;
         fs::write(dir.join(FILE), newer).unwrap();
-        assert!(FavoursStore::open(&dir).is_none());
+        assert!(CreditStore::open(&dir).is_none());
         assert_eq!(fs::read_to_string(dir.join(FILE)).unwrap(), newer);
     }
 }

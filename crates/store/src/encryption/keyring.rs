@@ -1,10 +1,10 @@
-//! The data keys of a directory, wrapped with the operator's key and stored in the place of one small file.
+//! The keyring: the data keys of a directory, wrapped with the operator's key. It is stored in place of one small file.
 //!
-//! The keyring also holds that file's plain content. So one atomic write makes a directory sealed, or rotates its key,
-//! and a release without encryption finds a format that it refuses.
+//! The keyring also holds that file's plain content. So one atomic write marks a directory as encrypted, or rotates its
+//! key, and a release without encryption finds a format that it refuses.
 //!
-//! A rotation adds a random data key, which only the new key wraps. The old key and an old copy of the keyring
-//! therefore open nothing that is written later.
+//! A rotation adds a random data key, which is wrapped only with the new key. The old key and an old copy of the
+//! keyring therefore cannot decrypt anything written later.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -18,26 +18,27 @@ use mutirao_auth::{Key, Secret, SecretError, read_keys};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
-use super::{Seal, data_key, not_authentic, random};
-use crate::log::writer::WritingThread;
+use super::{Cipher, authentication_error, data_key, random};
+use crate::log::writer::WriterThread;
 use crate::state_dir::io_error;
 use crate::{StateError, disk};
 
 /// The format of a keyring. The plain `identity.json` has format 1.
 const FORMAT: u64 = 2;
 
-/// A keyring is padded to this length. Releases without encryption would take a shorter one for the key of cookies.
+/// A keyring is padded to this length, because releases without encryption would mistake a shorter one for the proxy's
+/// cookie key.
 const MIN_BYTES: usize = 4100;
 
-/// Time between two looks at the key file. A change counts once two looks agree, since a file may be half written.
+/// How often the key file is polled. A change counts once two reads agree, since a file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The key with which a node encrypts what it stores. `Debug` does not show it.
+/// The key for encryption at rest. Its `Debug` output is redacted.
 #[derive(Clone)]
 pub struct SealKey {
-    /// The key to use, and then the others that stored data may have.
+    /// The current key, followed by earlier keys that stored data may still use.
     keys: Vec<Key>,
-    /// The file to follow.
+    /// The key file to watch for changes.
     file: Option<PathBuf>,
 }
 
@@ -47,7 +48,7 @@ impl SealKey {
     /// second.
     ///
     /// # Errors
-    /// Those of [`Secret::read`], for any of these files.
+    /// The errors of [`Secret::read`], for any of these files.
     pub fn read(path: impl AsRef<Path>) -> Result<SealKey, SecretError> {
         let path = path.as_ref();
         // A pipe can be read only once.
@@ -55,7 +56,7 @@ impl SealKey {
     }
 }
 
-/// A key that does not come from a file.
+/// Creates a fixed key, which is not reloaded from a file.
 impl From<Secret> for SealKey {
     fn from(secret: Secret) -> SealKey {
         SealKey { keys: secret.accepted().to_vec(), file: None }
@@ -75,9 +76,9 @@ pub enum SealError {
     /// The data is encrypted, and no key was given. Nothing was changed.
     #[error("key missing: {} is sealed with key {needed}; give it with --seal-key-file. Nothing was changed", file.display())]
     NoKey {
-        /// The keyring.
+        /// The path of the keyring.
         file: PathBuf,
-        /// The fingerprint of its key.
+        /// The fingerprint of the required key.
         needed: String,
     },
     /// The data is encrypted with another key. Nothing was changed.
@@ -86,19 +87,20 @@ pub enum SealError {
          into the directory FILE.accepted to change to the new one. Nothing was changed", file.display()
     )]
     WrongKey {
-        /// The keyring.
+        /// The path of the keyring.
         file: PathBuf,
-        /// The fingerprint of its key.
+        /// The fingerprint of the required key.
         needed: String,
         /// The fingerprint of the key that was given.
         given: String,
     },
-    /// A conversion failed, for example for lack of room. Nothing is lost, and the next start tries again.
+    /// Encrypting or decrypting the state failed, for example because the disk is full. Nothing is lost, and the next
+    /// start retries.
     #[error("cannot convert {}: {error}. Nothing is lost; the next start tries again", dir.display())]
     Conversion {
         /// The state directory.
         dir: PathBuf,
-        /// The reason.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// The state is damaged, or cannot be read.
@@ -107,87 +109,96 @@ pub enum SealError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct KeyringFile {
     format: u64,
     /// The fingerprint of the operator's key.
     key: String,
-    /// [`Ring`], sealed with that key, in base64.
-    sealed: String,
+    /// [`KeyringData`], encrypted with the operator's key, in base64.
+    #[serde(rename = "sealed")]
+    ciphertext: String,
 }
 
-/// What a conversion makes of the data.
+/// The form to which the data is being converted.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(super) enum Target {
-    Sealed,
+pub(super) enum ConversionTarget {
+    #[serde(rename = "Sealed")]
+    Encrypted,
     Plain,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Ring {
+pub(crate) struct KeyringData {
     /// The content that the file would have without encryption.
     pub(crate) content: String,
     /// Set while the complete result of a conversion is moved into place.
-    pub(super) moving: Option<Target>,
+    pub(super) moving: Option<ConversionTarget>,
     names: [u8; 32],
     data: Vec<[u8; 32]>,
 }
 
-/// An open keyring. It follows the key file from [`Keyring::follow`] until it is dropped.
+/// An open keyring. After [`Keyring::watch_key`], it watches the key file until it is dropped.
 pub struct Keyring {
-    shared: Arc<Mutex<Shared>>,
-    /// Dropping it waits for the thread: the directory is unlocked next, and must not be written to after that.
-    follower: Option<WritingThread<()>>,
+    shared: Arc<Mutex<KeyringState>>,
+    /// The thread that watches the key file. Dropping it waits for the thread, which must not write once the directory
+    /// is unlocked.
+    watcher: Option<WriterThread<()>>,
 }
 
-struct Shared {
+struct KeyringState {
     dir: PathBuf,
     name: &'static str,
     key: Key,
-    ring: Ring,
-    seal: Seal,
+    ring: KeyringData,
+    cipher: Cipher,
 }
 
 impl Keyring {
-    /// New data keys for the file `name` in `dir`. Stores nothing.
+    /// Generates new data keys for the file `name` in `dir`, without writing anything.
     pub fn new(dir: &Path, name: &'static str, key: &SealKey, content: String) -> Keyring {
-        Keyring::of(dir, name, &key.keys[0], Ring { content, moving: None, names: random(), data: vec![random()] })
+        Keyring::from_data(
+            dir,
+            name,
+            &key.keys[0],
+            KeyringData { content, moving: None, names: random(), data: vec![random()] },
+        )
     }
 
-    fn of(dir: &Path, name: &'static str, key: &Key, ring: Ring) -> Keyring {
-        let seal = Seal::new(&ring.names, ring.data.iter().map(data_key).collect());
-        let shared = Shared { dir: dir.to_owned(), name, key: key.clone(), ring, seal };
-        Keyring { shared: Arc::new(Mutex::new(shared)), follower: None }
+    fn from_data(dir: &Path, name: &'static str, key: &Key, ring: KeyringData) -> Keyring {
+        let cipher = Cipher::new(&ring.names, ring.data.iter().map(data_key).collect());
+        let shared = KeyringState { dir: dir.to_owned(), name, key: key.clone(), ring, cipher };
+        Keyring { shared: Arc::new(Mutex::new(shared)), watcher: None }
     }
 
-    /// Opens the file `name` in `dir`. `None` if it is missing or no keyring. Changes nothing.
+    /// Opens the keyring `name` in `dir` without modifying it. Returns `None` if the file is missing or is not a
+    /// keyring.
     pub fn open(dir: &Path, name: &'static str, key: Option<&SealKey>) -> Result<Option<Keyring>, SealError> {
         let file = dir.join(name);
         let bytes = disk::if_found(fs::read(&file)).map_err(io_error("read", &file))?.unwrap_or_default();
-        let Ok(Stored { format: FORMAT, key: needed, sealed }) = serde_json::from_slice(&bytes) else {
+        let Ok(KeyringFile { format: FORMAT, key: needed, ciphertext }) = serde_json::from_slice(&bytes) else {
             return Ok(None);
         };
         let needed = needed.escape_debug().to_string();
         let Some(SealKey { keys, .. }) = key else { return Err(SealError::NoKey { file, needed }) };
-        let sealed = BASE64_STANDARD.decode(sealed).unwrap_or_default();
-        let open = |key| serde_json::from_slice(&wrapper(key).open(name.as_bytes(), &sealed).ok()?).ok();
+        let ciphertext = BASE64_STANDARD.decode(ciphertext).unwrap_or_default();
+        let open = |key| serde_json::from_slice(&wrapping_cipher(key).decrypt(name.as_bytes(), &ciphertext).ok()?).ok();
         match keys.iter().find_map(|key| Some((key, open(key)?))) {
-            Some((key, ring)) => Ok(Some(Keyring::of(dir, name, key, ring))),
+            Some((key, ring)) => Ok(Some(Keyring::from_data(dir, name, key, ring))),
             None if keys.iter().any(|key| fingerprint(key) == needed) => {
-                Err(StateError::Damaged { file, what: not_authentic().to_string() }.into())
+                Err(StateError::Damaged { file, what: authentication_error().to_string() }.into())
             }
             None => Err(SealError::WrongKey { file, needed, given: fingerprint(&keys[0]) }),
         }
     }
 
-    pub(crate) fn seal(&self) -> Seal {
-        lock(&self.shared).seal.clone()
+    pub(crate) fn cipher(&self) -> Cipher {
+        lock(&self.shared).cipher.clone()
     }
 
     pub fn content(&self) -> String {
         lock(&self.shared).ring.content.clone()
     }
 
-    pub(super) fn moving(&self) -> Option<Target> {
+    pub(super) fn pending_conversion(&self) -> Option<ConversionTarget> {
         lock(&self.shared).ring.moving
     }
 
@@ -195,7 +206,7 @@ impl Keyring {
         fingerprint(&lock(&self.shared).key)
     }
 
-    /// The bytes of the file.
+    /// Encodes the keyring file.
     pub fn encode(&self) -> Vec<u8> {
         let shared = lock(&self.shared);
         encode(shared.name, &shared.key, &shared.ring)
@@ -207,7 +218,7 @@ impl Keyring {
     }
 
     /// Stores a change atomically and durably.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Ring)) -> io::Result<()> {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut KeyringData)) -> io::Result<()> {
         let mut shared = lock(&self.shared);
         let key = shared.key.clone();
         let mut ring = shared.ring.clone();
@@ -215,11 +226,11 @@ impl Keyring {
         shared.replace(key, ring)
     }
 
-    /// Changes to the current key of `key`, now and whenever its file changes. Failures are logged and retried.
+    /// Rotates to the current key of `key`, now and whenever its file changes. Failures are logged and retried.
     ///
     /// # Errors
-    /// No thread can be started.
-    pub fn follow(&mut self, key: &SealKey) -> io::Result<()> {
+    /// Fails if the watcher thread cannot be started.
+    pub fn watch_key(&mut self, key: &SealKey) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let mut failure = None;
         let mut apply = move |found: Result<Key, String>| {
@@ -242,7 +253,7 @@ impl Keyring {
                 }
             }
         };
-        self.follower = Some(WritingThread::start("seal", "seal", stop, follow)?);
+        self.watcher = Some(WriterThread::start("seal", "seal", stop, follow)?);
         Ok(())
     }
 }
@@ -253,10 +264,10 @@ impl fmt::Debug for Keyring {
     }
 }
 
-impl Shared {
-    fn replace(&mut self, key: Key, ring: Ring) -> io::Result<()> {
-        // Proxies share their keyring, and with it the name of its temporary file.
-        let _turn = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
+impl KeyringState {
+    fn replace(&mut self, key: Key, ring: KeyringData) -> io::Result<()> {
+        // Lock the directory, because proxies share a keyring and therefore also its temporary file.
+        let _lock = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
         mutirao_os::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
         self.key = key;
         self.ring = ring;
@@ -271,16 +282,16 @@ impl Shared {
         let new = random();
         let old = fingerprint(&self.key);
         ring.data.push(new);
-        // Nothing is sealed with the new data key before it is durable.
+        // Nothing is encrypted with the new data key before that key is durable.
         self.replace(key, ring)
             .map_err(|error| format!("cannot write {}: {error}", self.dir.join(self.name).display()))?;
-        self.seal.add(data_key(&new));
+        self.cipher.add_key(data_key(&new));
         log::info!("seal: switched to key {}; key {old} is not needed any more", fingerprint(&self.key));
         Ok(())
     }
 }
 
-fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+fn lock(shared: &Mutex<KeyringState>) -> MutexGuard<'_, KeyringState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -288,15 +299,15 @@ fn fingerprint(key: &Key) -> String {
     format!("{:016x}", key.fingerprint.0)
 }
 
-/// Seals with the operator's key itself.
-fn wrapper(key: &Key) -> Seal {
-    Seal::new(&[], vec![key.extract(&Salt::new(HKDF_SHA256, b"mutirao keyring"))])
+/// A cipher that uses the operator's key itself.
+fn wrapping_cipher(key: &Key) -> Cipher {
+    Cipher::new(&[], vec![key.extract(&Salt::new(HKDF_SHA256, b"mutirao keyring"))])
 }
 
-fn encode(name: &str, key: &Key, ring: &Ring) -> Vec<u8> {
+fn encode(name: &str, key: &Key, ring: &KeyringData) -> Vec<u8> {
     let ring = serde_json::to_vec(ring).expect("numbers and strings are JSON");
-    let sealed = BASE64_STANDARD.encode(wrapper(key).close(name.as_bytes(), ring));
-    let stored = serde_json::to_string(&Stored { format: FORMAT, key: fingerprint(key), sealed });
+    let ciphertext = BASE64_STANDARD.encode(wrapping_cipher(key).encrypt(name.as_bytes(), ring));
+    let stored = serde_json::to_string(&KeyringFile { format: FORMAT, key: fingerprint(key), ciphertext });
     format!("{:MIN_BYTES$}\n", stored.expect("numbers and strings are JSON")).into_bytes()
 }
 
@@ -305,20 +316,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_key_with_an_old_keyring_opens_nothing_that_is_sealed_after_a_rotation() {
+    fn an_old_key_with_an_old_keyring_decrypts_nothing_written_after_a_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["o", "n"].map(|letter| SealKey::from(Secret::new(letter.repeat(32)).unwrap()));
         let open = |key| Keyring::open(dir.path(), "ring", Some(key));
         let mut keyring = Keyring::new(dir.path(), "ring", &old, "id".into());
         keyring.store().unwrap();
-        let seal = keyring.seal();
-        let backup = open(&old).unwrap().unwrap().seal();
-        let before = seal.close(b"", "before");
-        keyring.follow(&new).unwrap();
-        let after = seal.close(b"", "after");
-        assert!(backup.open(b"", &before).is_ok() && backup.open(b"", &after).is_err());
+        let cipher = keyring.cipher();
+        let backup = open(&old).unwrap().unwrap().cipher();
+        let before = cipher.encrypt(b"", "before");
+        keyring.watch_key(&new).unwrap();
+        let after = cipher.encrypt(b"", "after");
+        assert!(backup.decrypt(b"", &before).is_ok() && backup.decrypt(b"", &after).is_err());
         assert!(matches!(open(&old), Err(SealError::WrongKey { .. })));
-        let reopened = open(&new).unwrap().unwrap().seal();
-        assert!(reopened.open(b"", &before).is_ok() && reopened.open(b"", &after).is_ok());
+        let reopened = open(&new).unwrap().unwrap().cipher();
+        assert!(reopened.decrypt(b"", &before).is_ok() && reopened.decrypt(b"", &after).is_ok());
     }
 }
