@@ -350,7 +350,7 @@ pub fn add_capabilities(resources: &mut mutirao_wire::needs::Stock, services: &[
     if cfg!(unix) {
         let _: Result<(), String> = resources.named.add(mutirao_wire::conda::NEED);
     }
-    for name in services.iter().flat_map(|service| service.abilities()) {
+    for name in services.iter().flat_map(|service| service.capabilities()) {
         let _: Result<(), String> = resources.named.add(&name);
     }
 }

@@ -79,7 +79,7 @@ pub(super) const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Replaces [`WRITE_DEADLINE`] for streamed job output, which a user may be reading in a pager. A limit is still
 /// needed, because the jobs block on the reader.
-pub(super) const READER_DEADLINE: Duration = mutirao_service::READER_GONE;
+pub(super) const READER_DEADLINE: Duration = mutirao_service::READER_TIMEOUT;
 
 /// The interval between liveness probes to a client that has half-closed its connection and awaits a response.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! What Slurm has given to this process, and what its jobs may see of that.
+//! The Slurm allocation in which this process runs, and the Slurm variables that its jobs may inherit.
 
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
@@ -7,10 +7,10 @@ use std::{env, thread};
 
 use mutirao_wire::terminal::is_listed;
 
-use crate::allotment::DEVICES;
+use crate::resources::DEVICES;
 
 /// The variables that Slurm sets for a worker, including those that tell MPI launchers to use `srun`.
-const OF_SLURM: [&str; 9] = [
+const SLURM_PREFIXES: [&str; 9] = [
     "SLURM_",
     "SRUN_",
     "PMI_",
@@ -22,56 +22,58 @@ const OF_SLURM: [&str; 9] = [
     "PRTE_MCA_plm_slurm",
 ];
 
-/// Those that are true of every job too, without `SLURM_`. Any other may describe the size or the rank of the worker.
-const KEPT: &str = "CONF CONF_SERVER CLUSTER_NAME CLUSTERS WORKING_CLUSTER STEPMGR JOB_ID JOBID JOB_NAME JOB_ACCOUNT JOB_QOS \
+/// The Slurm variables (without `SLURM_`) that also apply to every job. Any other may describe the worker's size or
+/// rank.
+const KEPT_VARIABLES: &str = "CONF CONF_SERVER CLUSTER_NAME CLUSTERS WORKING_CLUSTER STEPMGR JOB_ID JOBID JOB_NAME JOB_ACCOUNT JOB_QOS \
     JOB_PARTITION JOB_RESERVATION JOB_LICENSES JOB_USER JOB_UID JOB_GID JOB_START_TIME JOB_END_TIME SUBMIT_HOST TMPDIR \
     SCRATCH MPI_TYPE NETWORK PRIO_PROCESS TOPOLOGY_ADDR TOPOLOGY_ADDR_PATTERN";
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The share of one task on its node.
+/// The resources that Slurm has allocated to this task on its node.
 #[derive(Debug, PartialEq)]
-pub struct Allocation {
-    /// The job, as `squeue` takes it.
+pub struct SlurmAllocation {
+    /// The Slurm job id, in the form that `squeue` accepts.
     job: String,
-    /// At least 1.
+    /// The number of cores, at least 1.
     pub cores: u32,
-    /// In bytes.
+    /// The memory in bytes.
     pub memory: u64,
-    /// As CUDA calls them.
+    /// The CUDA device ids of the GPUs.
     pub gpus: Vec<String>,
 }
 
-impl Allocation {
-    /// The variable that has the end according to `--sbatch`, in seconds since 1970. It counts if Slurm does not answer.
+impl SlurmAllocation {
+    /// The variable with the end time requested by `--sbatch`, in Unix seconds. It is used if Slurm does not answer.
     pub const REQUESTED_END: &str = "MUTIRAO_ALLOCATION_END";
 
-    /// That of this process. `None` outside of Slurm, also in the shell of `salloc` on a login node.
-    pub fn current() -> Option<&'static Allocation> {
-        static CURRENT: LazyLock<Option<Allocation>> =
-            LazyLock::new(|| Allocation::read(&|name| env::var(name).ok(), crate::usable_memory));
+    /// The allocation of this process. `None` outside Slurm, including in an `salloc` shell on a login node.
+    pub fn current() -> Option<&'static SlurmAllocation> {
+        static CURRENT: LazyLock<Option<SlurmAllocation>> =
+            LazyLock::new(|| SlurmAllocation::read(&|name| env::var(name).ok(), crate::usable_memory));
         CURRENT.as_ref()
     }
 
-    fn read(variable: &dyn Fn(&str) -> Option<String>, all_memory: fn() -> u64) -> Option<Allocation> {
+    fn read(variable: &dyn Fn(&str) -> Option<String>, all_memory: fn() -> u64) -> Option<SlurmAllocation> {
         let id = variable("SLURM_JOB_ID")?;
         variable("SLURMD_NODENAME").or(variable("SLURM_CPUS_ON_NODE"))?;
         if variable("MUTIRAO_IGNORE_SLURM").is_some() {
             return None;
         }
         let number = |name: &str| variable(name)?.parse::<u32>().ok().filter(|number| *number > 0);
-        let of_node = |name: &str| nth_count(&variable(name)?, number("SLURM_NODEID").unwrap_or(0));
+        let for_this_node = |name: &str| nth_count(&variable(name)?, number("SLURM_NODEID").unwrap_or(0));
         // A batch script has the whole node, whereas the tasks of `srun` share it.
-        let tasks = of_node("SLURM_STEP_TASKS_PER_NODE").unwrap_or(1).max(1);
-        let share = number("SLURM_CPUS_ON_NODE").or(of_node("SLURM_JOB_CPUS_PER_NODE")).map(|cores| cores / tasks);
+        let tasks = for_this_node("SLURM_STEP_TASKS_PER_NODE").unwrap_or(1).max(1);
+        let share =
+            number("SLURM_CPUS_ON_NODE").or(for_this_node("SLURM_JOB_CPUS_PER_NODE")).map(|cores| cores / tasks);
         let per_task = number("SLURM_CPUS_PER_TASK");
         let cores = if tasks > 1 { per_task.or(share) } else { share.or(per_task) }.unwrap_or(1).max(1);
 
-        let listed = |name: &str| variable(name).map(|list| crate::allotment::devices_in(&list));
+        let listed = |name: &str| variable(name).map(|list| crate::resources::parse_devices(&list));
         let given = listed("SLURM_STEP_GPUS").or(listed("SLURM_JOB_GPUS")).unwrap_or_default();
         let on_node = number("SLURM_GPUS_ON_NODE").map_or(given.len(), |count| count as usize);
         let mut gpus = listed(DEVICES).unwrap_or(given);
-        // The variable may have come along from the login node.
+        // The device list may have been inherited from the login node.
         gpus.truncate(on_node);
         if gpus.len() == on_node && variable("SLURM_GPUS_PER_TASK").is_none() && tasks > 1 {
             let rank = number("SLURM_LOCALID").unwrap_or(0);
@@ -85,44 +87,49 @@ impl Allocation {
             .unwrap_or_else(|| bytes("SLURM_MEM_PER_NODE").unwrap_or_else(all_memory) / u64::from(tasks));
         // The last task of an array has the id of the whole array.
         let task = variable("SLURM_ARRAY_JOB_ID").zip(variable("SLURM_ARRAY_TASK_ID"));
-        Some(Allocation { job: task.map_or(id, |(array, task)| format!("{array}_{task}")), cores, memory, gpus })
+        Some(SlurmAllocation { job: task.map_or(id, |(array, task)| format!("{array}_{task}")), cores, memory, gpus })
     }
 
-    /// When it ends. `None` if it has no time limit. This may ask Slurm, and take 20 seconds.
+    /// The time at which the allocation ends, or `None` if it has no limit. This may query Slurm and take 20 seconds.
     ///
     /// # Errors
-    /// A sentence, if Slurm does not tell it.
-    pub fn end(&self) -> Result<Option<SystemTime>, String> {
+    /// A message, if Slurm does not report the time.
+    pub fn end_time(&self) -> Result<Option<SystemTime>, String> {
         if let Some(seconds) = env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse::<u32>().ok()) {
             let end = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into());
-            // Without a limit, Slurm names a time a year ahead. One in the past has been extended.
+            // Without a time limit, Slurm reports an end time a year ahead. An end time in the past means that the
+            // limit was extended.
             if let Ok(left) = end.duration_since(SystemTime::now()) {
                 return Ok((left < mutirao_wire::MAX_JOB_TIME / 2).then_some(end));
             }
         }
-        let requested = env::var(Allocation::REQUESTED_END).ok().and_then(|text| text.parse::<u32>().ok());
-        self.ask_for_end().or_else(|_| match requested {
+        let requested = env::var(SlurmAllocation::REQUESTED_END).ok().and_then(|text| text.parse::<u32>().ok());
+        self.query_end_time().or_else(|_| match requested {
             Some(seconds) => Ok(Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))),
-            None => self.ask_for_end(),
+            None => self.query_end_time(),
         })
     }
 
-    fn ask_for_end(&self) -> Result<Option<SystemTime>, String> {
-        let asked = SystemTime::now();
-        let answer = ask("squeue", &["-h", "-j", &self.job, "-o", "%L"]).map_err(|error| format!("squeue: {error}"))?;
+    fn query_end_time(&self) -> Result<Option<SystemTime>, String> {
+        let queried_at = SystemTime::now();
+        let answer = run_slurm_command("squeue", &["-h", "-j", &self.job, "-o", "%L"])
+            .map_err(|error| format!("squeue: {error}"))?;
         match answer.lines().next().unwrap_or_default().trim() {
             "UNLIMITED" | "NOT_SET" => Ok(None),
-            text => parse_time(text).map(|left| Some(asked + left)).ok_or_else(|| format!("squeue answers `{text}`")),
+            text => {
+                parse_time(text).map(|left| Some(queried_at + left)).ok_or_else(|| format!("squeue answers `{text}`"))
+            }
         }
     }
 
-    /// Keeps the jobs within its memory, if Slurm would otherwise cancel all of them. Fails if no thread can start.
+    /// Keeps the jobs within the allocation's memory, if Slurm would otherwise cancel all of them. Fails if the thread
+    /// cannot start.
     #[cfg(unix)]
-    pub fn guard_memory(&self) -> std::io::Result<()> {
+    pub fn enforce_memory_limit(&self) -> std::io::Result<()> {
         use mutirao_process::tree::budget::{Accounting, enforce};
 
         enforce(self.memory, || {
-            let config = configuration()?;
+            let config = slurm_config()?;
             let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
             if has("overmemorykill") && !has("usepss") && !has("noshared") {
                 return Some(Accounting::Resident);
@@ -132,16 +139,16 @@ impl Allocation {
         })
     }
 
-    /// False if the cluster cannot bind tasks to cores. `srun` then complains about any wish in that respect.
+    /// Whether the cluster can bind tasks to cores. If not, `srun` complains about any binding option.
     pub(crate) fn may_bind_tasks(&self) -> bool {
-        let plugins = configuration().and_then(|config| config.lines().find(|line| line.starts_with("taskplugin ")));
+        let plugins = slurm_config().and_then(|config| config.lines().find(|line| line.starts_with("taskplugin ")));
         plugins.is_none_or(|line| line.contains("affinity") || line.contains("cgroup"))
     }
 
-    /// Keeps a command from taking the whole allocation for its own.
+    /// Removes the Slurm variables that would make a command assume that it has the whole allocation.
     pub(crate) fn hide_from(&self, command: &mut Command) {
-        for name in variables_with(&OF_SLURM) {
-            if !is_listed(KEPT, name.trim_start_matches("SLURM_")) && !crate::locale::is_named(&name) {
+        for name in variables_with(&SLURM_PREFIXES) {
+            if !is_listed(KEPT_VARIABLES, name.trim_start_matches("SLURM_")) && !crate::locale::is_set_by_owner(&name) {
                 command.env_remove(name);
             }
         }
@@ -151,15 +158,15 @@ impl Allocation {
     }
 }
 
-/// The settings of the cluster in lower case. Slurm is asked once.
-fn configuration() -> Option<&'static str> {
+/// The cached output of `scontrol show config`, in lower case.
+fn slurm_config() -> Option<&'static str> {
     static TEXT: LazyLock<Option<String>> =
-        LazyLock::new(|| Some(ask("scontrol", &["show", "config"]).ok()?.to_lowercase()));
+        LazyLock::new(|| Some(run_slurm_command("scontrol", &["show", "config"]).ok()?.to_lowercase()));
     TEXT.as_deref()
 }
 
-/// Runs one of Slurm's commands, and returns all that it has printed.
-fn ask(program: &str, arguments: &[&str]) -> std::io::Result<String> {
+/// Runs a Slurm command and returns its stdout followed by its stderr.
+fn run_slurm_command(program: &str, arguments: &[&str]) -> std::io::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments);
     // The user's own filters could hide the job.
@@ -169,7 +176,7 @@ fn ask(program: &str, arguments: &[&str]) -> std::io::Result<String> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let began = Instant::now();
     while child.try_wait()?.is_none() {
-        if began.elapsed() > ANSWER_WITHIN {
+        if began.elapsed() > QUERY_TIMEOUT {
             child.kill().and_then(|()| child.wait())?;
             return Err(std::io::ErrorKind::TimedOut.into());
         }
@@ -184,7 +191,7 @@ fn variables_with(prefixes: &[&str]) -> impl Iterator<Item = String> {
     names.filter(move |name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
 }
 
-/// An entry of a list such as `4(x2),1`, counted from 0.
+/// The entry at a zero-based index in a run-length encoded list such as `4(x2),1`.
 fn nth_count(list: &str, index: u32) -> Option<u32> {
     let mut counts = list.split(',').flat_map(|entry| {
         let (count, times) = entry.trim_end_matches(')').split_once("(x").unwrap_or((entry, "1"));
@@ -193,7 +200,7 @@ fn nth_count(list: &str, index: u32) -> Option<u32> {
     counts.nth(index as usize)?.parse().ok()
 }
 
-/// Reads `[[DAYS-]HOURS:]MINUTES:SECONDS`.
+/// Parses `[[DAYS-]HOURS:]MINUTES:SECONDS`.
 fn parse_time(text: &str) -> Option<Duration> {
     let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
     parts.map(|(part, unit)| Some(Duration::from_secs(unit) * part.parse::<u32>().ok()?)).sum()
@@ -204,12 +211,12 @@ mod tests {
     use super::*;
 
     /// Returns the cores, the mebibytes and the GPUs on a machine with 6000 MiB.
-    fn found(variables: &str) -> Option<String> {
+    fn detected_resources(variables: &str) -> Option<String> {
         let variable = |name: &str| {
             let mut pairs = variables.split(' ').chain(["JOB_ID=7"]).filter_map(|pair| pair.split_once('='));
             pairs.find(|(short, _)| *short == name.trim_start_matches("SLURM_")).map(|(_, value)| value.to_owned())
         };
-        let Allocation { cores, memory, gpus, .. } = Allocation::read(&variable, || 6000 << 20)?;
+        let SlurmAllocation { cores, memory, gpus, .. } = SlurmAllocation::read(&variable, || 6000 << 20)?;
         Some(format!("{cores} {} [{}]", memory >> 20, gpus.join(",")))
     }
 
@@ -224,9 +231,9 @@ mod tests {
             ("CPUS_ON_NODE=2 STEP_TASKS_PER_NODE=2 LOCALID=1 STEP_GPUS=2,3", "1 3000 [3]"),
             ("CPUS_ON_NODE=2 STEP_TASKS_PER_NODE=2 LOCALID=1 GPUS_ON_NODE=2 CUDA_VISIBLE_DEVICES=0", "1 3000 [0]"),
         ] {
-            assert_eq!(found(variables).as_deref(), Some(share), "{variables}");
+            assert_eq!(detected_resources(variables).as_deref(), Some(share), "{variables}");
         }
-        assert_eq!(found("JOB_CPUS_PER_NODE=4"), None, "the shell of salloc is on the login node");
+        assert_eq!(detected_resources("JOB_CPUS_PER_NODE=4"), None, "the shell of salloc is on the login node");
     }
 
     #[test]

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use mutirao_wire::{Attempt, Json, Stream};
 use serde_json::Value;
 
-use super::running::{Running, Why};
+use super::active_run::{ActiveRun, RunStopReason};
 use super::{Failure, JobFiles, inner_call};
 
 /// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
 #[derive(Clone)]
-pub struct Context(pub(super) Arc<Running>);
+pub struct Context(pub(super) Arc<ActiveRun>);
 
 impl Context {
     /// Job id and attempt number; `None` for a call. An attempt never runs twice, but a job may have several attempts.
@@ -25,23 +25,24 @@ impl Context {
         self.0.files()
     }
 
-    /// How many slots of the worker the job has, and so how many cores it may keep busy. 1 for a call.
+    /// The number of worker slots granted to the job, and thus the number of cores that it may use. Always 1 for a
+    /// call.
     pub fn slots(&self) -> u32 {
-        self.0.allotment.as_ref().map_or(1, |allotment| allotment.needs.slots())
+        self.0.grant.as_ref().map_or(1, |grant| grant.needs.slots())
     }
 
-    /// The bytes of memory that the job has asked for. `None` if it has named no amount.
+    /// The memory that the job requested, in bytes. `None` if it did not specify an amount.
     pub fn memory_limit(&self) -> Option<u64> {
         self.0.memory_limit()
     }
 
-    /// Which ones the job has got of a counted name such as `gpu`, numbered from 0. Empty if it has got none.
+    /// The indices, from 0, of the job's units of a counted resource such as `gpu`. Empty if it was granted none.
     pub fn units(&self, name: &str) -> &[u32] {
-        let mut all = self.0.allotment.iter().flat_map(|allotment| &allotment.units);
+        let mut all = self.0.grant.iter().flat_map(|grant| &grant.units);
         all.find(|(it, _)| it.as_str() == name).map_or(&[], |(_, units)| units)
     }
 
-    /// Time after which nobody waits for the result.
+    /// The time at which the run times out.
     pub fn deadline(&self) -> Instant {
         self.0.deadline()
     }
@@ -51,18 +52,18 @@ impl Context {
         self.0.deadline().saturating_duration_since(Instant::now())
     }
 
-    /// Whether nobody waits for the result any more, because the run was stopped or its time is over.
+    /// Whether the result is no longer needed, because the run was stopped or has timed out.
     pub fn is_stopped(&self) -> bool {
-        self.0.why().is_some()
+        self.0.stop_reason().is_some()
     }
 
-    /// Waits for `time` and returns true. Returns false immediately when the run is stopped or its time is over.
+    /// Waits for `time` and returns true. Returns false as soon as the run is stopped or times out.
     pub fn wait(&self, time: Duration) -> bool {
         self.0.wait(time)
     }
 
-    /// Calls a method of any service of the cluster, such as `"text.reverse"`, and waits for its result. The call has
-    /// the time that this run has left, at most one hour, and is stopped with this run.
+    /// Calls a method of any service in the cluster, such as `"text.reverse"`, and waits for its result. The call
+    /// inherits this run's remaining time, up to one hour, and is stopped when this run is.
     ///
     /// # Errors
     /// The method has failed, nobody offers it, calls are nested more than 32 deep, or this run was stopped. The
@@ -75,12 +76,12 @@ impl Context {
         let answer = Arc::new(OnceLock::new());
         let filled = Arc::clone(&answer);
         let running = Arc::clone(&self.0);
-        inner_call::ask(&self.0, method, Json::of(&params), None, move |result| {
+        inner_call::start(&self.0, method, Json::of(&params), None, move |result| {
             let _ = filled.set(result);
             running.wake();
         })?;
         self.0.wait_until(|| answer.get().is_some());
-        let stopped = || Err(self.0.stopped(self.0.why().unwrap_or(Why::Stopped)));
+        let stopped = || Err(self.0.stop_failure(self.0.stop_reason().unwrap_or(RunStopReason::Stopped)));
         let result = answer.get().cloned().unwrap_or_else(stopped)?;
         serde_json::from_str(result.as_str())
             .map_err(|error| Failure::refused(format!("cannot parse the result of {method}: {error}")))

@@ -12,18 +12,18 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
-use super::cache::{Cache, CacheCounts, Redis, Ticket};
-use super::program::Programs;
-use super::running::{Running, Why};
-use super::runs::Runs;
-use super::shell::Shell;
-use super::{Context, ExecutorConfig, Failure, Report, Service, Workspace, within_limits};
+use super::active_run::{ActiveRun, RunStopReason};
+use super::cache::{CacheCounts, CacheTicket, Redis, ResultCache};
+use super::program::ProgramManager;
+use super::run_table::RunTable;
+use super::shell::ShellService;
+use super::{Context, ExecutorConfig, Failure, Report, Service, Workspace, enforce_result_limit};
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
     services: SortedMap<ServiceName, RustService>,
-    pub(super) runs: Arc<Runs>,
-    programs: Option<Programs>,
+    pub(super) runs: Arc<RunTable>,
+    programs: Option<ProgramManager>,
     watch: Option<JoinHandle<()>>,
 }
 
@@ -54,7 +54,7 @@ impl Executor {
         }
         let mut services = SortedMap::new();
         let lacks_shell = config.allow_exec && !config.services.iter().any(|it| it.is_shell());
-        let shell: Option<Box<dyn Service>> = if lacks_shell { Some(Box::<Shell>::default()) } else { None };
+        let shell: Option<Box<dyn Service>> = if lacks_shell { Some(Box::<ShellService>::default()) } else { None };
         let (fallbacks, others): (Vec<_>, Vec<_>) = config.services.into_iter().partition(|it| it.is_fallback());
         for service in fallbacks.into_iter().chain(others).chain(shell) {
             let offer = service.offer();
@@ -67,24 +67,25 @@ impl Executor {
         if services.len() > MAX_SERVICES {
             return invalid(format!("{} services; at most {MAX_SERVICES} are allowed", services.len()));
         }
-        let runs = Arc::new(Runs::new(report, config.threads, Arc::new(Cache::start(redis)?)));
-        let watch = runs.watch()?;
+        let runs = Arc::new(RunTable::new(report, config.threads, Arc::new(ResultCache::start(redis)?)));
+        let watch = runs.spawn_watcher()?;
         let own: Vec<_> = services.values().map(|it| (it.offer.clone(), it.service.is_fallback())).collect();
         let mut executor = Executor { services, runs: Arc::clone(&runs), programs: None, watch: Some(watch) };
         match config.directory {
             // An error drops the executor, which also ends the watch thread.
-            Some(path) => executor.programs = Some(Programs::start(path, config.rescan, own, runs)?),
+            Some(path) => executor.programs = Some(ProgramManager::start(path, config.rescan, own, runs)?),
             None => runs.report.offers(own.into_iter().map(|(offer, _)| offer).collect()),
         }
         Ok(executor)
     }
 
-    /// Replaces the Rust service of the same name, which it returns. Runs that have begun keep the former one.
+    /// Replaces the Rust service with the same name, and returns that name. Runs in progress keep using the old
+    /// service.
     pub(super) fn replace(&mut self, service: Box<dyn Service>) -> ServiceName {
         let offer = service.offer();
         self.services.insert(offer.name.clone(), RustService { offer: offer.clone(), service: Arc::from(service) });
         match &self.programs {
-            Some(programs) => programs.replace_own(&offer),
+            Some(programs) => programs.replace_rust_offer(&offer),
             None => self.runs.report.offers(self.services.values().map(|own| own.offer.clone()).collect()),
         }
         offer.name
@@ -96,22 +97,22 @@ impl Executor {
         self.run_with(run, None, false);
     }
 
-    /// Like [`Executor::run`], with a place for files. `is_inner`: another service has asked for the run.
+    /// Like [`Executor::run`], with a workspace for files. `is_inner` means that another service requested the run.
     pub(crate) fn run_with(&self, run: Run, workspace: Option<Arc<Workspace>>, is_inner: bool) {
         let id = run.run;
-        if let Some(outcome) = self.end_or_begin(run, workspace, is_inner) {
-            self.runs.tell(id, outcome);
+        if let Some(outcome) = self.finish_or_start(run, workspace, is_inner) {
+            self.runs.report_outcome(id, outcome);
         }
     }
 
-    /// Like [`Executor::run`], but an outcome that is known at once is returned instead of reported.
-    pub(crate) fn run_at_once(&self, run: Run) -> Option<Outcome> {
-        self.end_or_begin(run, None, false).map(|outcome| self.runs.counted(within_limits(outcome)))
+    /// Like [`Executor::run`], but an immediately available outcome is returned instead of reported.
+    pub(crate) fn run_inline(&self, run: Run) -> Option<Outcome> {
+        self.finish_or_start(run, None, false).map(|outcome| self.runs.count_outcome(enforce_result_limit(outcome)))
     }
 
-    /// Returns the outcome of a run that is refused, cheap or answered from memory. Begins any other run.
-    fn end_or_begin(&self, run: Run, workspace: Option<Arc<Workspace>>, is_inner: bool) -> Option<Outcome> {
-        self.runs.counts.begun.fetch_add(1, Ordering::Relaxed);
+    /// Returns the outcome of a run that is refused, cheap or cached in memory. Starts any other run in the background.
+    fn finish_or_start(&self, run: Run, workspace: Option<Arc<Workspace>>, is_inner: bool) -> Option<Outcome> {
+        self.runs.counts.started.fetch_add(1, Ordering::Relaxed);
         let id = run.run;
         let refuse = |failure: Failure| Some(failure.into());
         let is_call = run.attempt.is_none();
@@ -127,20 +128,20 @@ impl Executor {
                 Break(outcome) => return Some(outcome),
                 Continue(ticket) => ticket,
             };
-            let running = Arc::new(Running::new(run, workspace, None, &self.runs));
-            // With files, the parameters may be long.
+            let running = Arc::new(ActiveRun::new(run, workspace, None, &self.runs));
+            // A run with files never executes inline, because its parameters may be long.
             if running.workspace.is_none() && service.is_cheap(running.run.method.as_str()) {
                 if let Some(ticket) = ticket {
-                    running.missed_cache(ticket);
+                    running.on_cache_miss(ticket);
                 }
-                running.never_waits();
+                running.set_nonblocking();
                 let outcome = call(&**service, &running);
                 running.end();
                 running.fill_cache(&outcome);
                 return Some(outcome);
             }
             let service = Arc::clone(service);
-            self.begin(running, ticket, move |runs, running| hand_to_pool(runs, running, service));
+            self.begin(running, ticket, move |runs, running| submit_to_pool(runs, running, service));
             return None;
         }
         let Some(program) = program() else {
@@ -154,7 +155,7 @@ impl Executor {
             Break(outcome) => return Some(outcome),
             Continue(ticket) => ticket,
         };
-        let mut running = Running::new(run, workspace, program.timeout, &self.runs);
+        let mut running = ActiveRun::new(run, workspace, program.timeout, &self.runs);
         running.is_inner = is_inner;
         self.begin(Arc::new(running), ticket, move |runs, running| {
             if let Err(failure) = program.request(running) {
@@ -164,14 +165,15 @@ impl Executor {
         None
     }
 
-    /// Ends a run whose result is in memory. Any other continues, with a ticket if it has a cache time.
+    /// Checks the memory cache. Breaks with the outcome on a hit; otherwise continues, with a ticket if the method is
+    /// cacheable.
     fn try_memory(
         &self,
         run: &Run,
         time: Option<Duration>,
         version: &str,
-    ) -> ControlFlow<Outcome, Option<Box<Ticket>>> {
-        match time.map(|time| self.runs.counts.cache.in_memory(run, time, version)) {
+    ) -> ControlFlow<Outcome, Option<Box<CacheTicket>>> {
+        match time.map(|time| self.runs.counts.cache.get_from_memory(run, time, version)) {
             Some(Ok(result)) => Break(Outcome::Ok(result)),
             missed => Continue(missed.and_then(Result::err)),
         }
@@ -180,21 +182,21 @@ impl Executor {
     /// Adds a run to the table and executes it, unless Redis has its result.
     fn begin(
         &self,
-        running: Arc<Running>,
-        ticket: Option<Box<Ticket>>,
-        execute: impl FnOnce(&Arc<Runs>, Arc<Running>) + Send + 'static,
+        running: Arc<ActiveRun>,
+        ticket: Option<Box<CacheTicket>>,
+        execute: impl FnOnce(&Arc<RunTable>, Arc<ActiveRun>) + Send + 'static,
     ) {
         if !self.runs.add(Arc::clone(&running)) {
             return;
         }
         let Some(ticket) = ticket else { return execute(&self.runs, running) };
         let runs = Arc::clone(&self.runs);
-        self.runs.counts.cache.in_redis(ticket, move |found| match found {
+        self.runs.counts.cache.get_from_redis(ticket, move |found| match found {
             Ok(result) => runs.finish(running.run.run, Outcome::Ok(result)),
-            // It was stopped during the lookup. The table reports its end.
-            Err(_) if running.why().is_some() => {}
+            // The run was stopped during the lookup. The run table reports its outcome.
+            Err(_) if running.stop_reason().is_some() => {}
             Err(ticket) => {
-                running.missed_cache(ticket);
+                running.on_cache_miss(ticket);
                 execute(&runs, running);
             }
         });
@@ -205,19 +207,19 @@ impl Executor {
         self.runs.counts.cache.counts()
     }
 
-    /// Asks a run to stop, and forces it after two seconds, or after the time that its job has asked for. Its end is
-    /// still reported. Unknown and ended runs are ignored.
+    /// Asks a run to stop, and kills it after two seconds or the grace period that its job requested. Its outcome is
+    /// still reported. Unknown and finished runs are ignored.
     pub fn stop(&self, run: RunId) {
-        self.runs.stop(run, Why::Stopped, self.runs.time_to_stop(run));
+        self.runs.stop(run, RunStopReason::Stopped, self.runs.time_to_stop(run));
     }
 
     /// Acknowledges the output of a run up to this byte, so that the run may print more.
     pub fn taken(&self, run: RunId, through: u64) {
-        self.runs.taken(run, through);
+        self.runs.acknowledge(run, through);
     }
 
-    /// Ends everything: asks all runs to stop and forces them after `grace`. Returns when all runs and
-    /// processes have ended, at most about two seconds after `grace`.
+    /// Shuts down: asks all runs to stop, and kills them after `grace`. Returns when all runs and processes have ended,
+    /// at most about two seconds after `grace`.
     pub fn finish(mut self, grace: Duration) {
         self.shut_down(grace);
     }
@@ -226,13 +228,13 @@ impl Executor {
         let Some(watch) = self.watch.take() else { return };
         let until = Instant::now() + grace;
         if let Some(programs) = &mut self.programs {
-            programs.end(until);
+            programs.shut_down(until);
         }
-        self.runs.end(grace, until + Duration::from_secs(1));
+        self.runs.shut_down(grace, until + Duration::from_secs(1));
         if let Some(programs) = self.programs.take() {
             programs.join();
         }
-        // The watch thread only waits for its own alarms.
+        // This returns promptly, because the watch thread only waits on its own timers.
         let _ = watch.join();
     }
 }
@@ -243,17 +245,17 @@ impl Drop for Executor {
     }
 }
 
-fn hand_to_pool(runs: &Arc<Runs>, running: Arc<Running>, service: Arc<dyn Service>) {
+fn submit_to_pool(runs: &Arc<RunTable>, running: Arc<ActiveRun>, service: Arc<dyn Service>) {
     let shared = Arc::clone(runs);
     let id = running.run.run;
     let job = move || {
-        if !running.take() {
+        if !running.claim_thread() {
             return;
         }
         let outcome = call(&*service, &running);
-        shared.finish(id, running.judged(outcome));
-        if !running.leave() {
-            shared.pool.returned();
+        shared.finish(id, running.with_stop_reason(outcome));
+        if !running.release_thread() {
+            shared.pool.on_abandoned_finished();
         }
     };
     if let Err(reason) = runs.pool.run(Box::new(job)) {
@@ -267,7 +269,7 @@ fn no_method(offer: &ServiceOffer, method: &ServiceName) -> Failure {
 }
 
 /// Calls a service and converts a panic into a failure.
-fn call(service: &dyn Service, running: &Arc<Running>) -> Outcome {
+fn call(service: &dyn Service, running: &Arc<ActiveRun>) -> Outcome {
     let context = Context(Arc::clone(running));
     let called = catch_unwind(AssertUnwindSafe(|| {
         service.call_json(running.run.method.as_str(), &running.run.params, &context)
@@ -275,12 +277,12 @@ fn call(service: &dyn Service, running: &Arc<Running>) -> Outcome {
     match called {
         Ok(Ok(result)) => Outcome::Ok(result),
         Ok(Err(failure)) => failure.into(),
-        Err(panic) => Failure::broken(format!("{} panicked: {}", running.run.service, text_of(&*panic))).into(),
+        Err(panic) => Failure::broken(format!("{} panicked: {}", running.run.service, panic_message(&*panic))).into(),
     }
 }
 
 /// Message of a panic.
-fn text_of(panic: &(dyn any::Any + Send)) -> &str {
+fn panic_message(panic: &(dyn any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
 }

@@ -1,4 +1,5 @@
-//! The files of a run on the disk of its worker. The event loop fetches the inputs and delivers the outputs.
+//! A run's workspace: its input and output files on the worker's disk. The event loop downloads the inputs and uploads
+//! the outputs.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -17,77 +18,77 @@ use mutirao_wire::terminal::Variables;
 use super::STOP_GRACE;
 use super::checkpoint::Checkpoint;
 
-/// Where a service finds and leaves the files of a job. All paths are absolute.
+/// The locations of a job's input and output files. All paths are absolute.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JobFiles {
     /// Holds the inputs. Each file that the service creates or changes in it or below it is an output.
     pub dir: PathBuf,
-    /// The input named `stdin`, or else the only one. The file of the parameters does not count.
+    /// The input named `stdin`, or else the job's only input, not counting the parameters file.
     pub input: Option<PathBuf>,
     /// Where to write the output, if there is only one.
     pub output: PathBuf,
 }
 
 impl JobFiles {
-    /// The paths with the names under which programs and commands get them.
+    /// Each path with the name under which it is passed to programs and commands.
     pub(super) fn named(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         let input = self.input.as_deref().map(|path| ("INPUT", path));
         [("FILES", &*self.dir), ("OUTPUT", &*self.output)].into_iter().chain(input)
     }
 }
 
-/// A dataset that was sent with a job. Its worker has all its files.
-pub trait Dataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
-    /// Fails if one of its files has been changed.
+/// A job's dataset, all of whose files are already on this worker.
+pub trait LocalDataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
+    /// Fails if any of the dataset's files has been modified.
     fn check(&self) -> io::Result<()>;
-    /// Puts it into `dir` for the time of `work`. Fails without that work if it cannot, and afterwards if it was changed.
-    /// An error of the kind `InvalidInput` would come again in another attempt.
-    fn show_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()>;
+    /// Makes the dataset available in `dir` while `work` runs. Fails before `work` if that is impossible, and after it
+    /// if the dataset was modified. An `InvalidInput` error would recur on a retry.
+    fn with_linked_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()>;
 }
 
 /// The directory of one run. It is created when it is first needed.
 #[derive(Debug)]
 pub struct Workspace {
-    /// Holds [`JobFiles::dir`], and what is too long for the result.
+    /// Contains [`JobFiles::dir`], and the spill files for output that is too long for the result.
     #[doc(hidden)]
     pub root: PathBuf,
-    /// The size of the largest file that the master takes.
+    /// The maximum file size that the master accepts.
     pub(super) max_bytes: u64,
-    /// How much of the time limit the inputs have taken to arrive.
+    /// The part of the time limit that was spent downloading inputs.
     #[doc(hidden)]
-    pub time_spent: OnceLock<Duration>,
+    pub input_fetch_time: OnceLock<Duration>,
     files: OnceLock<JobFiles>,
-    /// They are in [`JobFiles::dir`] only while the command runs.
+    /// The job's datasets, which are in [`JobFiles::dir`] only while the command runs.
     #[doc(hidden)]
-    pub datasets: OnceLock<Vec<Arc<dyn Dataset>>>,
+    pub datasets: OnceLock<Vec<Arc<dyn LocalDataset>>>,
     has_spilled: AtomicBool,
     #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
-    /// If the run goes on from a checkpoint: what earlier attempts have written outside it.
+    /// For a run that resumes from a checkpoint, the output that earlier attempts wrote outside it.
     #[doc(hidden)]
-    pub unkept: OnceLock<Unkept>,
-    /// The `PARAMS` of the order, and their parsed form. That is empty for other services than `shell`.
+    pub unsaved_outputs: OnceLock<Unkept>,
+    /// The `PARAMS` of the assignment and their parsed form, which is empty for services other than `shell`.
     #[doc(hidden)]
     pub command: Option<(Json, Arc<CommandSpec>)>,
     /// Whether the job belongs to another master, which has borrowed the slot.
     #[doc(hidden)]
     pub is_guest: bool,
-    /// For a command with a setup.
+    /// Access to the worker's setups, if the command has a setup.
     #[doc(hidden)]
-    pub setups: Option<super::setup::Access>,
-    /// Asks whether a command may still begin.
-    pub(super) permit: OnceLock<Request<Result<(), crate::Failure>>>,
-    pub(super) variables: OnceLock<Request<io::Result<Variables>>>,
+    pub setups: Option<super::setup::SetupAccess>,
+    /// Asks the master whether the command may still start.
+    pub(super) start_check: OnceLock<MasterCallback<Result<(), crate::Failure>>>,
+    pub(super) variables: OnceLock<MasterCallback<io::Result<Variables>>>,
     /// The time between TERM and KILL, and the time from the request to stop until KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
 }
 
-/// A request to the master of a run.
-pub(super) struct Request<T>(pub(super) AssertUnwindSafe<Box<dyn Fn() -> T + Send + Sync>>);
+/// A callback that sends a request to the run's master.
+pub(super) struct MasterCallback<T>(pub(super) AssertUnwindSafe<Box<dyn Fn() -> T + Send + Sync>>);
 
-impl<T> std::fmt::Debug for Request<T> {
+impl<T> std::fmt::Debug for MasterCallback<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Request")
     }
@@ -99,28 +100,28 @@ impl Workspace {
         Workspace {
             root,
             max_bytes,
-            time_spent: OnceLock::new(),
+            input_fetch_time: OnceLock::new(),
             files: OnceLock::new(),
             datasets: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             checkpoint: None,
-            unkept: OnceLock::new(),
+            unsaved_outputs: OnceLock::new(),
             command: None,
             is_guest: false,
             setups: None,
-            permit: OnceLock::new(),
+            start_check: OnceLock::new(),
             variables: OnceLock::new(),
             grace: STOP_GRACE,
             time_to_stop: STOP_GRACE,
         }
     }
 
-    /// Gives a command the time after TERM that it has `asked` for, within the `limit` of this worker for a whole stop.
-    /// `checkpoint` has paths in [`JobFiles::dir`].
+    /// Sets the grace period after TERM to `requested`, capped by the worker's `limit` for a whole stop. `checkpoint`
+    /// lists paths in [`JobFiles::dir`].
     #[doc(hidden)]
-    pub fn set_stop(&mut self, asked: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
-        self.grace = asked.min(limit);
-        self.time_to_stop = time_to_stop(asked, checkpoint.is_some()).min(limit);
+    pub fn set_stop(&mut self, requested: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
+        self.grace = requested.min(limit);
+        self.time_to_stop = time_to_stop(requested, checkpoint.is_some()).min(limit);
         self.checkpoint = checkpoint.map(|paths| Arc::new(Checkpoint::new(self.dir(), paths)));
     }
 
@@ -131,23 +132,23 @@ impl Workspace {
 
     /// The conda environment of the command, if it has one.
     #[doc(hidden)]
-    pub fn environment(&self) -> Option<&super::setup::Environment> {
+    pub fn environment(&self) -> Option<&super::setup::JobCondaEnv> {
         self.setups.as_ref()?.environment.as_ref()
     }
 
-    /// Says how the command gets the variables of `--inherit-env`.
+    /// Sets the function that fetches the variables of `--inherit-env`.
     #[doc(hidden)]
-    pub fn fetch_variables_with(&self, fetch: impl Fn() -> io::Result<Variables> + Send + Sync + 'static) {
-        self.variables.get_or_init(|| Request(AssertUnwindSafe(Box::new(fetch))));
+    pub fn set_variables_source(&self, fetch: impl Fn() -> io::Result<Variables> + Send + Sync + 'static) {
+        self.variables.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(fetch))));
     }
 
-    /// Lets the command begin only if `ask` succeeds after its setup.
+    /// Sets a check that runs after the setup and must succeed for the command to start.
     #[doc(hidden)]
-    pub fn ask_before_command(&self, ask: impl Fn() -> Result<(), crate::Failure> + Send + Sync + 'static) {
-        self.permit.get_or_init(|| Request(AssertUnwindSafe(Box::new(ask))));
+    pub fn set_start_check(&self, check: impl Fn() -> Result<(), crate::Failure> + Send + Sync + 'static) {
+        self.start_check.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(check))));
     }
 
-    /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].
+    /// Records that the inputs have arrived. `input` is the name of [`JobFiles::input`].
     #[doc(hidden)]
     pub fn set_inputs(&self, input: Option<&Path>) {
         self.checkpoint.iter().for_each(|checkpoint| checkpoint.begin());
@@ -158,7 +159,7 @@ impl Workspace {
         self.files.get_or_init(|| JobFiles { input: input.map(|name| dir.join(name)), dir, output });
     }
 
-    /// `None` if the run only keeps long output.
+    /// The job's files. `None` if the workspace is used only to spill long output.
     #[doc(hidden)]
     pub fn files(&self) -> Option<&JobFiles> {
         self.files.get()
@@ -170,8 +171,8 @@ impl Workspace {
         self.files().is_some() || self.has_spilled.load(Ordering::SeqCst)
     }
 
-    /// Creates the file for something that is too long for the result, such as all that a command prints on a stream.
-    pub(super) fn create_beside(&self, name: &str) -> io::Result<File> {
+    /// Creates a file for data that is too long for the result, such as a command's full stdout.
+    pub(super) fn create_spill_file(&self, name: &str) -> io::Result<File> {
         self.has_spilled.store(true, Ordering::SeqCst);
         let mut builder = DirBuilder::new();
         #[cfg(unix)]

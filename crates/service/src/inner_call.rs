@@ -1,7 +1,7 @@
-//! Inner calls: a run asks its node to call another service.
+//! Inner calls, which a running service makes to another service through its node.
 //!
-//! Such a call never outlives its run: it has at most the time that the run has left, and is withdrawn when the run is
-//! stopped or ends.
+//! An inner call never outlives its run: its timeout is at most the run's remaining time, and it is cancelled when the
+//! run stops or finishes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,23 +10,23 @@ use std::time::{Duration, Instant};
 use mutirao_wire::{Call, Json, MAX_CALL, MAX_JSON_BYTES, MAX_QUOTE, ServiceName, quote};
 
 use super::Failure;
-use super::running::Running;
+use super::active_run::ActiveRun;
 
-/// How many inner calls of one node may wait for their answers. Each may hold a thread. A master stops reading from a
-/// worker that has twice as many requests open.
-const MAX_OPEN: usize = 512;
+/// The maximum number of inner calls in flight on one node. Each may block a thread. A master stops reading from a
+/// worker that has twice this many pending requests.
+const MAX_IN_FLIGHT: usize = 512;
 
-/// Stands between an error and the method that it comes from.
+/// The separator between an error message and the name of the method that failed.
 const IN_CALL: &str = "; in a call of ";
 
-/// Takes the result of an inner call. It returns quickly.
+/// Receives the result of an inner call. It must return quickly.
 #[doc(hidden)]
-pub type Answer = Box<dyn FnOnce(Result<Json, Failure>) + Send>;
+pub type CallCallback = Box<dyn FnOnce(Result<Json, Failure>) + Send>;
 
-/// Asks for a call of `name`, which is `SERVICE` or `SERVICE.METHOD`, for at most `timeout`. If this fails, nothing was
-/// called and `answer` is dropped.
-pub(super) fn ask(
-    running: &Running,
+/// Starts a call to `name` (`SERVICE` or `SERVICE.METHOD`), limited to `timeout`. On error, no call is made and
+/// `answer` is dropped.
+pub(super) fn start(
+    running: &ActiveRun,
     name: &str,
     params: Json,
     timeout: Option<Duration>,
@@ -45,20 +45,22 @@ pub(super) fn ask(
     let left = running.deadline().saturating_duration_since(Instant::now());
     let timeout = timeout.map_or(left, |timeout| timeout.min(left)).clamp(Duration::from_millis(1), MAX_CALL);
     let counts = Arc::clone(&running.counts);
-    let count = |open: usize| (open < MAX_OPEN).then_some(open + 1);
+    let count = |open: usize| (open < MAX_IN_FLIGHT).then_some(open + 1);
     if counts.open_calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
-        return Err(Failure::broken(format!("{name} was not called: {MAX_OPEN} calls of services wait here already")));
+        return Err(Failure::broken(format!(
+            "{name} was not called: {MAX_IN_FLIGHT} calls of services wait here already"
+        )));
     }
     let answer = move |result: Result<Json, Failure>| {
         counts.open_calls.fetch_sub(1, Ordering::Relaxed);
-        answer(result.map_err(|failure| located(failure, &name)));
+        answer(result.map_err(|failure| with_method_name(failure, &name)));
     };
     running.call(Call { service, method, params, timeout, hops: 0, ignored: None }, Box::new(answer));
     Ok(())
 }
 
-/// Names the method that has failed, unless the failure comes from a call further inside.
-fn located(mut failure: Failure, name: &str) -> Failure {
+/// Appends the method name to a failure, unless a more deeply nested call has already added its own.
+fn with_method_name(mut failure: Failure, name: &str) -> Failure {
     if !failure.detail.contains(IN_CALL) {
         failure.detail = format!("{}{IN_CALL}{name}", failure.detail);
     }

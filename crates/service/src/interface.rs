@@ -1,4 +1,5 @@
-//! The interface between the event loop and whatever executes services: the [`Executor`], or a program's own.
+//! The interface between the event loop and a service executor, which is either [`Executor`] or a custom
+//! implementation.
 
 use std::io;
 use std::sync::Arc;
@@ -14,50 +15,50 @@ pub trait ServicesAtRest: Send {
     /// Starts the executor.
     ///
     /// # Errors
-    /// The operating system refuses something that the executor needs. The node does not start then.
+    /// Fails if the OS denies a resource that the executor needs. The node then fails to start.
     fn start(self: Box<Self>, report: Arc<dyn Report>) -> io::Result<Box<dyn Services>>;
 }
 
 /// A running service executor.
 pub trait Services: Send {
-    /// Begins a run. Blocks only for cheap built-in methods. May report the end of the run before it returns.
+    /// Starts a run. Blocks only for cheap built-in methods. May report the run's outcome before returning.
     fn run(&self, run: Run);
-    /// Like [`Services::run`], for a job with files. Returns false, and begins nothing, if this executor knows no
-    /// files.
+    /// Like [`Services::run`], for a job with files. Returns false without starting the run if this executor does not
+    /// support files.
     fn run_in(&self, _run: Run, _workspace: Arc<Workspace>) -> bool {
         false
     }
 
-    /// Like [`Services::run`], for the call of another service, which may itself wait in the same program.
+    /// Like [`Services::run`], for a call made by another service. The caller may be blocked in the same program.
     #[doc(hidden)]
     fn run_inner(&self, run: Run) {
         self.run(run);
     }
 
-    /// Like [`Services::run`], but an outcome that is known at once may be returned instead of reported.
+    /// Like [`Services::run`], but an immediately available outcome may be returned instead of reported.
     #[doc(hidden)]
-    fn run_at_once(&self, run: Run) -> Option<Outcome> {
+    fn run_inline(&self, run: Run) -> Option<Outcome> {
         self.run(run);
         None
     }
 
-    /// Notes what a run has got of its worker, before that run begins. Never blocks.
+    /// Records the resources granted to a run, before it starts. Never blocks.
     #[doc(hidden)]
-    fn allot(&self, _run: RunId, _allotment: &Arc<Allotment>) {}
+    fn set_grant(&self, _run: RunId, _grant: &Arc<Allotment>) {}
 
-    /// Raises the time limit of a run that has begun, and its memory limit in bytes. Never blocks.
+    /// Raises the timeout and the memory limit (in bytes) of an active run. Never blocks.
     #[doc(hidden)]
-    fn raise(&self, _run: RunId, _timeout: Duration, _memory: Option<u64>) {}
+    fn raise_limits(&self, _run: RunId, _timeout: Duration, _memory: Option<u64>) {}
 
-    /// Lets another `shell` run the commands that begin from now on. Returns the runs of `shell.run` that have begun.
+    /// Replaces the `shell` service for future commands. Returns the `shell.run` runs already in progress.
     #[doc(hidden)]
     fn replace_shell(&mut self, _shell: Box<dyn Service>) -> Vec<RunId> {
         Vec::new()
     }
 
-    /// Stops a run: asks it to end, and kills it after two seconds. Its end is reported as usual. Never blocks.
+    /// Asks a run to stop, and kills it after two seconds. Its outcome is reported as usual. Never blocks.
     fn stop(&self, run: RunId);
-    /// Confirms the run's output up to this byte, so that it may print more. Never blocks.
+    /// Acknowledges the run's output up to this offset, so that it may print more. Never blocks.
     fn taken(&self, _run: RunId, _through: u64) {}
     /// The processes of a run, if it is a command that has started. Never blocks.
     #[doc(hidden)]
@@ -109,16 +110,16 @@ impl Services for Executor {
         self.run_with(run, None, true);
     }
 
-    fn run_at_once(&self, run: Run) -> Option<Outcome> {
-        Executor::run_at_once(self, run)
+    fn run_inline(&self, run: Run) -> Option<Outcome> {
+        Executor::run_inline(self, run)
     }
 
-    fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
-        self.runs.allot(run, allotment);
+    fn set_grant(&self, run: RunId, grant: &Arc<Allotment>) {
+        self.runs.set_grant(run, grant);
     }
 
-    fn raise(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
-        self.runs.raise(run, timeout, memory);
+    fn raise_limits(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
+        self.runs.raise_limits(run, timeout, memory);
     }
 
     fn replace_shell(&mut self, shell: Box<dyn Service>) -> Vec<RunId> {

@@ -1,4 +1,4 @@
-//! Services: execute work on this node.
+//! Executes jobs and calls on this node, using built-in services, external programs or shell commands.
 //!
 //! The core decides what to run ([`Run`]). An [`Executor`] runs it on its own threads and in child processes, and sends
 //! the outcome to a [`Report`]. There are three kinds of services:
@@ -20,8 +20,8 @@
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
 //! started with. [`mutirao_process::tree`] ends it with its descendants, also after a `kill -9` of the node.
 
+mod active_run;
 mod allocation;
-mod allotment;
 mod builtin;
 mod cache;
 pub mod checkpoint;
@@ -36,8 +36,8 @@ pub mod platform;
 mod pool;
 mod program;
 pub mod pythons;
-mod running;
-mod runs;
+mod resources;
+mod run_table;
 pub mod setup;
 mod shell;
 mod spill;
@@ -47,14 +47,14 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-pub use allocation::Allocation;
-pub use allotment::{check_devices, usable_memory, variables as allotment_variables};
+pub use active_run::READER_TIMEOUT;
+pub use allocation::SlurmAllocation;
 pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
-pub use files::{Dataset, JobFiles, Workspace};
-pub use inner_call::Answer;
+pub use files::{JobFiles, LocalDataset, Workspace};
+pub use inner_call::CallCallback;
 pub use interface::{Services, ServicesAtRest};
 pub use mutirao_process::tree::use_guards;
 #[cfg(doc)]
@@ -63,9 +63,9 @@ use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
 pub use program::{PYTHON_MODULE, manifest_help};
-pub use running::READER_GONE;
+pub use resources::{check_devices, usable_memory, variables as allotment_variables};
 use serde_json::Value;
-pub use shell::{CONDA_INSTALLER, confining_shell};
+pub use shell::{CONDA_INSTALLER, sandboxing_shell};
 
 /// A service written in Rust.
 pub trait Service: Send + Sync + 'static {
@@ -84,15 +84,15 @@ pub trait Service: Send + Sync + 'static {
         call_with_values(self, method, params, context)
     }
 
-    /// Whether a method never waits and takes at most some microseconds. It then runs on the calling thread, often the
-    /// node's event loop. This saves the two thread switches (about 10 us) of other methods.
+    /// Whether a method never blocks and takes at most a few microseconds. It then runs on the calling thread, often
+    /// the node's event loop, which saves the two thread switches (about 10 us) that other methods need.
     fn is_cheap(&self, _method: &str) -> bool {
         false
     }
 
-    /// How long the result of a call may be reused for calls with equal PARAMS, counted from the start of the call.
-    /// More than 24 h counts as 24 h. The default, `None`, turns caching off. Jobs and failures are never cached, and
-    /// cheap methods only in memory. Asked before each call, on the event loop.
+    /// How long a result may be reused for calls with equal PARAMS, measured from the start of the call and capped at
+    /// 24 h. The default, `None`, disables caching. Jobs and failures are never cached, and cheap methods are cached
+    /// only in memory. This is called on the event loop before each call.
     fn cache_time(&self, _method: &str) -> Option<Duration> {
         None
     }
@@ -103,15 +103,15 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// Whether this takes the place of the `shell` that [`ExecutorConfig::allow_exec`] adds.
+    /// Whether this service replaces the `shell` that [`ExecutorConfig::allow_exec`] adds.
     #[doc(hidden)]
     fn is_shell(&self) -> bool {
         false
     }
 
-    /// The names that a worker has because of this service.
+    /// The capability names that a worker advertises because it has this service.
     #[doc(hidden)]
-    fn abilities(&self) -> Vec<String> {
+    fn capabilities(&self) -> Vec<String> {
         Vec::new()
     }
 }
@@ -136,12 +136,12 @@ fn parse_params(params: &Json) -> Result<Value, Failure> {
     })
 }
 
-/// Why a run has no result.
+/// The error returned by a failed run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
-    /// One sentence for people.
+    /// A human-readable message of one sentence.
     pub detail: String,
-    /// Additional data for programs.
+    /// Additional machine-readable data.
     pub result: Option<Value>,
     /// Whether another attempt may succeed.
     pub retry: bool,
@@ -158,7 +158,7 @@ impl Failure {
         Failure { detail: detail.into(), result: None, retry: true }
     }
 
-    /// Adds data for programs.
+    /// Attaches machine-readable data.
     pub fn with(mut self, result: Value) -> Failure {
         self.result = Some(result);
         self
@@ -175,31 +175,31 @@ impl From<Failure> for Outcome {
 /// Receives events of an executor. Called on its threads, and for cheap methods on the thread that called
 /// [`Executor::run`]. It must therefore return quickly, and it must not call the executor.
 pub trait Report: Send + Sync + 'static {
-    /// A run has ended. Called exactly once for each run.
+    /// Called exactly once for each run, when it finishes.
     fn finished(&self, run: RunId, outcome: Outcome);
 
-    /// A run printed 1 to [`mutirao_wire::MAX_OUTPUT_BYTES`] bytes, if its output was requested. Never called after the
-    /// end of the run. `at`: position of `data` in the output. If the run is too far ahead, it pauses until
-    /// [`Executor::taken`] is called. `None`: the output is not acknowledged.
+    /// Delivers 1 to [`mutirao_wire::MAX_OUTPUT_BYTES`] bytes of a run's output, if that was requested. Never called
+    /// after the run has finished. `at` is the offset of `data` in the output, or `None` if the output needs no
+    /// acknowledgement. A run that gets too far ahead pauses until [`Executor::taken`] is called.
     fn printed(&self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>);
 
-    /// The command of a job has printed this so far. The master keeps it in case the job gets no other result.
+    /// Reports a job's output so far. The master keeps it in case the job gets no other result.
     #[doc(hidden)]
     fn progress(&self, _progress: Progress) {}
 
-    /// A run is about to fail for this cause, for which the published [`Outcome`] has no field.
+    /// Reports the cause of a run's imminent failure, for which the published [`Outcome`] has no field.
     #[doc(hidden)]
-    fn fails(&self, _run: RunId, _cause: Cause) {}
+    fn failure_cause(&self, _run: RunId, _cause: Cause) {}
 
-    /// A run calls another service. `answer` is to be called once, on any thread.
+    /// Makes a nested call to another service on behalf of a run. `answer` must be called once, from any thread.
     #[doc(hidden)]
-    fn call(&self, _run: RunId, _call: Call, answer: Answer) {
+    fn call(&self, _run: RunId, _call: Call, answer: CallCallback) {
         answer(Err(Failure::refused("this executor is not part of a node, so its services cannot call others")));
     }
 
-    /// Nobody waits for the calls of this run any more. They still get an answer.
+    /// Cancels a run's nested calls, because it no longer waits for them. Their callbacks are still invoked.
     #[doc(hidden)]
-    fn withdraw_calls(&self, _run: RunId) {}
+    fn cancel_calls(&self, _run: RunId) {}
 
     /// The services that can be run, ordered by name. Called before [`Executor::start`] returns, and after each change.
     fn offers(&self, offers: Vec<ServiceOffer>);
@@ -230,7 +230,7 @@ impl Default for ExecutorConfig {
     }
 }
 
-/// Time between the request to stop a run and its forced end. The core relies on this value.
+/// The grace period between asking a run to stop and killing it. The core relies on this value.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 /// Creates the command of a job or a program. It inherits the environment of the node, except for the secrets.
@@ -239,27 +239,27 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET").env_remove("MUTIRAO_SUPERVISED");
     command.env_remove(locale::NAMED_VARIABLES);
-    if let Some(allocation) = Allocation::current() {
+    if let Some(allocation) = SlurmAllocation::current() {
         allocation.hide_from(&mut command);
     }
     mutirao_process::arenas::restore_for(&mut command);
     command
 }
 
-/// A variable that the command has already is the user's.
+/// Sets a variable unless the user has already set it for this command.
 fn set_unless_given(command: &mut Command, name: &str, value: impl AsRef<OsStr>) {
     if command.get_envs().all(|(given, _)| given != name) {
         command.env(name, value);
     }
 }
 
-/// The absolute path of a directory in which commands work. On Windows links stay, because resolving them would turn a
-/// drive letter into a network path, in which `cmd.exe` cannot work.
+/// The absolute path of a working directory for commands. On Windows, links are not resolved, because that would turn a
+/// drive letter into a network path, which `cmd.exe` cannot use.
 fn real_dir(dir: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
     if cfg!(windows) { std::path::absolute(dir) } else { dir.canonicalize() }
 }
 
-/// Lets `PWD` name the directory of the command, as a shell does. `make` believes it without a check.
+/// Sets `PWD` to the command's directory, as a shell does. `make` trusts it without checking.
 fn set_pwd(command: &mut Command) {
     let dir = match command.get_current_dir() {
         Some(dir) if dir.is_absolute() && !dir.iter().any(|part| part == "..") => Ok(dir.components().collect()),
@@ -272,7 +272,7 @@ fn set_pwd(command: &mut Command) {
 }
 
 /// Applies the size limit for results on the wire.
-fn within_limits(outcome: Outcome) -> Outcome {
+fn enforce_result_limit(outcome: Outcome) -> Outcome {
     let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
     let outcome = match outcome {
         // Try to remove whitespace first.
@@ -301,14 +301,15 @@ mod tests {
     #[test]
     fn a_result_that_does_not_fit_a_line_is_a_failure_and_one_that_just_fits_is_not() {
         let of = |length| Outcome::Ok(Json::string(&"x".repeat(length - 2)));
-        assert_eq!(within_limits(of(MAX_JSON_BYTES)), of(MAX_JSON_BYTES));
-        let Outcome::Failed { detail, result: None, retry: false } = within_limits(of(MAX_JSON_BYTES + 1)) else {
+        assert_eq!(enforce_result_limit(of(MAX_JSON_BYTES)), of(MAX_JSON_BYTES));
+        let Outcome::Failed { detail, result: None, retry: false } = enforce_result_limit(of(MAX_JSON_BYTES + 1))
+        else {
             panic!("a result that is too long went through");
         };
         assert_eq!(detail, "the result has 61441 bytes; at most 61440 are allowed");
         let failure = Outcome::from(Failure::broken("x").with(json!("y".repeat(MAX_JSON_BYTES))));
-        assert_eq!(within_limits(failure), Failure::broken("x").into());
+        assert_eq!(enforce_result_limit(failure), Failure::broken("x").into());
         let failure = Outcome::from(Failure::refused("x").with(json!({"EXIT": 1})));
-        assert_eq!(within_limits(failure.clone()), failure);
+        assert_eq!(enforce_result_limit(failure.clone()), failure);
     }
 }

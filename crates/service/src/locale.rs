@@ -1,9 +1,10 @@
-//! Gives a job the time zone and the locale of its own master. They decide dates, sorting and the decimal mark.
+//! Runs a job with the time zone and locale of its own master, since these affect dates, sorting and the decimal
+//! separator.
 //!
-//! The master puts the variables from [`of_this_process`] into the `PARAMS` of a command: into `locale` for a neighbour,
-//! and into `default_locale` for the workers of its lab. `--env`, `--inherit-env` and, at home, `up --env` win.
-//! A worker that lacks such a zone or locale keeps its own and warns, because the C library would silently use UTC or
-//! ASCII. It still runs the command: most commands depend on neither.
+//! The master adds [`current_variables`] to a command's `PARAMS`: as `locale` for a neighbour, and as `default_locale`
+//! for its own lab's workers. `--env`, `--inherit-env` and, within the job's own lab, `up --env` take precedence. A
+//! worker without that zone or locale keeps its own and warns, because the C library would silently fall back to UTC or
+//! ASCII. It still runs the command, since most commands depend on neither.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,34 +22,34 @@ use crate::set_unless_given;
 const ZONE: &str = "TZ";
 const CATEGORIES: [&str; 6] = ["LANG", "LC_ALL", "LC_COLLATE", "LC_CTYPE", "LC_NUMERIC", "LC_TIME"];
 
-/// A supervisor tells its nodes in this variable which others the owner has set with `up --env`, separated by blanks.
+/// The variable in which the supervisor lists the variables set with `up --env`, separated by spaces.
 pub const NAMED_VARIABLES: &str = "MUTIRAO_NAMED_VARIABLES";
 
-/// Whether this node belongs to a lab. Whoever starts any other node chooses all its variables.
+/// Whether this node belongs to a lab. Outside a lab, all of a node's variables count as its user's choice.
 pub fn is_in_lab() -> bool {
     env::var_os(NAMED_VARIABLES).is_some()
 }
 
 /// Whether the owner of this worker has set a variable with `up --env`.
-pub(crate) fn is_named(name: &str) -> bool {
+pub(crate) fn is_set_by_owner(name: &str) -> bool {
     env::var(NAMED_VARIABLES).is_ok_and(|names| names.split(' ').any(|named| named == name))
 }
 
 /// The time zone of this process, as a value of `TZ` for another machine.
-pub fn own_zone() -> Option<&'static str> {
+pub fn local_zone() -> Option<&'static str> {
     static NAME: LazyLock<Option<String>> =
         LazyLock::new(|| zone_name(&env::var(ZONE).unwrap_or("/etc/localtime".into())));
     if cfg!(unix) { NAME.as_deref() } else { None }
 }
 
-/// Whether a master sends this variable.
-pub fn is_sent(name: &str) -> bool {
+/// Whether this is one of the time zone or locale variables that a master sends.
+pub fn is_locale_variable(name: &str) -> bool {
     name == ZONE || CATEGORIES.contains(&name)
 }
 
 /// The variables that give another machine the zone and the locale of this process. `None` except on Linux, because
 /// other systems name them differently.
-pub fn of_this_process() -> Option<Json> {
+pub fn current_variables() -> Option<Json> {
     if !cfg!(target_os = "linux") {
         return None;
     }
@@ -56,15 +57,16 @@ pub fn of_this_process() -> Option<Json> {
     if variables.get("LC_ALL").is_some_and(|value| !value.is_empty()) {
         variables.retain(|name, _| *name == "LC_ALL");
     }
-    // If one of these locales is not installed here, programs at home use the C locale, so guests must use it too.
+    // If one of these locales is not installed, local programs fall back to the C locale, so jobs that run elsewhere
+    // must too.
     if !variables.values().all(|value| has_locale(value)) {
         variables.clear();
     }
-    variables.extend(own_zone().map(|name| (ZONE, name.to_owned())));
+    variables.extend(local_zone().map(|name| (ZONE, name.to_owned())));
     Some(Json::of(&json!(variables)))
 }
 
-/// Turns a value of `TZ` into one that names no path. `None` for a file whose name does not tell its zone.
+/// Converts a `TZ` value to a portable form without a path. `None` if the zone cannot be derived from the file name.
 fn zone_name(value: &str) -> Option<String> {
     let value = value.trim_start_matches(':');
     if !value.starts_with('/') {
@@ -92,7 +94,7 @@ fn has_locale(name: &str) -> bool {
     matches!(&*name, "" | "C" | "POSIX" | "C.utf8") || INSTALLED.lines().any(|known| normalised(known) == name)
 }
 
-/// `pt_BR.UTF-8` and `pt_BR.utf8` are one locale.
+/// Normalises a locale name, so that `pt_BR.UTF-8` equals `pt_BR.utf8`.
 fn normalised(name: &str) -> String {
     match name.split_once('.') {
         Some((language, charset)) => format!("{language}.{}", charset.to_lowercase().replace('-', "")),
@@ -102,47 +104,47 @@ fn normalised(name: &str) -> String {
 
 /// The time zone and the locale that a command should have, and that this worker has not installed.
 #[derive(Default)]
-pub(crate) struct Missing {
+pub(crate) struct MissingLocale {
     pub(crate) zone: Option<String>,
     pub(crate) locale: Option<String>,
 }
 
-/// The variables that a command should get. `None` if it keeps those of this worker.
-fn wanted(spec: &CommandSpec, inherited: Option<&Variables>) -> Option<BTreeMap<String, String>> {
+/// The time zone and locale variables for a command. `None` if it should keep the worker's.
+fn wanted_variables(spec: &CommandSpec, inherited: Option<&Variables>) -> Option<BTreeMap<String, String>> {
     let mut wanted = match (inherited, &spec.locale) {
         (Some(Variables(all)), _) => {
-            let own = all.iter().filter(|(name, _)| is_sent(name));
+            let own = all.iter().filter(|(name, _)| is_locale_variable(name));
             own.map(|(name, value)| (name.clone(), value.to_string_lossy().into_owned())).collect()
         }
         (None, Some(locale)) => locale.clone(),
         (None, None) if is_in_lab() => spec.default_locale.clone()?,
         (None, None) => return None,
     };
-    let follows_owner = |name: &&str| inherited.is_none() && spec.locale.is_none() && is_named(name);
-    // `LC_ALL` would overrule a category that somebody has chosen.
+    let follows_owner = |name: &&str| inherited.is_none() && spec.locale.is_none() && is_set_by_owner(name);
+    // Turn `LC_ALL` into `LANG`, so that it does not override a category that was set explicitly.
     if CATEGORIES.iter().any(|name| spec.env.contains_key(*name) || follows_owner(name))
         && let Some(all) = wanted.remove("LC_ALL").filter(|all| !all.is_empty())
     {
         wanted.insert("LANG".to_owned(), all);
     }
-    let of_owner = CATEGORIES.into_iter().chain([ZONE]).filter(follows_owner);
-    wanted.extend(of_owner.map(|name| (name.to_owned(), env::var(name).unwrap_or_default())));
+    let set_by_owner = CATEGORIES.into_iter().chain([ZONE]).filter(follows_owner);
+    wanted.extend(set_by_owner.map(|name| (name.to_owned(), env::var(name).unwrap_or_default())));
     wanted.retain(|name, _| !spec.env.contains_key(name));
     Some(wanted)
 }
 
 /// Gives a command the time zone and the locale of its job. Variables that it has already take precedence.
-pub(crate) fn apply(command: &mut Command, spec: &CommandSpec, inherited: Option<&Variables>) -> Missing {
-    let mut missing = Missing::default();
-    let (Some(wanted), false) = (wanted(spec, inherited), cfg!(windows)) else { return missing };
-    // What the worker has itself is as good here as it would be in a terminal.
+pub(crate) fn apply(command: &mut Command, spec: &CommandSpec, inherited: Option<&Variables>) -> MissingLocale {
+    let mut missing = MissingLocale::default();
+    let (Some(wanted), false) = (wanted_variables(spec, inherited), cfg!(windows)) else { return missing };
+    // Accept the worker's own value without checking it: it works as well here as in a terminal.
     let is_own = |name: &str, value: &str| spec.locale.is_none() && env::var(name).is_ok_and(|own| own == value);
     match wanted.get(ZONE) {
         Some(zone) if has_zone(zone) || is_own(ZONE, zone) => set_unless_given(command, ZONE, zone),
         zone => missing.zone = zone.cloned(),
     }
-    let lacking = |name: &&str| wanted.get(*name).filter(|value| !is_own(name, value) && !has_locale(value));
-    if let Some(locale) = CATEGORIES.iter().find_map(lacking) {
+    let not_installed = |name: &&str| wanted.get(*name).filter(|value| !is_own(name, value) && !has_locale(value));
+    if let Some(locale) = CATEGORIES.iter().find_map(not_installed) {
         missing.locale = (!spec.env.contains_key("LC_ALL")).then(|| locale.clone());
         return missing;
     }
@@ -157,8 +159,8 @@ pub(crate) fn apply(command: &mut Command, spec: &CommandSpec, inherited: Option
     missing
 }
 
-impl Missing {
-    /// Lines for the standard error of a command. Usually there are none.
+impl MissingLocale {
+    /// The warnings to add to the command's standard error, usually none.
     pub(crate) fn warnings(&self) -> String {
         let line = |kind: &str, name: &str, effect: &str, remedy: &str| {
             let name = quote(name, MAX_QUOTE);

@@ -5,65 +5,64 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-/// Idle time after which a thread ends.
-const IDLE: Duration = Duration::from_secs(10);
+/// How long a thread may be idle before it exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many threads may be replaced because they are blocked by runs that were given up. Further blocked threads reduce
-/// the size of the pool. A service that never ends can thus use up the pool, but not the machine.
+/// The maximum number of threads stuck in abandoned runs that are replaced. Further stuck threads shrink the pool, so a
+/// service that never returns can exhaust the pool, but not the machine.
 const MAX_ABANDONED: usize = 64;
 
 /// Maximum number of waiting jobs. The core already limits what it starts; this limits the effect of an error in the
 /// core.
 const MAX_WAITING: usize = 100_000;
 
-type Job = Box<dyn FnOnce() + Send>;
+type PoolTask = Box<dyn FnOnce() + Send>;
 
-/// A thread pool.
 #[derive(Clone)]
-pub(super) struct Pool(Arc<Shared>);
+pub(super) struct ServicePool(Arc<SharedPool>);
 
-struct Shared {
-    state: Mutex<State>,
+struct SharedPool {
+    state: Mutex<ServicePoolState>,
     changed: Condvar,
     /// Maximum number of threads that work at a time.
-    most: usize,
+    max_threads: usize,
 }
 
 #[derive(Default)]
-struct State {
-    waiting: VecDeque<Job>,
+struct ServicePoolState {
+    waiting: VecDeque<PoolTask>,
     threads: usize,
     idle: usize,
     abandoned: usize,
-    /// How many threads wait for calls of other services. The number of such calls is limited.
+    /// The number of threads blocked in calls to other services. The number of such calls is bounded.
     blocked: usize,
     started: u64,
-    ended: bool,
+    is_shut_down: bool,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SharedPool {
+    fn state(&self) -> MutexGuard<'_, ServicePoolState> {
         self.state.lock().expect("no holder of this lock panics")
     }
 }
 
-impl State {
+impl ServicePoolState {
     /// Whether the number of threads is within the limit.
-    fn within(&self, most: usize) -> bool {
-        self.threads <= most + self.blocked + self.abandoned.min(MAX_ABANDONED)
+    fn is_within_limit(&self, max: usize) -> bool {
+        self.threads <= max + self.blocked + self.abandoned.min(MAX_ABANDONED)
     }
 }
 
-impl Pool {
-    /// Creates a pool with at most `most` working threads.
-    pub(super) fn new(most: usize) -> Pool {
-        Pool(Arc::new(Shared { state: Mutex::default(), changed: Condvar::new(), most }))
+impl ServicePool {
+    /// Creates a pool with at most `max` working threads.
+    pub(super) fn new(max: usize) -> ServicePool {
+        ServicePool(Arc::new(SharedPool { state: Mutex::default(), changed: Condvar::new(), max_threads: max }))
     }
 
     /// Runs `job` on a thread, immediately or later. It must not panic. An error explains why it will never run.
-    pub(super) fn run(&self, job: Job) -> Result<(), String> {
+    pub(super) fn run(&self, job: PoolTask) -> Result<(), String> {
         let mut state = self.0.state();
-        if state.ended {
+        if state.is_shut_down {
             return Err("this node stops".to_owned());
         }
         if state.waiting.len() >= MAX_WAITING {
@@ -76,13 +75,15 @@ impl Pool {
             return Ok(());
         }
         state.threads += 1;
-        if !state.within(self.0.most) {
+        if !state.is_within_limit(self.0.max_threads) {
             state.threads -= 1;
             return Ok(());
         }
         state.started += 1;
         let shared = Arc::clone(&self.0);
-        if let Err(error) = thread::Builder::new().name(format!("run-{}", state.started)).spawn(move || work(&shared)) {
+        if let Err(error) =
+            thread::Builder::new().name(format!("run-{}", state.started)).spawn(move || worker_loop(&shared))
+        {
             state.threads -= 1;
             if state.threads == 0 {
                 state.waiting.pop_back();
@@ -92,52 +93,51 @@ impl Pool {
         Ok(())
     }
 
-    /// Gives up a blocked thread, so that another one may replace it.
+    /// Abandons a stuck thread, so that another one can replace it.
     pub(super) fn abandon(&self) {
         self.0.state().abandoned += 1;
-        // Start the replacement for waiting jobs, since there may be no further call.
+        // Queue a no-op to start a replacement thread for the waiting jobs, since `run` may not be called again.
         let _ = self.run(Box::new(|| {}));
     }
 
-    /// Lets another thread work in place of this one while it is in `wait`.
+    /// Runs `wait` without counting this thread towards the pool's limit.
     pub(super) fn while_blocked(&self, wait: impl FnOnce()) {
         let mut state = self.0.state();
         state.blocked += 1;
         let has_waiting = !state.waiting.is_empty();
         drop(state);
         if has_waiting {
-            // This starts the replacement.
+            // Queue a no-op to start a replacement thread.
             let _ = self.run(Box::new(|| {}));
         }
         wait();
         self.0.state().blocked -= 1;
     }
 
-    /// A thread that was given up has finished its job.
-    pub(super) fn returned(&self) {
+    /// Records that an abandoned thread has finished its job.
+    pub(super) fn on_abandoned_finished(&self) {
         self.0.state().abandoned -= 1;
     }
 
     /// Ends idle threads immediately and the others after their current job. Waiting jobs are dropped.
-    pub(super) fn end(&self) {
+    pub(super) fn shut_down(&self) {
         let mut state = self.0.state();
-        state.ended = true;
+        state.is_shut_down = true;
         let dropped = std::mem::take(&mut state.waiting);
         drop(state);
         drop(dropped);
         self.0.changed.notify_all();
     }
 
-    /// Number of threads.
     #[cfg(test)]
     fn threads(&self) -> usize {
         self.0.state().threads
     }
 }
 
-fn work(shared: &Shared) {
+fn worker_loop(shared: &SharedPool) {
     let mut state = shared.state();
-    while !state.ended && state.within(shared.most) {
+    while !state.is_shut_down && state.is_within_limit(shared.max_threads) {
         if let Some(job) = state.waiting.pop_front() {
             drop(state);
             job();
@@ -145,7 +145,9 @@ fn work(shared: &Shared) {
             continue;
         }
         state.idle += 1;
-        let waited = shared.changed.wait_timeout_while(state, IDLE, |state| state.waiting.is_empty() && !state.ended);
+        let waited = shared
+            .changed
+            .wait_timeout_while(state, IDLE_TIMEOUT, |state| state.waiting.is_empty() && !state.is_shut_down);
         let (awake, timeout) = waited.expect("no holder of this lock panics");
         state = awake;
         state.idle -= 1;
@@ -170,17 +172,17 @@ mod tests {
     const LONG: Duration = Duration::from_secs(20);
 
     #[test]
-    fn no_more_than_the_limit_work_at_a_time_and_all_get_their_turn() {
-        let pool = Pool::new(3);
+    fn concurrency_is_limited_and_every_task_runs() {
+        let pool = ServicePool::new(3);
         let busy = Arc::new(AtomicUsize::new(0));
-        let most = Arc::new(AtomicUsize::new(0));
+        let peak = Arc::new(AtomicUsize::new(0));
         let (done, all) = channel();
         for _ in 0..200 {
             let busy = Arc::clone(&busy);
-            let most = Arc::clone(&most);
+            let peak = Arc::clone(&peak);
             let done = done.clone();
             let job = move || {
-                most.fetch_max(busy.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                peak.fetch_max(busy.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 thread::yield_now();
                 busy.fetch_sub(1, Ordering::SeqCst);
                 done.send(()).unwrap();
@@ -190,13 +192,13 @@ mod tests {
         for _ in 0..200 {
             all.recv_timeout(LONG).unwrap();
         }
-        assert!((1..=3).contains(&most.load(Ordering::SeqCst)));
+        assert!((1..=3).contains(&peak.load(Ordering::SeqCst)));
         assert!(pool.threads() <= 3);
     }
 
     #[test]
-    fn a_thread_that_is_given_up_is_replaced_until_it_is_back() {
-        let pool = Pool::new(1);
+    fn an_abandoned_thread_is_replaced_until_it_finishes() {
+        let pool = ServicePool::new(1);
         let (release, released) = channel::<()>();
         let (done, seen) = channel();
         let stuck_done = done.clone();
@@ -212,15 +214,15 @@ mod tests {
         assert_eq!(seen.recv_timeout(LONG).unwrap(), "next");
         release.send(()).unwrap();
         assert_eq!(seen.recv_timeout(LONG).unwrap(), "stuck");
-        pool.returned();
+        pool.on_abandoned_finished();
         pool.run(Box::new(move || done.send("last").unwrap())).unwrap();
         assert_eq!(seen.recv_timeout(LONG).unwrap(), "last");
     }
 
     #[test]
-    fn nothing_starts_after_the_end() {
-        let pool = Pool::new(1);
-        pool.end();
+    fn nothing_starts_after_shutdown() {
+        let pool = ServicePool::new(1);
+        pool.shut_down();
         assert_eq!(pool.run(Box::new(|| panic!("it ran"))), Err("this node stops".to_owned()));
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps what a command prints on one stream: its end in memory, and all of it in a file if the end is not enough.
+//! Captures one output stream of a command: its tail in memory, and all of it in a spill file if it is longer.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,24 +7,24 @@ use std::sync::Arc;
 use mutirao_wire::Stream;
 
 use super::Workspace;
-use super::output::Tail;
+use super::output::OutputTail;
 
-pub(super) struct Printed {
-    pub(super) tail: Tail,
+pub(super) struct CapturedStream {
+    pub(super) tail: OutputTail,
     kept: usize,
     bytes: u64,
     stream: Stream,
-    /// `None` if there is to be no file.
+    /// The workspace for the spill file, or `None` if no file is to be written.
     workspace: Option<Arc<Workspace>>,
     file: Option<File>,
-    /// Why the file is missing although it is needed.
-    pub(super) lost: Option<io::Error>,
+    /// The error that prevented the spill file from being written.
+    pub(super) spill_error: Option<io::Error>,
 }
 
-impl Printed {
+impl CapturedStream {
     /// Keeps the last `kept` bytes in memory.
-    pub(super) fn new(stream: Stream, kept: usize, workspace: Option<Arc<Workspace>>) -> Printed {
-        Printed { tail: Tail::new(kept), kept, bytes: 0, stream, workspace, file: None, lost: None }
+    pub(super) fn new(stream: Stream, kept: usize, workspace: Option<Arc<Workspace>>) -> CapturedStream {
+        CapturedStream { tail: OutputTail::new(kept), kept, bytes: 0, stream, workspace, file: None, spill_error: None }
     }
 
     /// How many bytes are kept in memory.
@@ -48,8 +48,8 @@ impl Printed {
             Err(error) => {
                 log::warn!("cannot keep the {} of a command: {error}", self.stream.as_str());
                 self.file = None;
-                self.lost = Some(error);
-                // A part must not pass for the whole.
+                self.spill_error = Some(error);
+                // Delete the partial file, so that it is not mistaken for the complete output.
                 let _ = fs::remove_file(workspace.root.join(self.stream.as_str()));
             }
         }
@@ -63,8 +63,8 @@ impl Printed {
         match &mut self.file {
             Some(file) => file.write_all(more),
             none => none
-                .insert(workspace.create_beside(self.stream.as_str())?)
-                .write_all(&[&self.tail.end(self.kept).0, more].concat()),
+                .insert(workspace.create_spill_file(self.stream.as_str())?)
+                .write_all(&[&self.tail.last_bytes(self.kept).0, more].concat()),
         }
     }
 }

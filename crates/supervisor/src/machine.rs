@@ -206,8 +206,9 @@ impl MachineConfig {
             text += &self.variable_edits.to_string();
         }
         if node == MemberRole::Master {
-            let is_forwarded =
-                |name: &String| mutirao_service::locale::is_sent(name) && self.named_variables.contains(name);
+            let is_forwarded = |name: &String| {
+                mutirao_service::locale::is_locale_variable(name) && self.named_variables.contains(name)
+            };
             let forwarded = self.environment.iter().filter(|(name, _)| is_forwarded(name));
             text.extend(forwarded.map(|(name, value)| format!(" {name}={value}")));
         }

@@ -8,13 +8,13 @@ use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_core::Ends;
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_service::Allocation;
+use mutirao_service::SlurmAllocation;
 use mutirao_wire::MAX_JOB_TIME;
 
 /// The end time of the Slurm allocation, which is queried only once.
 static ALLOCATION_END: LazyLock<Option<SystemTime>> = LazyLock::new(|| {
     let warn = |why: &String| log::warn!("the end of this allocation is not known ({why}); --end-after states it");
-    Allocation::current()?.end().inspect_err(warn).ok()?
+    SlurmAllocation::current()?.end_time().inspect_err(warn).ok()?
 });
 
 /// The lifetime limits of a worker with these options. `None` if it has none.
@@ -33,7 +33,7 @@ pub(super) fn from_options(
         after: checked("--end-after", after)?,
         max_stop_within: max_stop_within
             .map_or(mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN, |duration| duration.0),
-        is_in_allocation: Allocation::current().is_some(),
+        is_in_allocation: SlurmAllocation::current().is_some(),
     };
     Ok((lifetime.when_idle.or(lifetime.after).is_some() || lifetime.is_in_allocation).then_some(lifetime))
 }
@@ -58,7 +58,7 @@ pub(super) fn prepare(lifetime: Option<Ends>) {
 /// Enforces the allocation's memory limit, and notifies the worker of the SIGCONT that Slurm sends before SIGTERM.
 #[cfg(unix)]
 pub(super) fn watch_slurm(controls: NodeControls) -> io::Result<()> {
-    Allocation::current().map(Allocation::guard_memory).transpose()?;
+    SlurmAllocation::current().map(SlurmAllocation::enforce_memory_limit).transpose()?;
     let mut signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCONT])?;
     let watch = move || signals.forever().for_each(|_| controls.expect_signal());
     std::thread::Builder::new().name("allocation".into()).spawn(watch).map(drop)

@@ -292,7 +292,7 @@ fn slot_config(args: &RunArgs) -> SlotConfig {
         sets_keep: args.keep.is_some(),
         sets_cooldown: args.cooldown.is_some(),
         neighbours: Vec::new(),
-        locale: mutirao_service::locale::of_this_process(),
+        locale: mutirao_service::locale::current_variables(),
         has_common_locale: mutirao_service::locale::is_in_lab(),
     }
 }

@@ -10,7 +10,7 @@ use mutirao_cli_support::option_types::{
 };
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::confine::Confinement;
-use mutirao_service::{Allocation, Query, Service, SlowQuery, SumRange, check_devices, confining_shell};
+use mutirao_service::{Query, Service, SlowQuery, SlurmAllocation, SumRange, check_devices, sandboxing_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::{DISCOVERY_PORT, course};
@@ -268,7 +268,7 @@ impl WorkerArgs {
             })?;
         }
         let mut defaults = worker_defaults();
-        if let Some(allocation) = Allocation::current() {
+        if let Some(allocation) = SlurmAllocation::current() {
             defaults.slots = allocation.cores.min(mutirao_wire::MAX_SLOTS);
         }
         let worker = WorkerConfig {
@@ -334,7 +334,7 @@ impl WorkerArgs {
             default_limits: super::guest_limits::limits(&[], memory, slots)?,
         };
         if options.setup.services.allow_exec {
-            options.setup.services.services.push(confining_shell(sandbox_policy, &private).map_err(OptionError)?);
+            options.setup.services.services.push(sandboxing_shell(sandbox_policy, &private).map_err(OptionError)?);
         }
         if let Some(DurationArg(work)) = self.work {
             let services = &mut options.setup.services.services;
@@ -378,7 +378,7 @@ fn parse_resources(values: &[String]) -> Result<Stock, String> {
             _ => resources.named.add(text)?,
         }
     }
-    if let Some(Allocation { memory, gpus, .. }) = Allocation::current() {
+    if let Some(SlurmAllocation { memory, gpus, .. }) = SlurmAllocation::current() {
         if resources.memory == 0 {
             resources.memory = *memory;
         }

@@ -158,7 +158,7 @@ impl JobSettings {
     pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
         if self.inherit_env {
             let mut variables = exported();
-            variables.0.extend(mutirao_service::locale::own_zone().map(|zone| ("TZ".to_owned(), zone.into())));
+            variables.0.extend(mutirao_service::locale::local_zone().map(|zone| ("TZ".to_owned(), zone.into())));
             let inherited = InheritedEnv::new(variables, self.conda.is_some());
             self.inherited = Some(inherited.map_err(|error| format!("--inherit-env cannot store its key: {error}"))?);
         }

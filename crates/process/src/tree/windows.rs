@@ -78,7 +78,7 @@ pub struct Tree(SharedJob);
 
 impl Tree {
     /// Starts the program with the arguments, variables and directory of `command`.
-    pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
+    pub fn spawn(command: &Command, streams: Streams, options: Rules) -> io::Result<(Tree, Ending)> {
         let mut first = Command::new(program_of(command)?);
         for (name, value) in command.get_envs() {
             match value {
@@ -94,21 +94,21 @@ impl Tree {
         let job = Job::create_with_limit_info(ExtendedLimitInfo::new().limit_kill_on_job_close());
         let job = job.map_err(io::Error::other)?;
         // The process runs only when it is in the job, so that none of its children is outside.
-        let priority = if rules.yields { IDLE_PRIORITY_CLASS } else { 0 };
+        let priority = if options.yields { IDLE_PRIORITY_CLASS } else { 0 };
         first.creation_flags(
-            CREATE_SUSPENDED | priority | if rules.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 },
+            CREATE_SUSPENDED | priority | if options.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 },
         );
         let mut child = first.stdin(input).stdout(output).stderr(errors).spawn()?;
         if let Err(error) = job.assign_process(child.as_raw_handle() as isize) {
             child.kill()?;
             return Err(io::Error::other(error));
         }
-        let until = rules.lease.map_or(Time::FAR, |lease| lease.term_at);
+        let until = options.lease.map_or(Time::FAR, |lease| lease.term_at);
         let job = SharedJob(Arc::new(Mutex::new(State { job: Some(job), until })));
         if job.time_left().is_some() {
             resume_process(child.as_handle())?;
         }
-        if rules.lease.is_some() {
+        if options.lease.is_some() {
             let watched = job.clone();
             small_thread("lease", move || watched.watch_lease())?;
         }
@@ -223,7 +223,7 @@ impl Ending {
             // A write error only means that the command did not read all input.
             small_thread("command-in", move || drop(pipe.write_all(&bytes)))?;
         }
-        let (sender, pieces) = bounded(1);
+        let (sender, chunks) = bounded(1);
         for (stream, mut pipe) in [Stream::Out, Stream::Err].into_iter().zip(outputs) {
             let sender = sender.clone();
             small_thread("command-out", move || {
@@ -235,14 +235,14 @@ impl Ending {
         }
         drop(sender);
         while self.child.try_wait()?.is_none() {
-            match pieces.recv_timeout(LOOK_AGAIN) {
+            match chunks.recv_timeout(LOOK_AGAIN) {
                 Ok((stream, bytes)) => take(Some((stream, bytes.as_slice()))),
                 Err(RecvTimeoutError::Timeout) => take(None),
                 Err(RecvTimeoutError::Disconnected) => break,
             };
         }
         let end = self.wait();
-        while let Ok((stream, bytes)) = pieces.recv_timeout(Duration::from_secs(1)) {
+        while let Ok((stream, bytes)) = chunks.recv_timeout(Duration::from_secs(1)) {
             take(Some((stream, bytes.as_slice())));
         }
         end

@@ -175,7 +175,7 @@ impl Reactor {
                 }
                 CoreOutput::Process(process, command) => self.command_process(process, command),
                 CoreOutput::Raise(run, timeout, memory) => {
-                    self.work.services.iter().for_each(|services| services.raise(run, timeout, memory));
+                    self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
                 }
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
                 CoreOutput::LookUpInputs(jobs) => self.transfers().look_up_inputs(&jobs),

@@ -75,11 +75,11 @@ impl CacheReclaimer {
         // With no free space, the shortfall is unknown. The caller reports a disk that stays full.
         let free = shared.store.room();
         let _: io::Result<()> = shared.datasets.trim(if free == 0 { u64::MAX } else { bytes.saturating_sub(free) });
-        shared.setups.make_room(bytes);
+        shared.setups.free_space(bytes);
     }
 }
 
-impl mutirao_service::setup::Disk for CacheReclaimer {
+impl mutirao_service::setup::CacheDisk for CacheReclaimer {
     fn room(&self) -> u64 {
         self.0.upgrade().map_or(u64::MAX, |shared| shared.store.room())
     }

@@ -67,7 +67,7 @@ use mutirao_files::store::{Pin, Store};
 use mutirao_files::worker::Spares;
 use mutirao_files::{Object, Recent};
 use mutirao_os::wall_clock;
-use mutirao_service::setup::Setups;
+use mutirao_service::setup::SetupCache;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Config, LinkId, RunId};
@@ -133,7 +133,7 @@ struct SharedFiles {
     /// How many threads are copying delivered outputs into the store.
     caching: AtomicUsize,
     datasets: Datasets,
-    setups: Arc<Setups>,
+    setups: Arc<SetupCache>,
     /// Whether state is encrypted at rest. If so, a worker keeps no spare directories, because they are unencrypted.
     is_encrypted: bool,
 }
@@ -269,7 +269,7 @@ impl TransferState {
             };
             SharedFiles {
                 store,
-                setups: Arc::new(Setups::new(
+                setups: Arc::new(SetupCache::new(
                     setups,
                     storage.max_cache_bytes,
                     Box::new(caches::CacheReclaimer::new(shared)),

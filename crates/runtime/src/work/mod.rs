@@ -51,7 +51,7 @@ impl Execution {
     /// Tells the executor which resources the core has reserved for a run.
     pub(crate) fn grant_resources(&self, run: RunId, node: CoreView<'_>) {
         if let Some((services, grant)) = self.services.as_ref().zip(node.allotment(run)) {
-            services.allot(run, grant);
+            services.set_grant(run, grant);
         }
     }
 
@@ -61,7 +61,7 @@ impl Execution {
             Some(services) if run.attempt.is_none() && core.view().is_inner_call(run.run) => services.run_inner(run),
             // The end of a job may have to wait for its output and its files. A call has neither, so it may end
             // immediately.
-            Some(services) if run.attempt.is_none() => return services.run_at_once(run),
+            Some(services) if run.attempt.is_none() => return services.run_inline(run),
             Some(services) => services.run(run),
             None => {
                 let detail = "this node was started without services".to_owned();

@@ -1,7 +1,7 @@
 //! Connects the service executor to the event loop: forwards its reports and outgoing calls, and returns the responses.
 
 use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
-use mutirao_service::{Answer, Failure, Report};
+use mutirao_service::{CallCallback, Failure, Report};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Input, Outcome, RunId};
 use mutirao_wire::cause::Cause;
@@ -24,7 +24,7 @@ impl Report for MailboxSender {
         self.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress))));
     }
 
-    fn fails(&self, run: RunId, cause: Cause) {
+    fn failure_cause(&self, run: RunId, cause: Cause) {
         self.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::Fails(run, cause)));
     }
 
@@ -32,14 +32,14 @@ impl Report for MailboxSender {
         self.send(LoopMessage::Input(Input::Offers(offers)));
     }
 
-    fn call(&self, run: RunId, call: Call, answer: Answer) {
+    fn call(&self, run: RunId, call: Call, answer: CallCallback) {
         self.run_on_loop(move |reactor| {
             let call = reactor.work.open_calls.begin(run, call, answer);
             reactor.pass_core_input(call);
         });
     }
 
-    fn withdraw_calls(&self, run: RunId) {
+    fn cancel_calls(&self, run: RunId) {
         self.run_on_loop(move |reactor| {
             for cancellation in reactor.work.open_calls.cancellations(run) {
                 reactor.pass_input(cancellation);
@@ -51,7 +51,7 @@ impl Report for MailboxSender {
 /// Outgoing calls from services that the core has not answered yet. The executor limits their number.
 #[derive(Default)]
 pub(crate) struct OpenCalls {
-    open: SortedMap<RequestId, (RunId, Answer)>,
+    open: SortedMap<RequestId, (RunId, CallCallback)>,
     last_id: u64,
 }
 
@@ -68,7 +68,7 @@ impl OpenCalls {
     }
 
     /// Assigns an id to a call, and returns the input that submits it to the core.
-    fn begin(&mut self, run: RunId, call: Call, answer: Answer) -> CoreInput {
+    fn begin(&mut self, run: RunId, call: Call, answer: CallCallback) -> CoreInput {
         self.last_id += 1;
         let id = RequestId::new(self.last_id.to_string()).expect("a number is short");
         self.open.insert(id.clone(), (run, answer));

@@ -30,7 +30,7 @@ pub fn builtins() -> Vec<Box<dyn Service>> {
     ]
 }
 
-/// Creates an offer. The names are constants of this program.
+/// Builds a service offer from hard-coded names, which must be valid.
 pub(super) fn offer(name: &str, methods: &[&str], idempotent: &[&str]) -> ServiceOffer {
     let name_of = |name: &str| ServiceName::new(name).expect("a name of this program is a name");
     let names = |names: &[&str]| names.iter().map(|name| name_of(name)).collect();
@@ -38,11 +38,11 @@ pub(super) fn offer(name: &str, methods: &[&str], idempotent: &[&str]) -> Servic
 }
 
 /// Reads a whole number from PARAMS, which is either the number or an object with the field `field`.
-fn whole_number(params: &Value, field: &str, most: u64) -> Result<u64, Failure> {
+fn whole_number(params: &Value, field: &str, max: u64) -> Result<u64, Failure> {
     let value = if params.is_object() { &params[field] } else { params };
-    let number = value.as_u64().filter(|number| *number <= most);
+    let number = value.as_u64().filter(|number| *number <= max);
     number.ok_or_else(|| {
-        Failure::refused(format!("PARAMS `{field}` is {value}; expected a whole number from 0 to {most}"))
+        Failure::refused(format!("PARAMS `{field}` is {value}; expected a whole number from 0 to {max}"))
     })
 }
 

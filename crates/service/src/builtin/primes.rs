@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{offer, whole_number};
 use crate::{Context, Failure, Service};
 
-/// Largest `n`. It takes about ten seconds on one core, and the base primes need only some KiB.
+/// The largest accepted `n`. It takes about ten seconds on one core, and the base primes need only a few KiB.
 const MAX_N: u64 = 10_000_000_000;
 
 /// Number of odd numbers in one segment of the sieve, one byte each. A segment fits into the L1 cache, and stop
@@ -31,9 +31,9 @@ impl Service for Primes {
     }
 }
 
-/// Counts the primes below `n` with a segmented sieve of Eratosthenes over odd numbers. Returns `None` if `stops`
+/// Counts the primes below `n` with a segmented sieve of Eratosthenes over odd numbers. Returns `None` if `should_stop`
 /// returns true.
-fn count(n: u64, stops: impl Fn() -> bool) -> Option<u64> {
+fn count(n: u64, should_stop: impl Fn() -> bool) -> Option<u64> {
     if n <= 2 {
         return Some(0);
     }
@@ -44,7 +44,7 @@ fn count(n: u64, stops: impl Fn() -> bool) -> Option<u64> {
     let mut low = 3;
     let mut composite = vec![false; SEGMENT as usize];
     while low < n {
-        if stops() {
+        if should_stop() {
             return None;
         }
         // The segment contains the odd numbers low, low + 2, ... below high.
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_when_it_is_told_to() {
+    fn counting_stops_on_request() {
         assert_eq!(count(MAX_N, || true), None);
     }
 }

@@ -1,4 +1,4 @@
-//! `query`: simulates the work of the classroom's farms.
+//! The `query` service, which simulates the account lookups of the classroom exercise.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Service for Query {
     }
 }
 
-/// [`Query`] after this time, which stands for real work.
+/// [`Query`] with an added delay that simulates real work.
 pub struct SlowQuery(pub Duration);
 
 impl Service for SlowQuery {

@@ -1,4 +1,4 @@
-//! `sum_range`: the task of generation 2026/2 of the course.
+//! The `sum_range` service, which sums a range of integers. It is the sample task in generation 2026/2 of the course.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 
 use crate::{Context, Failure, Service};
 
-/// `sum_range.run {"start":1,"end":1000}` returns `{"sum":500500}` after this time, which stands for real work.
+/// `sum_range.run {"start":1,"end":1000}` returns `{"sum":500500}` after the given delay, which simulates real work.
 ///
-/// Teams write this service themselves, so a program or another Rust service of that name replaces it.
+/// Student teams implement this service themselves, so a program or another Rust service with the same name overrides
+/// it.
 pub struct SumRange(pub Duration);
 
 impl Service for SumRange {

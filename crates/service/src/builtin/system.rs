@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use sysinfo::MemoryRefreshKind;
 
 use super::offer;
-use crate::cache::Filter;
+use crate::cache::CacheFilter;
 use crate::{Context, Failure, Service, call_with_values};
 
 /// Maximum age of the memory measurement. Measuring takes about 30 us, and these methods run on the node's event loop.
-const FRESH: Duration = Duration::from_secs(1);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
 
 /// `system`: information about this node. All methods are idempotent, and all but `invalidate` are cheap.
 ///
@@ -28,10 +28,10 @@ const FRESH: Duration = Duration::from_secs(1);
 /// | `invalidate` | drops cached results, narrowed by PARAMS `service`, `method` and `params`: `REMOVED` from memory; `REDIS` `none`, `done` or `pending` |
 pub struct System {
     info: Value,
-    memory: Mutex<Memory>,
+    memory: Mutex<MemorySample>,
 }
 
-struct Memory {
+struct MemorySample {
     system: sysinfo::System,
     measured: Option<Instant>,
 }
@@ -49,13 +49,13 @@ impl System {
             "VERSION": env!("CARGO_PKG_VERSION"),
             "PID": std::process::id(),
         });
-        System { info, memory: Mutex::new(Memory { system, measured: None }) }
+        System { info, memory: Mutex::new(MemorySample { system, measured: None }) }
     }
 
     /// Total and used memory, in bytes.
     fn memory(&self) -> (u64, u64) {
         let mut memory = self.memory.lock().expect("no holder of this lock panics");
-        if memory.measured.is_none_or(|measured| measured.elapsed() > FRESH) {
+        if memory.measured.is_none_or(|measured| measured.elapsed() > MAX_SAMPLE_AGE) {
             memory.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
             memory.measured = Some(Instant::now());
         }
@@ -87,7 +87,7 @@ impl Service for System {
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
         let counts = &context.0.counts;
-        let uptime = u64::try_from(counts.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let uptime = u64::try_from(counts.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         match method {
             "echo" => Ok(params.clone()),
             "invalidate" => invalidate(&Json::of(params), context),
@@ -98,7 +98,7 @@ impl Service for System {
                 let cache = counts.cache.counts();
                 Ok(json!({
                     "UPTIME_MS": uptime,
-                    "RUNS": counts.begun.load(Ordering::Relaxed),
+                    "RUNS": counts.started.load(Ordering::Relaxed),
                     "RUNS_OK": counts.ok.load(Ordering::Relaxed),
                     "RUNS_FAILED": counts.failed.load(Ordering::Relaxed),
                     "RUNNING": counts.running(),
@@ -128,7 +128,7 @@ impl Service for System {
 }
 
 fn invalidate(params: &Json, context: &Context) -> Result<Value, Failure> {
-    let filter = Filter::read(params).map_err(|error| Failure::refused(error + "; nothing was invalidated"))?;
+    let filter = CacheFilter::read(params).map_err(|error| Failure::refused(error + "; nothing was invalidated"))?;
     let (removed, confirmed) = context.0.counts.cache.invalidate(&filter);
     let redis = confirmed.map_or("none", |confirmed| if confirmed() { "done" } else { "pending" });
     Ok(json!({ "REMOVED": removed, "REDIS": redis }))

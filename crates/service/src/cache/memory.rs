@@ -1,4 +1,4 @@
-//! The cache in memory. It has a limited size and evicts the least recently used entry.
+//! A size-limited in-memory cache with LRU eviction.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,33 +6,33 @@ use std::time::Instant;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Json;
 
-use super::{Filter, Key};
+use super::{CacheFilter, CacheKey};
 
-/// Limit for all entries together, in bytes.
+/// The maximum total size of all entries, in bytes.
 const MAX_BYTES: usize = 16 << 20;
 
 /// Estimated size of an entry without its result, in bytes.
 const OVERHEAD: usize = 512;
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    entries: SortedMap<Arc<Key>, Entry>,
-    /// The keys by [`Entry::used`].
-    by_use: SortedMap<u64, Arc<Key>>,
+pub(super) struct MemoryCache {
+    entries: SortedMap<Arc<CacheKey>, MemoryCacheEntry>,
+    /// The keys by [`MemoryCacheEntry::last_used`].
+    lru: SortedMap<u64, Arc<CacheKey>>,
     lookups: u64,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Entry {
-    /// The numbers of the first and the latest lookup.
+struct MemoryCacheEntry {
+    /// The sequence numbers of the entry's first lookup (`id`) and of its latest one.
     id: u64,
-    used: u64,
+    last_used: u64,
     /// The result and its expiry. `None` until a call has succeeded.
     result: Option<(Json, Instant)>,
 }
 
-impl Entry {
+impl MemoryCacheEntry {
     fn bytes(&self) -> usize {
         OVERHEAD + self.result.as_ref().map_or(0, |(result, _)| result.as_str().len())
     }
@@ -42,27 +42,27 @@ impl Entry {
     }
 }
 
-impl Memory {
-    /// The result for a key, or else the id of the entry in which to put it.
-    pub(super) fn get(&mut self, key: &Key, now: Instant) -> Result<Json, u64> {
+impl MemoryCache {
+    /// Returns the cached result or, on a miss, the id of the entry in which to store it.
+    pub(super) fn get(&mut self, key: &CacheKey, now: Instant) -> Result<Json, u64> {
         self.lookups += 1;
-        let used = self.lookups;
+        let last_used = self.lookups;
         if let Some(entry) = self.entries.get_mut(key) {
-            let key = self.by_use.remove(&entry.used).expect("each entry is in `by_use`");
-            entry.used = used;
-            self.by_use.insert(used, key);
+            let key = self.lru.remove(&entry.last_used).expect("each entry is in `by_use`");
+            entry.last_used = last_used;
+            self.lru.insert(last_used, key);
             return entry.valid_at(now).cloned().ok_or(entry.id);
         }
         let key = Arc::new(key.clone());
-        self.by_use.insert(used, Arc::clone(&key));
-        self.entries.insert(key, Entry { id: used, used, result: None });
+        self.lru.insert(last_used, Arc::clone(&key));
+        self.entries.insert(key, MemoryCacheEntry { id: last_used, last_used, result: None });
         self.bytes += OVERHEAD;
         self.evict();
-        Err(used)
+        Err(last_used)
     }
 
     /// Stores a result. Returns false if the entry with this id is gone, or has the result of a later call.
-    pub(super) fn put(&mut self, key: &Key, id: u64, result: &Json, expires: Instant) -> bool {
+    pub(super) fn put(&mut self, key: &CacheKey, id: u64, result: &Json, expires: Instant) -> bool {
         let entry = self.entries.get_mut(key).filter(|entry| entry.id == id && entry.valid_at(expires).is_none());
         let Some(entry) = entry else { return false };
         self.bytes -= entry.bytes();
@@ -73,12 +73,12 @@ impl Memory {
     }
 
     /// Removes entries. Returns how many of them had a valid result.
-    pub(super) fn remove(&mut self, filter: &Filter, now: Instant) -> usize {
+    pub(super) fn remove(&mut self, filter: &CacheFilter, now: Instant) -> usize {
         let mut results = 0;
         self.entries.retain(|key, entry| {
             let matches = filter.matches(key);
             if matches {
-                self.by_use.remove(&entry.used);
+                self.lru.remove(&entry.last_used);
                 self.bytes -= entry.bytes();
                 results += usize::from(entry.valid_at(now).is_some());
             }
@@ -89,7 +89,7 @@ impl Memory {
 
     fn evict(&mut self) {
         while self.bytes > MAX_BYTES
-            && let Some((_, key)) = self.by_use.pop_first()
+            && let Some((_, key)) = self.lru.pop_first()
         {
             self.bytes -= self.entries.remove(&key).map_or(0, |entry| entry.bytes());
         }
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn entries_expire_and_the_least_recently_used_are_evicted() {
-        let key = |n: u32| Key { path: ["s".into(), "m".into(), n.to_string()], version: String::new() };
-        let mut memory = Memory::default();
+        let key = |n: u32| CacheKey { path: ["s".into(), "m".into(), n.to_string()], version: String::new() };
+        let mut memory = MemoryCache::default();
         let result = Json::string(&"x".repeat(60_000));
         let now = Instant::now();
         let expires = now + Duration::from_secs(1);
@@ -116,7 +116,7 @@ mod tests {
             assert!(memory.get(&key(0), now).is_ok());
         }
         assert!(memory.get(&key(1), now).is_err() && memory.get(&key(0), expires).is_err());
-        assert_eq!(memory.remove(&Filter::default(), now), MAX_BYTES / (60_002 + OVERHEAD));
-        assert_eq!((memory.bytes, memory.by_use.len()), (0, 0));
+        assert_eq!(memory.remove(&CacheFilter::default(), now), MAX_BYTES / (60_002 + OVERHEAD));
+        assert_eq!((memory.bytes, memory.lru.len()), (0, 0));
     }
 }

@@ -1,12 +1,12 @@
-//! The cache for results of calls: in memory, and in Redis if the node has one.
+//! Caches call results in memory, and also in Redis if that is configured.
 //!
-//! A call that finds no result in memory gets a [`Ticket`], which it needs to store one. An invalidation removes the
-//! entry that the ticket refers to, so a call that was running during it stores nothing. The cache time counts from the
-//! start of the call that computed the result, on both levels.
+//! A call that misses the memory cache gets a [`CacheTicket`], which it needs to store its result. An invalidation
+//! removes the entry that the ticket refers to, so a call that was in flight at the time stores nothing. In both tiers,
+//! the TTL runs from the start of the call that computed the result.
 
 mod memory;
 mod redis;
-mod redis_link;
+mod redis_connection;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,20 +15,20 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use memory::Memory;
+use memory::MemoryCache;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Run;
 use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
 use ring::digest::{SHA256, digest};
 use serde_json::value::RawValue;
 
-use self::redis::{Lookup, RedisCache, Stamp};
-pub use self::redis_link::Redis;
+use self::redis::{GenerationSnapshot, RedisCache, RedisLookup};
+pub use self::redis_connection::Redis;
 
-/// Longest cache time.
+/// The maximum TTL of a cached result.
 pub(super) const MAX_CACHE_TIME: Duration = Duration::from_secs(24 * 3600);
 
-/// How many levels of parameters are normalised. Each level parses its text again, on the event loop.
+/// The depth to which parameters are normalised. Each level parses its text again, on the event loop.
 const NORMALISED_LEVELS: u8 = 8;
 
 /// Statistics of a cache since its start. Only calls of methods with a cache time count.
@@ -38,7 +38,7 @@ pub struct CacheCounts {
     pub memory_hits: u64,
     /// Calls that were answered from Redis.
     pub redis_hits: u64,
-    /// Calls that went to their service.
+    /// Calls that missed the cache and were executed.
     pub misses: u64,
     /// Failed requests to Redis, including attempts to connect.
     pub redis_errors: u64,
@@ -46,29 +46,29 @@ pub struct CacheCounts {
 
 /// Identifies a result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct CacheKey {
     /// The service, the method and the [`fingerprint`] of the parameters.
     path: [String; 3],
     /// Distinguishes different programs with the same name.
     version: String,
 }
 
-/// Selects entries by the parts of [`Key::path`]. `None` matches everything.
+/// Selects entries by the parts of [`CacheKey::path`]. `None` matches everything.
 #[derive(Debug, Default)]
-pub(super) struct Filter([Option<String>; 3]);
+pub(super) struct CacheFilter([Option<String>; 3]);
 
-impl Filter {
-    /// All entries of a service.
-    pub(super) fn service(name: &ServiceName) -> Filter {
-        Filter([Some(name.to_string()), None, None])
+impl CacheFilter {
+    /// A filter that matches all entries of a service.
+    pub(super) fn service(name: &ServiceName) -> CacheFilter {
+        CacheFilter([Some(name.to_string()), None, None])
     }
 
     /// Reads the PARAMS of `system.invalidate`. The error says what was expected.
-    pub(super) fn read(params: &Json) -> Result<Filter, String> {
+    pub(super) fn read(params: &Json) -> Result<CacheFilter, String> {
         let expected = "expected an object with any of `service`, `method` and `params`";
         let members: Option<SortedMap<String, Option<&RawValue>>> =
             serde_json::from_str(params.as_str()).map_err(|_| format!("PARAMS is not an object; {expected}"))?;
-        let mut filter = Filter::default();
+        let mut filter = CacheFilter::default();
         for (key, value) in members.unwrap_or_default() {
             let name = |value: &RawValue| {
                 let name =
@@ -85,90 +85,92 @@ impl Filter {
         Ok(filter)
     }
 
-    fn matches(&self, key: &Key) -> bool {
+    fn matches(&self, key: &CacheKey) -> bool {
         self.0.iter().zip(&key.path).all(|(wanted, part)| wanted.as_ref().is_none_or(|wanted| wanted == part))
     }
 }
 
 /// Allows one call to store its result.
-pub(super) struct Ticket {
-    key: Key,
-    /// The id of its entry in memory.
+pub(super) struct CacheTicket {
+    key: CacheKey,
+    /// The id of the call's entry in the memory cache.
     entry: u64,
     expires: Instant,
-    /// `None` if Redis did not answer before the call. The result then stays out of Redis.
-    stamp: Option<Stamp>,
+    /// The Redis generations from before the call. `None` if Redis did not answer, in which case the result is not
+    /// stored there.
+    snapshot: Option<GenerationSnapshot>,
 }
 
 /// The cache of an executor. Its methods do no I/O on the calling thread.
 #[derive(Debug, Default)]
-pub(super) struct Cache {
-    memory: Mutex<Memory>,
+pub(super) struct ResultCache {
+    memory: Mutex<MemoryCache>,
     redis: Option<RedisCache>,
     memory_hits: AtomicU64,
     redis_hits: AtomicU64,
     misses: AtomicU64,
 }
 
-impl Cache {
+impl ResultCache {
     /// Creates an empty cache. Fails only if the thread for Redis cannot be started.
-    pub(super) fn start(redis: Option<Redis>) -> io::Result<Cache> {
-        Ok(Cache { redis: redis.map(RedisCache::start).transpose()?, ..Cache::default() })
+    pub(super) fn start(redis: Option<Redis>) -> io::Result<ResultCache> {
+        Ok(ResultCache { redis: redis.map(RedisCache::start).transpose()?, ..ResultCache::default() })
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, MemoryCache> {
         self.memory.lock().expect("no holder of this lock panics")
     }
 
-    /// Looks for the result of a call in memory. `time` is the cache time of its method.
-    pub(super) fn in_memory(&self, run: &Run, time: Duration, version: &str) -> Result<Json, Box<Ticket>> {
+    /// Looks up a call's result in memory. `time` is the TTL of its method.
+    pub(super) fn get_from_memory(&self, run: &Run, time: Duration, version: &str) -> Result<Json, Box<CacheTicket>> {
         let path = [run.service.to_string(), run.method.to_string(), fingerprint(run.params.as_str())];
-        let key = Key { path, version: version.to_owned() };
+        let key = CacheKey { path, version: version.to_owned() };
         let now = Instant::now();
         let found = self.memory().get(&key, now);
         self.memory_hits.fetch_add(found.is_ok().into(), Ordering::Relaxed);
-        found.map_err(|entry| Box::new(Ticket { key, entry, expires: now + time.min(MAX_CACHE_TIME), stamp: None }))
+        found.map_err(|entry| {
+            Box::new(CacheTicket { key, entry, expires: now + time.min(MAX_CACHE_TIME), snapshot: None })
+        })
     }
 
-    /// Looks in Redis after a miss in memory. Calls `then` on the thread for Redis, or at once if Redis is not
-    /// available.
-    pub(super) fn in_redis(
-        self: &Arc<Cache>,
-        mut ticket: Box<Ticket>,
-        then: impl FnOnce(Result<Json, Box<Ticket>>) + Send + 'static,
+    /// Queries Redis after a miss in memory. Invokes `callback` on the Redis thread, or immediately if Redis is
+    /// unavailable.
+    pub(super) fn get_from_redis(
+        self: &Arc<ResultCache>,
+        mut ticket: Box<CacheTicket>,
+        callback: impl FnOnce(Result<Json, Box<CacheTicket>>) + Send + 'static,
     ) {
-        let Some(redis) = self.redis.as_ref().filter(|redis| redis.is_ready()) else { return then(Err(ticket)) };
+        let Some(redis) = self.redis.as_ref().filter(|redis| redis.is_ready()) else { return callback(Err(ticket)) };
         let cache = Arc::clone(self);
         redis.get(ticket.key.clone(), ticket.expires, move |found| match found {
-            Lookup::Hit(result, expires) => {
+            RedisLookup::Hit(result, expires) => {
                 cache.redis_hits.fetch_add(1, Ordering::Relaxed);
                 ticket.expires = ticket.expires.min(expires);
                 cache.store(&ticket, &result);
-                then(Ok(result));
+                callback(Ok(result));
             }
-            Lookup::Miss(stamp) => {
-                ticket.stamp = stamp;
-                then(Err(ticket));
+            RedisLookup::Miss(snapshot) => {
+                ticket.snapshot = snapshot;
+                callback(Err(ticket));
             }
         });
     }
 
-    /// Counts a call that goes to its service.
-    pub(super) fn missed(&self) {
+    pub(super) fn count_miss(&self) {
         self.misses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Stores a result, unless its entry was invalidated or evicted since the call began.
-    pub(super) fn store(&self, ticket: &Ticket, result: &Json) {
+    pub(super) fn store(&self, ticket: &CacheTicket, result: &Json) {
         let is_stored = self.memory().put(&ticket.key, ticket.entry, result, ticket.expires);
-        if let (true, Some(redis), Some(stamp)) = (is_stored, &self.redis, &ticket.stamp) {
-            redis.put(&ticket.key, stamp, result);
+        if let (true, Some(redis), Some(snapshot)) = (is_stored, &self.redis, &ticket.snapshot) {
+            redis.put(&ticket.key, snapshot, result);
         }
     }
 
-    /// Invalidates entries: no later call on this node sees them. Returns how many results were in memory and, if there
-    /// is a Redis, a function that waits up to a second and tells whether Redis has confirmed.
-    pub(super) fn invalidate(&self, filter: &Filter) -> (usize, Option<impl FnOnce() -> bool>) {
+    /// Invalidates entries, so that no later call on this node sees them. Returns the number of results removed from
+    /// memory and, if Redis is configured, a function that waits up to a second for Redis to confirm.
+    pub(super) fn invalidate(&self, filter: &CacheFilter) -> (usize, Option<impl FnOnce() -> bool>) {
         // Redis comes first, so that the lookup for every ticket that stays valid is queued behind the invalidation.
         let confirmed = self.redis.as_ref().map(|redis| redis.invalidate(filter));
         (self.memory().remove(filter, Instant::now()), confirmed)
@@ -189,7 +191,7 @@ fn fingerprint(json: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, normalised(json.trim(), NORMALISED_LEVELS).as_bytes()))
 }
 
-/// Numbers keep their text, because parsing would make long ones equal.
+/// Normalises JSON to a depth of `levels`. Numbers keep their text, because parsing would make long ones equal.
 fn normalised(json: &str, levels: u8) -> String {
     let inner = |value: &RawValue| normalised(value.get(), levels - 1);
     let text = match json.as_bytes().first() {

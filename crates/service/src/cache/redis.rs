@@ -1,4 +1,4 @@
-//! The cache in Redis, which nodes share. One thread owns the connection and makes all requests, in order.
+//! The Redis cache tier, which is shared between nodes. One thread owns the connection and makes all requests in order.
 //!
 //! An entry belongs to four scopes: everything, its service, its method and its parameters. Each scope has a random
 //! *generation* in Redis, and invalidating the scope deletes it. A result is stored with the generations from before
@@ -6,8 +6,9 @@
 //! undo an invalidation. The server's `run_id` is a fifth generation, because a server may restart from an old
 //! snapshot.
 //!
-//! A Redis Cluster reads keys together only if they are in one slot. There the entries are spread over [`PARTS`] by
-//! their parameters. Each part has its own slot and its own generations, and an invalidation goes to all parts.
+//! Redis Cluster can read several keys together only if they are in the same hash slot. Entries are therefore spread
+//! over [`SHARDS`] shards by their parameters. Each shard has its own slot and generations, and an invalidation goes to
+//! all shards.
 //!
 //! After a failure, calls bypass Redis until the thread has reconnected. If an invalidation may have been lost, the
 //! thread first invalidates everything.
@@ -21,50 +22,50 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use redis::{ConnectionAddr, RedisResult, cmd, from_redis_value, pipe};
 
-use super::redis_link::{Link, Redis, TIMEOUT, exchange};
-use super::{Filter, Key, MAX_CACHE_TIME};
+use super::redis_connection::{Redis, RedisConnection, TIMEOUT, exchange};
+use super::{CacheFilter, CacheKey, MAX_CACHE_TIME};
 
 /// The number of slots that the cache uses in a Redis Cluster. All nodes must agree on it.
-const PARTS: u8 = 16;
+const SHARDS: u8 = 16;
 
-/// The transaction of [`look_up`] as one command, which a cluster can redirect. It also names the server that has
-/// answered.
-const LOOK_UP: &str = "
+/// The transaction of [`look_up`] as a single script, which a cluster can redirect. It also returns the server's
+/// `run_id`.
+const LOOKUP_SCRIPT: &str = "
     for n = 1, 4 do redis.call('SET', KEYS[n], ARGV[1], 'NX', 'PX', ARGV[n + 1]) end
     return {redis.call('MGET', unpack(KEYS, 1, 4)), redis.call('GET', KEYS[5]), redis.call('PTTL', KEYS[5]),
         redis.call('TIME'), redis.call('INFO', 'server'):match('run_id:(%w+)')}";
 
 /// Time between attempts to connect, and between checks of the connection.
-const PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Calls bypass Redis while this many requests are queued.
 const MAX_QUEUED: usize = 256;
 
-/// What Redis said before a call began.
-pub(super) struct Stamp {
+/// The generations that Redis had before a call began, and the expiry time for its result.
+pub(super) struct GenerationSnapshot {
     generations: String,
-    /// When the result expires, in milliseconds since 1970 on the clock of Redis. A delayed write cannot extend it.
+    /// When the result expires, in Unix milliseconds on the Redis clock, so that a delayed write cannot extend it.
     expires: u64,
 }
 
-pub(super) enum Lookup {
+pub(super) enum RedisLookup {
     /// A result and its expiry.
     Hit(Json, Instant),
-    /// Has no stamp if Redis did not answer.
-    Miss(Option<Stamp>),
+    /// No valid result. The snapshot is `None` if Redis did not answer.
+    Miss(Option<GenerationSnapshot>),
 }
 
-type Request = Box<dyn FnOnce(&mut Session) + Send>;
+type RedisRequest = Box<dyn FnOnce(&mut RedisSession) + Send>;
 
-/// The handle of the thread. Dropping it ends the thread.
+/// A handle to the Redis thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct RedisCache {
-    requests: Sender<Request>,
-    health: Arc<Health>,
+    requests: Sender<RedisRequest>,
+    health: Arc<RedisHealth>,
 }
 
 #[derive(Debug, Default)]
-struct Health {
+struct RedisHealth {
     is_up: AtomicBool,
     errors: AtomicU64,
 }
@@ -77,7 +78,7 @@ impl RedisCache {
         let cache = RedisCache { requests, health: Arc::default() };
         let health = Arc::clone(&cache.health);
         let mut session =
-            Session { redis, health, connection: None, servers: Vec::new(), is_stale: false, warned: None };
+            RedisSession { redis, health, connection: None, servers: Vec::new(), is_stale: false, warned_at: None };
         thread::Builder::new().name("redis".into()).spawn(move || {
             session.check();
             // The previous process of this node may have accepted an invalidation during the same outage.
@@ -97,35 +98,35 @@ impl RedisCache {
         self.health.errors.load(Ordering::Relaxed)
     }
 
-    fn queue(&self, request: impl FnOnce(&mut Session) + Send + 'static) {
+    fn queue(&self, request: impl FnOnce(&mut RedisSession) + Send + 'static) {
         // The thread lives as long as this sender.
         let _ = self.requests.send(Box::new(request));
     }
 
-    /// Looks up a key. `expires`: when a new result would expire.
-    pub(super) fn get(&self, key: Key, expires: Instant, then: impl FnOnce(Lookup) + Send + 'static) {
+    /// Looks up a key. `expires` is when a newly computed result would expire.
+    pub(super) fn get(&self, key: CacheKey, expires: Instant, callback: impl FnOnce(RedisLookup) + Send + 'static) {
         let queued = Instant::now();
         self.queue(move |session| {
-            let ask = || session.ask(|link| look_up(link, &key, expires));
-            then((queued.elapsed() < TIMEOUT).then(ask).flatten().unwrap_or(Lookup::Miss(None)));
+            let ask = || session.request(|link| look_up(link, &key, expires));
+            callback((queued.elapsed() < TIMEOUT).then(ask).flatten().unwrap_or(RedisLookup::Miss(None)));
         });
     }
 
-    pub(super) fn put(&self, key: &Key, stamp: &Stamp, result: &Json) {
+    pub(super) fn put(&self, key: &CacheKey, snapshot: &GenerationSnapshot, result: &Json) {
         if self.is_ready() {
             let key = key.clone();
-            let value = format!("{}{result}", stamp.generations);
-            let expires = stamp.expires;
-            self.queue(move |session| _ = session.ask(|link| store(link, &key, &value, expires)));
+            let value = format!("{}{result}", snapshot.generations);
+            let expires = snapshot.expires;
+            self.queue(move |session| _ = session.request(|link| store(link, &key, &value, expires)));
         }
     }
 
     /// Invalidates the smallest scope that covers the filter. The returned function waits for the confirmation.
-    pub(super) fn invalidate(&self, filter: &Filter) -> impl FnOnce() -> bool + use<> {
+    pub(super) fn invalidate(&self, filter: &CacheFilter) -> impl FnOnce() -> bool + use<> {
         let scope: Vec<String> = filter.0.iter().map_while(Clone::clone).collect();
         let (confirm, confirmed) = bounded(1);
         self.queue(move |session| {
-            let is_done = session.ask(|link| invalidate(link, &scope)).is_some();
+            let is_done = session.request(|link| invalidate(link, &scope)).is_some();
             session.is_stale |= !is_done;
             let _ = confirm.send(is_done);
         });
@@ -133,22 +134,22 @@ impl RedisCache {
     }
 }
 
-/// The state of the thread.
-struct Session {
+/// The state of the Redis thread.
+struct RedisSession {
     redis: Redis,
-    health: Arc<Health>,
-    connection: Option<Link>,
-    /// The servers of a cluster, as of the last connection. They are asked if the one in the URL is down.
+    health: Arc<RedisHealth>,
+    connection: Option<RedisConnection>,
+    /// The cluster's servers as of the last connection. They are tried if the server in the URL is down.
     servers: Vec<ConnectionAddr>,
     /// Whether Redis may have missed an invalidation.
     is_stale: bool,
     /// When a failure was last logged.
-    warned: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
-impl Session {
-    fn serve(&mut self, queue: &Receiver<Request>) {
-        let mut due = Instant::now() + PAUSE;
+impl RedisSession {
+    fn serve(&mut self, queue: &Receiver<RedisRequest>) {
+        let mut due = Instant::now() + CHECK_INTERVAL;
         loop {
             let was_connected = self.connection.is_some();
             match queue.recv_deadline(due) {
@@ -158,7 +159,7 @@ impl Session {
             }
             // Requests during an outage do not postpone the next attempt.
             if was_connected || due <= Instant::now() {
-                due = Instant::now() + PAUSE;
+                due = Instant::now() + CHECK_INTERVAL;
             }
         }
     }
@@ -166,9 +167,9 @@ impl Session {
     /// Connects, or checks an idle connection.
     fn check(&mut self) {
         if self.connection.is_some() {
-            self.ask(Link::ping);
+            self.request(RedisConnection::ping);
         } else if let Err(error) = self.connect() {
-            self.failed(&error);
+            self.on_error(&error);
         }
     }
 
@@ -185,32 +186,32 @@ impl Session {
     }
 
     /// Makes a request. `None` if it fails, or if there is no connection.
-    fn ask<T>(&mut self, request: impl FnOnce(&mut Link) -> RedisResult<T>) -> Option<T> {
-        request(self.connection.as_mut()?).map_err(|error| self.failed(&error)).ok()
+    fn request<T>(&mut self, request: impl FnOnce(&mut RedisConnection) -> RedisResult<T>) -> Option<T> {
+        request(self.connection.as_mut()?).map_err(|error| self.on_error(&error)).ok()
     }
 
-    fn failed(&mut self, error: &redis::RedisError) {
+    fn on_error(&mut self, error: &redis::RedisError) {
         self.connection = None;
         self.health.is_up.store(false, Ordering::Relaxed);
         self.health.errors.fetch_add(1, Ordering::Relaxed);
-        if self.warned.is_none_or(|warned| warned.elapsed() > Duration::from_secs(60)) {
-            self.warned = Some(Instant::now());
+        if self.warned_at.is_none_or(|warned| warned.elapsed() > Duration::from_secs(60)) {
+            self.warned_at = Some(Instant::now());
             let cause = if error.is_timeout() { "no answer in time".to_owned() } else { error.to_string() };
             log::warn!("{:?}: {cause}; results are cached only in memory until it works again", self.redis);
         }
     }
 }
 
-/// The beginning of all keys in one part of a cluster. The braces select its slot.
-fn part_prefix(part: u8) -> String {
-    format!("mutirao:{{{part}}}")
+/// The key prefix of one shard in a cluster. The braces are a hash tag, which selects the slot.
+fn shard_prefix(shard: u8) -> String {
+    format!("mutirao:{{{shard}}}")
 }
 
-/// The beginning of the keys of an entry and of its generations.
-fn prefix_of(link: &Link, key: &Key) -> String {
+/// The key prefix for an entry and its generations.
+fn prefix_of(link: &RedisConnection, key: &CacheKey) -> String {
     match link {
-        Link::Single(..) => "mutirao".to_owned(),
-        Link::Cluster(_) => part_prefix(key.path[2].bytes().fold(0, u8::wrapping_add) % PARTS),
+        RedisConnection::Single(..) => "mutirao".to_owned(),
+        RedisConnection::Cluster(_) => shard_prefix(key.path[2].bytes().fold(0, u8::wrapping_add) % SHARDS),
     }
 }
 
@@ -218,14 +219,14 @@ fn generation_key(prefix: &str, scope: &[String]) -> String {
     format!("{prefix}:generation:{}", scope.join(":"))
 }
 
-fn result_key(prefix: &str, key: &Key) -> String {
+fn result_key(prefix: &str, key: &CacheKey) -> String {
     format!("{prefix}:result:{}:{}", key.path.join(":"), key.version)
 }
 
-fn invalidate(link: &mut Link, scope: &[String]) -> RedisResult<()> {
+fn invalidate(link: &mut RedisConnection, scope: &[String]) -> RedisResult<()> {
     let prefixes = match link {
-        Link::Single(..) => vec!["mutirao".to_owned()],
-        Link::Cluster(_) => (0..PARTS).map(part_prefix).collect(),
+        RedisConnection::Single(..) => vec!["mutirao".to_owned()],
+        RedisConnection::Cluster(_) => (0..SHARDS).map(shard_prefix).collect(),
     };
     let mut delete = pipe();
     for prefix in prefixes {
@@ -234,8 +235,8 @@ fn invalidate(link: &mut Link, scope: &[String]) -> RedisResult<()> {
     link.execute(&delete)
 }
 
-/// `expires`: milliseconds since 1970.
-fn store(link: &mut Link, key: &Key, value: &str, expires: u64) -> RedisResult<()> {
+/// Writes a result that expires at `expires`, in Unix milliseconds.
+fn store(link: &mut RedisConnection, key: &CacheKey, value: &str, expires: u64) -> RedisResult<()> {
     let prefix = prefix_of(link, key);
     let mut write = pipe();
     write.cmd("SET").arg(result_key(&prefix, key)).arg(value).arg("PXAT").arg(expires);
@@ -244,47 +245,51 @@ fn store(link: &mut Link, key: &Key, value: &str, expires: u64) -> RedisResult<(
 }
 
 /// Reads an entry and its generations in one transaction, which also creates the generations that are missing.
-fn look_up(link: &mut Link, key: &Key, expires: Instant) -> RedisResult<Lookup> {
-    let asked = Instant::now();
+fn look_up(link: &mut RedisConnection, key: &CacheKey, expires: Instant) -> RedisResult<RedisLookup> {
+    let started_at = Instant::now();
     let fresh = uuid::Uuid::new_v4().simple().to_string();
-    let life = expires.saturating_duration_since(asked).as_millis() as u64;
+    let ttl = expires.saturating_duration_since(started_at).as_millis() as u64;
     let prefix = prefix_of(link, key);
     let scopes = [0, 1, 2, 3].map(|parts| generation_key(&prefix, &key.path[..parts]));
     let entry = result_key(&prefix, key);
-    // A generation that expires only causes misses. The wide ones are few, so they may stay long.
+    // An expired generation only causes misses. There are few broad scopes, so theirs can have a long TTL.
     let long = 30 * MAX_CACHE_TIME.as_millis() as u64;
-    let lives = [long, long, long, life.max(1)];
-    type Replies = (Vec<Option<String>>, Vec<u8>, i64, (u32, u32), String);
-    let (generations, value, left, (seconds, micros), run_id): Replies = match link {
-        Link::Single(connection, run_id) => {
+    let ttls = [long, long, long, ttl.max(1)];
+    type LookupReplies = (Vec<Option<String>>, Vec<u8>, i64, (u32, u32), String);
+    let (generations, value, left, (seconds, micros), run_id): LookupReplies = match link {
+        RedisConnection::Single(connection, run_id) => {
             let mut read = pipe();
             read.cmd("MULTI");
-            for (scope, life) in scopes.iter().zip(lives) {
-                read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(life);
+            for (scope, ttl) in scopes.iter().zip(ttls) {
+                read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(ttl);
             }
             read.cmd("MGET").arg(&scopes[..]).cmd("GET").arg(&entry).cmd("PTTL").arg(&entry).cmd("TIME");
             let ((), (), (), (), generations, value, left, time) =
                 from_redis_value(exchange(connection, read.cmd("EXEC"))?)?;
             (generations, value, left, time, run_id.clone())
         }
-        Link::Cluster(cluster) => cmd("EVAL")
-            .arg(LOOK_UP)
+        RedisConnection::Cluster(cluster) => cmd("EVAL")
+            .arg(LOOKUP_SCRIPT)
             .arg(5)
             .arg(&scopes[..])
             .arg(&entry)
             .arg(&fresh)
-            .arg(&lives[..])
+            .arg(&ttls[..])
             .query(&mut **cluster)?,
     };
-    let Some(generations) = generations.into_iter().collect::<Option<String>>() else { return Ok(Lookup::Miss(None)) };
+    let Some(generations) = generations.into_iter().collect::<Option<String>>() else {
+        return Ok(RedisLookup::Miss(None));
+    };
     let generations = generations + &run_id;
     let text = str::from_utf8(&value).ok().and_then(|value| value.strip_prefix(&generations));
     Ok(match (text.filter(|text| text.len() <= MAX_JSON_BYTES).and_then(Json::new), u32::try_from(left)) {
         // Redis counts whole milliseconds, so the last one may be nearly over.
-        (Some(result), Ok(left @ 1..)) => Lookup::Hit(result, asked + Duration::from_millis(u64::from(left) - 1)),
+        (Some(result), Ok(left @ 1..)) => {
+            RedisLookup::Hit(result, started_at + Duration::from_millis(u64::from(left) - 1))
+        }
         _ => {
-            let expires = u64::from(seconds) * 1000 + u64::from(micros) / 1000 + life;
-            Lookup::Miss(Some(Stamp { generations, expires }))
+            let expires = u64::from(seconds) * 1000 + u64::from(micros) / 1000 + ttl;
+            RedisLookup::Miss(Some(GenerationSnapshot { generations, expires }))
         }
     })
 }

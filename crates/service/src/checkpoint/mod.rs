@@ -1,13 +1,13 @@
-//! Finds out when the checkpoint of a command is whole, and makes copies of it that can be sent at leisure.
+//! Detects when a command's checkpoint is complete, and makes copies of it that can be uploaded later.
 //!
-//! While the command runs, a checkpoint counts as whole if no process of it has a file open for writing, and nothing has
-//! changed for a moment. SIGTERM is sent at such a time. The processes are suspended for that last look, so none can
-//! begin to write in between. What they write afterwards counts if they end by themselves.
+//! While the command runs, a checkpoint counts as complete if none of its files is open for writing and nothing has
+//! changed for a short time. SIGTERM is sent at such a moment. The processes are suspended during the final check, so
+//! none can start writing in between. Anything they write afterwards counts only if they exit by themselves.
 //!
 //! Open files can be detected only on Linux and Windows. All functions block.
 
-mod losses;
 mod recent;
+mod validity;
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -22,49 +22,51 @@ use mutirao_process::tree::{End, Tree, small_thread};
 use mutirao_sorted::Order;
 use mutirao_wire::checkpoint::Unkept;
 
-pub use self::losses::Trust;
+pub use self::validity::CheckpointValidity;
 use super::shell::{is_terminated, signal_of};
 
-/// How long nothing must have changed. A program closes one file of a checkpoint before it opens the next.
-const QUIET: Duration = Duration::from_secs(1);
+/// How long a checkpoint must stay unchanged to count as complete, since a program closes one file before it opens the
+/// next.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
-/// The time between two looks during a stop. The clock of a disk moves on within it, and a signal arrives.
-const STEP: Duration = Duration::from_millis(20);
+/// The polling interval during a stop. It is long enough for file timestamps to advance and for a signal to arrive.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Within this time, the end of a command that has died is known.
-const END_SHOWS: Duration = Duration::from_millis(250);
+/// The time within which the death of a command is detected.
+const EXIT_DETECTION_TIME: Duration = Duration::from_millis(250);
 
-/// A checkpoint of up to this size is copied before SIGTERM, in case the command is killed while it writes the next.
-const MAX_RESERVE_BYTES: u64 = 64 << 20;
+/// A checkpoint up to this size is backed up before SIGTERM, in case the command is killed while writing the next one.
+const MAX_BACKUP_BYTES: u64 = 64 << 20;
 
 const TERM: i32 = 15;
 
-/// A file, directory or link, as far as it is known without reading it.
+/// The metadata of one file, directory or symlink in a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
-    /// Its path in the checkpoint, and where it really is.
+struct CheckpointEntry {
+    /// The entry's path within the checkpoint (`name`), and its location on disk (`path`).
     name: PathBuf,
     path: PathBuf,
     stamp: Stamp,
 }
 
-/// The checkpoint at one time. Each directory comes before its entries.
+/// A listing of the checkpoint at one point in time. Each directory precedes its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Version(Vec<Entry>);
+pub struct CheckpointSnapshot(Vec<CheckpointEntry>);
 
-impl Version {
+impl CheckpointSnapshot {
     fn is_quiet_for(&self, time: Duration) -> bool {
         self.0.iter().all(|entry| entry.stamp.last_change().elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time)
     }
 
-    /// Whether it has no file.
+    /// Whether the snapshot contains no regular file.
     pub fn is_empty(&self) -> bool {
         !self.0.iter().any(|entry| entry.stamp.kind.is_file())
     }
 
-    /// Puts it into the directory `to`. `may_link`: nothing writes its files any more.
+    /// Copies the checkpoint into the directory `to`. `may_link` allows hard links, for files that are no longer
+    /// written.
     pub fn copy(&self, to: &Path, may_link: bool) -> io::Result<()> {
-        for Entry { name, path, stamp } in &self.0 {
+        for CheckpointEntry { name, path, stamp } in &self.0 {
             let copy = to.join(name);
             copy.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
             if stamp.kind.is_dir() {
@@ -78,7 +80,7 @@ impl Version {
                 let mut original = open_without_links(path)?;
                 let mut copy = File::create_new(copy)?;
                 io::copy(&mut original, &mut copy)?;
-                // Some disks keep neither.
+                // Some file systems store neither times nor permissions.
                 let _: io::Result<()> =
                     copy.set_modified(stamp.modified).and(copy.set_permissions(original.metadata()?.permissions()));
             }
@@ -87,15 +89,15 @@ impl Version {
     }
 }
 
-/// Opens a path that had no links when it was listed. A confined command could since have put one there, to have the
-/// worker read what the command may not.
+/// Opens a path that contained no symlinks when it was listed. A sandboxed command could have inserted one since, to
+/// make the worker read a forbidden file.
 #[cfg(target_os = "linux")]
 fn open_without_links(path: &Path) -> io::Result<File> {
     use rustix::fs::{Mode, OFlags, open};
     let file = open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
     match fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))) {
         Ok(real) if real != path => Err(io::Error::other("it was replaced while it was copied")),
-        // Without `/proc`, no command is confined.
+        // A missing `/proc` is harmless, because no command can be sandboxed without it.
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(file.into()),
     }
@@ -111,136 +113,137 @@ fn open_without_links(path: &Path) -> io::Result<File> {
 pub struct Checkpoint {
     /// The directory of the job.
     dir: PathBuf,
-    /// Its paths in there. None is below another.
+    /// The checkpoint's paths, relative to `dir`. None is inside another.
     paths: Vec<PathBuf>,
-    /// Where the copy from before SIGTERM goes.
-    reserve: PathBuf,
-    state: Mutex<State>,
+    /// The directory for the backup copy made before SIGTERM.
+    backup_dir: PathBuf,
+    state: Mutex<CheckpointState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// The processes of the command, until they have ended.
+struct CheckpointState {
+    /// The command's process tree, while it is running.
     tree: Weak<Tree>,
-    cell: Option<Cell>,
+    sandbox: Option<Cell>,
     is_stopping: bool,
-    /// What the command has found.
-    first: Version,
-    /// The last version that was seen whole, and the last that was seen open for writing.
-    whole: Version,
-    open: Version,
-    has_reserve: bool,
-    /// The last version that was copied while the command ran, and whether that copy is in the place of the reserve.
-    recent: Version,
+    /// The checkpoint as it was when the command started.
+    initial: CheckpointSnapshot,
+    /// The last snapshot that was complete, and the last one that had a file open for writing.
+    last_complete: CheckpointSnapshot,
+    last_open: CheckpointSnapshot,
+    has_backup: bool,
+    /// The last snapshot copied while the command ran, and whether the backup directory holds that copy.
+    recent: CheckpointSnapshot,
     has_recent: bool,
-    /// Whether the programs of the command had handlers for SIGTERM at the last look.
+    /// Whether the command's processes had SIGTERM handlers at the last check.
     handles_term: bool,
     end: Option<End>,
-    /// Whether its confinement has denied the command something.
+    /// Whether the sandbox has denied the command access to something.
     is_denied: bool,
-    /// The paths at which nothing has been seen so far.
+    /// The checkpoint paths that have never been seen to exist.
     unseen: Vec<PathBuf>,
-    /// The outputs that the job names, and the files outside the checkpoint when the command began.
+    /// The job's declared outputs. The next field holds the files that existed outside the checkpoint when the command
+    /// started.
     outputs: Vec<PathBuf>,
-    others: HashMap<PathBuf, Entry>,
+    other_files: HashMap<PathBuf, CheckpointEntry>,
     /// The streams on which the command has printed.
     printed: Unkept,
 }
 
 impl Checkpoint {
     pub(super) fn new(dir: PathBuf, paths: Vec<PathBuf>) -> Checkpoint {
-        let state = Mutex::new(State { unseen: paths.clone(), ..State::default() });
-        Checkpoint { reserve: dir.with_file_name("checkpoint"), dir, paths, state }
+        let state = Mutex::new(CheckpointState { unseen: paths.clone(), ..CheckpointState::default() });
+        Checkpoint { backup_dir: dir.with_file_name("checkpoint"), dir, paths, state }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CheckpointState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is there now.
-    fn version(&self) -> io::Result<Version> {
-        self.note_seen();
-        version_in(&self.dir, &self.paths)
+    /// Lists the current contents of the checkpoint.
+    fn snapshot(&self) -> io::Result<CheckpointSnapshot> {
+        self.update_unseen();
+        snapshot_of(&self.dir, &self.paths)
     }
 
-    fn note_seen(&self) {
+    fn update_unseen(&self) {
         self.state().unseen.retain(|path| self.dir.join(path).symlink_metadata().is_err());
     }
 
-    /// Notes what the command will find, which need not be saved.
+    /// Records the initial contents of the checkpoint, which need not be saved again.
     pub(super) fn begin(&self) {
-        let first = self.version().unwrap_or_default();
+        let first = self.snapshot().unwrap_or_default();
         self.state().recent = first.clone();
-        self.state().first = first;
+        self.state().initial = first;
     }
 
-    pub(super) fn started(&self, tree: &Arc<Tree>, cell: Option<&Cell>) {
+    pub(super) fn on_started(&self, tree: &Arc<Tree>, sandbox: Option<&Cell>) {
         self.state().tree = Arc::downgrade(tree);
-        self.state().cell = cell.cloned();
+        self.state().sandbox = sandbox.cloned();
     }
 
     /// Whether the sandbox may have changed what a guest has computed so far. A rerun must not resume from that.
-    pub fn is_in_doubt(&self) -> bool {
+    pub fn has_violations(&self) -> bool {
         let state = self.state();
-        let doubts = |cell: &Cell| state.end.as_ref().map_or_else(|| cell.doubts(), |end| end.doubts.clone());
-        state.cell.as_ref().is_some_and(|cell| cell.reruns_in_doubt() && !doubts(cell).is_empty())
+        let violations = |sandbox: &Cell| state.end.as_ref().map_or_else(|| sandbox.doubts(), |end| end.doubts.clone());
+        state.sandbox.as_ref().is_some_and(|sandbox| sandbox.reruns_in_doubt() && !violations(sandbox).is_empty())
     }
 
-    pub(super) fn ended(&self, end: &End, is_denied: bool) {
-        self.note_seen();
+    pub(super) fn on_ended(&self, end: &End, is_denied: bool) {
+        self.update_unseen();
         let mut state = self.state();
         state.end = Some(end.clone());
         state.is_denied = is_denied;
     }
 
-    /// What is there now, if it is not open for writing and has not changed for the time `quiet`.
-    fn look(&self, tree: &Tree, quiet: Duration) -> Option<Version> {
-        let version = self.version().ok()?;
-        let is_quiet = version.is_quiet_for(quiet);
-        let mut tops = version.0.iter().filter(|entry| self.paths.contains(&entry.name));
-        if tops.any(|top| tree.members().into_iter().any(|id| writes_below(id, &top.path))) {
-            self.state().open = version;
+    /// The current snapshot, if no file is open for writing and nothing has changed for `quiet`.
+    fn stable_snapshot(&self, tree: &Tree, quiet: Duration) -> Option<CheckpointSnapshot> {
+        let snapshot = self.snapshot().ok()?;
+        let is_quiet = snapshot.is_quiet_for(quiet);
+        let mut tops = snapshot.0.iter().filter(|entry| self.paths.contains(&entry.name));
+        if tops.any(|top| tree.members().into_iter().any(|id| has_open_for_writing(id, &top.path))) {
+            self.state().last_open = snapshot;
             return None;
         }
         #[cfg(windows)]
-        if is_quiet && version.0.iter().any(|entry| entry.stamp.kind.is_file() && has_writer(&entry.path)) {
-            self.state().open = version;
+        if is_quiet && snapshot.0.iter().any(|entry| entry.stamp.kind.is_file() && has_writer(&entry.path)) {
+            self.state().last_open = snapshot;
             return None;
         }
-        is_quiet.then_some(version)
+        is_quiet.then_some(snapshot)
     }
 
-    /// If the checkpoint of the running command is whole, calls `take` with it, or with an empty one if the command has
-    /// written none. Returns the result if nothing has changed meanwhile.
+    /// If the running command's checkpoint is complete, calls `take` with it, or with an empty snapshot if the command
+    /// has written none. Returns the result if nothing changed in the meantime.
     ///
-    /// `overdue`: how long a copy has been wanted. The longer, the shorter a pause will do.
-    pub fn while_whole<T>(&self, overdue: Duration, take: impl FnOnce(&Version) -> T) -> Option<T> {
+    /// `overdue` is how long a copy has been due. The longer it is, the shorter the required quiet period.
+    pub fn while_complete<T>(&self, overdue: Duration, take: impl FnOnce(&CheckpointSnapshot) -> T) -> Option<T> {
         let tree = self.state().tree.upgrade()?;
         let handlers = Vec::from_iter(tree.members().into_iter().filter_map(handles_term));
         if !handlers.is_empty() {
             self.state().handles_term = !handlers.contains(&false);
         }
-        let version = self.look(&tree, QUIET.saturating_sub(overdue / 30).max(STEP))?;
-        let is_new = version != self.state().first;
+        let snapshot = self.stable_snapshot(&tree, QUIET_PERIOD.saturating_sub(overdue / 30).max(POLL_INTERVAL))?;
+        let is_new = snapshot != self.state().initial;
         let is_saved = !overdue.is_zero();
-        let nothing = Version::default();
-        let taken = take(if is_new { &version } else { &nothing });
-        self.version().ok().filter(|now| *now == version)?;
-        // The files of a process that has just been killed are closed too.
-        tree.wait(END_SHOWS);
+        let nothing = CheckpointSnapshot::default();
+        let taken = take(if is_new { &snapshot } else { &nothing });
+        self.snapshot().ok().filter(|now| *now == snapshot)?;
+        // The files may be closed only because the process was just killed, so wait to see whether it has exited.
+        tree.wait(EXIT_DETECTION_TIME);
         let mut state = self.state();
         if state.is_stopping || state.end.is_some() || tree.has_ended() {
             return None;
         }
-        // An older copy must not replace this version at the master.
-        state.has_recent &= !is_saved || version == state.recent;
-        state.whole = version;
+        // Invalidate an older local backup, so that it cannot replace this version on the master.
+        state.has_recent &= !is_saved || snapshot == state.recent;
+        state.last_complete = snapshot;
         Some(taken)
     }
 
-    /// Sends SIGTERM when nothing is being written, or when half of `limit` is over. SIGKILL follows after `grace`, and
-    /// within `limit`. It returns at once.
-    pub(super) fn begin_to_stop(self: Arc<Self>, tree: Arc<Tree>, grace: Duration, limit: Duration) {
+    /// Sends SIGTERM once nothing is being written, or after half of `limit`. SIGKILL follows after `grace`, and within
+    /// `limit`. Does not block.
+    pub(super) fn begin_stop(self: Arc<Self>, tree: Arc<Tree>, grace: Duration, limit: Duration) {
         let to_stop = Arc::clone(&tree);
         if limit.is_zero() || small_thread("stop", move || self.stop(&to_stop, grace, limit)).is_err() {
             tree.stop(Duration::ZERO);
@@ -249,63 +252,68 @@ impl Checkpoint {
 
     fn stop(&self, tree: &Tree, grace: Duration, limit: Duration) {
         self.state().is_stopping = true;
-        let begun = Instant::now();
-        let suspended_look = |quiet| {
+        let started_at = Instant::now();
+        let suspend_and_check = |quiet| {
             tree.suspend(true);
-            tree.wait(STEP);
-            self.look(tree, quiet).filter(|_| !tree.has_ended())
+            tree.wait(POLL_INTERVAL);
+            self.stable_snapshot(tree, quiet).filter(|_| !tree.has_ended())
         };
         while !tree.has_ended() {
-            let is_late = begun.elapsed() >= limit / 2;
-            // A command that writes all the time is stopped in one of its longer pauses.
-            let quiet = QUIET.mul_f32((limit / 4).saturating_sub(begun.elapsed()).div_duration_f32(limit / 4 + STEP));
-            if is_late || self.look(tree, quiet).is_some() {
-                match suspended_look(quiet) {
-                    Some(version) => {
-                        self.keep_reserve(version);
+            let is_late = started_at.elapsed() >= limit / 2;
+            // Shorten the quiet period over time, so that a command that writes constantly is stopped in one of its
+            // longer pauses.
+            let quiet = QUIET_PERIOD
+                .mul_f32((limit / 4).saturating_sub(started_at.elapsed()).div_duration_f32(limit / 4 + POLL_INTERVAL));
+            if is_late || self.stable_snapshot(tree, quiet).is_some() {
+                match suspend_and_check(quiet) {
+                    Some(snapshot) => {
+                        self.make_backup(snapshot);
                         break;
                     }
                     None if is_late => break,
                     None => tree.suspend(false),
                 }
             }
-            std::thread::sleep(STEP);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let grace = grace.min(limit.saturating_sub(begun.elapsed()));
-        // This also lets the processes go on.
-        tree.stop(grace + END_SHOWS);
+        let grace = grace.min(limit.saturating_sub(started_at.elapsed()));
+        // This also resumes the suspended processes.
+        tree.stop(grace + EXIT_DETECTION_TIME);
         tree.wait(grace);
         // Windows kills the command, so a closed file may still be half written.
-        if let Some(version) = suspended_look(QUIET).filter(|_| cfg!(unix)) {
-            self.state().whole = version;
+        if let Some(snapshot) = suspend_and_check(QUIET_PERIOD).filter(|_| cfg!(unix)) {
+            self.state().last_complete = snapshot;
         }
         tree.stop(Duration::ZERO);
     }
 
-    fn keep_reserve(&self, version: Version) {
-        let is_small = version.cost() <= MAX_RESERVE_BYTES;
+    fn make_backup(&self, snapshot: CheckpointSnapshot) {
+        let is_small = snapshot.cost() <= MAX_BACKUP_BYTES;
         let mut state = self.state();
         state.has_recent = false;
-        self.discard_reserve();
-        state.has_reserve =
-            is_small && !version.is_empty() && version != state.first && version.copy(&self.reserve, false).is_ok();
-        state.whole = version;
+        self.discard_backup();
+        state.has_backup = is_small
+            && !snapshot.is_empty()
+            && snapshot != state.initial
+            && snapshot.copy(&self.backup_dir, false).is_ok();
+        state.last_complete = snapshot;
     }
 
-    /// The newest whole checkpoint of a command that has ended. It is empty if the command has written none.
-    pub fn last(&self) -> io::Result<Version> {
-        let version = self.version()?;
+    /// The newest complete checkpoint of a finished command. It is empty if the command wrote none.
+    pub fn last(&self) -> io::Result<CheckpointSnapshot> {
+        let snapshot = self.snapshot()?;
         let state = self.state();
-        let is_whole = |end: &End| {
+        let is_complete = |end: &End| {
             let has_succeeded = !end.stopped && end.status.is_some_and(|status| status.success());
-            version == state.whole || (is_orderly(end, state.handles_term) && (has_succeeded || version != state.open))
+            snapshot == state.last_complete
+                || (is_clean_exit(end, state.handles_term) && (has_succeeded || snapshot != state.last_open))
         };
         match &state.end {
-            _ if version == state.first && !state.has_reserve => Ok(Version::default()),
-            Some(end) if is_whole(end) => Ok(version),
-            _ if state.has_reserve => version_in(&self.reserve, &self.paths),
+            _ if snapshot == state.initial && !state.has_backup => Ok(CheckpointSnapshot::default()),
+            Some(end) if is_complete(end) => Ok(snapshot),
+            _ if state.has_backup => snapshot_of(&self.backup_dir, &self.paths),
             Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
-                version_in(&self.reserve, &self.paths)
+                snapshot_of(&self.backup_dir, &self.paths)
             }
             _ => Err(io::Error::other("the command may have been writing it when it ended")),
         }
@@ -313,16 +321,16 @@ impl Checkpoint {
 }
 
 /// Whether the processes of a command have had the chance to finish what they were writing.
-fn is_orderly(end: &End, handles_term: bool) -> bool {
+fn is_clean_exit(end: &End, handles_term: bool) -> bool {
     let is_killed = end.killed || end.oom_suspect.is_some() || cfg!(windows) && end.stopped;
     let Some(status) = end.status.filter(|_| !is_killed) else { return false };
-    // A shell reports the signal that has ended its child by adding 128.
-    let of_child = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);
-    signal_of(status).or(of_child).is_none_or(|signal| signal == TERM && (end.stopped || handles_term))
+    // A shell exits with 128 plus the number of the signal that killed its child.
+    let child_signal = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);
+    signal_of(status).or(child_signal).is_none_or(|signal| signal == TERM && (end.stopped || handles_term))
 }
 
-/// What is at these paths in `dir`. Each may be a link to the newest of several checkpoints.
-fn version_in(dir: &Path, names: &[PathBuf]) -> io::Result<Version> {
+/// Lists these paths in `dir` recursively. Each may be a symlink to the newest of several checkpoints.
+fn snapshot_of(dir: &Path, names: &[PathBuf]) -> io::Result<CheckpointSnapshot> {
     let mut open = Vec::new();
     for name in names {
         match dir.join(name).canonicalize() {
@@ -334,27 +342,27 @@ fn version_in(dir: &Path, names: &[PathBuf]) -> io::Result<Version> {
     }
     let mut entries = Vec::new();
     while let Some((name, path)) = open.pop() {
-        let entry = Entry::at(name, path)?;
+        let entry = CheckpointEntry::at(name, path)?;
         if entry.stamp.kind.is_dir() {
-            for below in fs::read_dir(&entry.path)? {
-                let below = below?;
-                open.push((entry.name.join(below.file_name()), below.path()));
+            for child in fs::read_dir(&entry.path)? {
+                let child = child?;
+                open.push((entry.name.join(child.file_name()), child.path()));
             }
         }
         entries.push(entry);
     }
     entries.order_by(|one, other| one.name.cmp(&other.name));
-    Ok(Version(entries))
+    Ok(CheckpointSnapshot(entries))
 }
 
-impl Entry {
-    fn at(name: PathBuf, path: PathBuf) -> io::Result<Entry> {
+impl CheckpointEntry {
+    fn at(name: PathBuf, path: PathBuf) -> io::Result<CheckpointEntry> {
         let stamp = Stamp::of(&path.symlink_metadata()?);
-        Ok(Entry { name, path, stamp })
+        Ok(CheckpointEntry { name, path, stamp })
     }
 }
 
-/// Whether any process has this file open for writing. The check opens the file, which briefly keeps writers out.
+/// Whether any process has this file open for writing. The check opens the file, which briefly locks writers out.
 #[cfg(windows)]
 fn has_writer(path: &Path) -> bool {
     use std::os::windows::fs::OpenOptionsExt;
@@ -364,8 +372,8 @@ fn has_writer(path: &Path) -> bool {
     opened.is_err_and(|error| error.raw_os_error() == Some(SHARING_VIOLATION))
 }
 
-/// Whether a process has this file open for writing, or one in this directory.
-fn writes_below(process: i32, top: &Path) -> bool {
+/// Whether a process has `top`, or any file below it, open for writing.
+fn has_open_for_writing(process: i32, top: &Path) -> bool {
     fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten().any(|descriptor| {
         // The permissions of the link say how the file was opened.
         fs::read_link(descriptor.path()).is_ok_and(|file| file.starts_with(top))
@@ -387,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_that_appears_after_the_look_is_not_followed() {
+    fn a_link_that_appears_after_the_snapshot_is_not_followed() {
         for swapped in ["state", "state/file"] {
             let place = tempfile::tempdir().unwrap();
             let [job, owner] = ["job", "owner"].map(|name| place.path().canonicalize().unwrap().join(name));
@@ -395,11 +403,11 @@ mod tests {
                 fs::create_dir_all(dir.join("state")).unwrap();
                 fs::write(dir.join("state/file"), "text").unwrap();
             }
-            let version = version_in(&job, &["state/file".into()]).unwrap();
-            version.copy(&place.path().join("before"), false).unwrap();
+            let snapshot = snapshot_of(&job, &["state/file".into()]).unwrap();
+            snapshot.copy(&place.path().join("before"), false).unwrap();
             fs::rename(job.join(swapped), job.join("aside")).unwrap();
             std::os::unix::fs::symlink(owner.join(swapped), job.join(swapped)).unwrap();
-            assert!(version.copy(&place.path().join("after"), false).is_err(), "{swapped}");
+            assert!(snapshot.copy(&place.path().join("after"), false).is_err(), "{swapped}");
         }
     }
 }

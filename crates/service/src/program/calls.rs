@@ -1,4 +1,4 @@
-//! The lines with which a program asks for a call, and gets its answer.
+//! The protocol with which a service program calls another service.
 //!
 //! ```text
 //!   node <── {"ID":"7","CALL":"text.reverse","PARAMS":{...},"CALL_ID":1,"TIMEOUT_MS":500}   the last three are optional
@@ -6,8 +6,8 @@
 //!   node ──> {"CALL_ID":1,"ERROR":"one sentence","RETRY":false}
 //! ```
 //!
-//! `ID` is that of the request that the program works on. Each such line gets one answer, also if it is invalid,
-//! because the program waits for it.
+//! `ID` identifies the request that the program is handling. Every call line gets exactly one answer, even if it is
+//! invalid, because the program is waiting for it.
 
 use std::time::Duration;
 
@@ -17,36 +17,36 @@ use serde_json::value::RawValue;
 
 use crate::Failure;
 
-/// A line that asks for a call.
+/// An output line in which a program requests a call to another service.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Asked {
+pub(super) struct CallLine {
     /// `CALL_ID`, or 0.
     pub(super) call_id: u64,
-    /// What it asks for, or why the line is invalid.
-    pub(super) call: Result<Wanted, String>,
+    /// The requested call, or the reason why the line is invalid.
+    pub(super) call: Result<RequestedCall, String>,
 }
 
-/// The call that a valid line asks for.
+/// A valid call request.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Wanted {
-    /// The request for which the program asks.
+pub(super) struct RequestedCall {
+    /// The id of the request that the program is handling.
     pub(super) request: u64,
     pub(super) method: String,
     pub(super) params: Json,
     pub(super) timeout: Option<Duration>,
 }
 
-/// Whether an object with these keys asks for a call. Other objects that a program prints may have `call` or `id`.
-pub(super) fn asks(keys: &[&str]) -> bool {
+/// Whether an object with these keys is a call request. Other objects that a program prints may contain `call` or `id`.
+pub(super) fn is_call(keys: &[&str]) -> bool {
     let has = |key| keys.contains(&key);
     has("CALL") && (has("ID") || has("CALL_ID")) && !has("RESULT") && !has("ERROR")
 }
 
-/// Reads an object that [`asks`].
-pub(super) fn read(text: &str) -> Result<Wanted, String> {
+/// Parses an object for which [`is_call`] is true.
+pub(super) fn read(text: &str) -> Result<RequestedCall, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-    struct Line<'a> {
+    struct RawCallLine<'a> {
         #[serde(borrow)]
         id: &'a RawValue,
         call: String,
@@ -55,10 +55,10 @@ pub(super) fn read(text: &str) -> Result<Wanted, String> {
         _call_id: Option<u64>,
         timeout_ms: Option<u64>,
     }
-    let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let line: RawCallLine = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let request = line.id.get().trim_matches('"').parse().map_err(|_| "its `ID` is not that of a request")?;
     let params = line.params.map_or_else(Json::null, |params| Json::compact(params.get()));
-    Ok(Wanted { request, method: line.call, params, timeout: line.timeout_ms.map(Duration::from_millis) })
+    Ok(RequestedCall { request, method: line.call, params, timeout: line.timeout_ms.map(Duration::from_millis) })
 }
 
 /// Formats the answer to a call.

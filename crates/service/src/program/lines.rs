@@ -9,27 +9,27 @@ use mutirao_wire::needs::Allotment;
 use crate::JobFiles;
 
 /// How many bytes of a line that is too long are kept, to find the request that it answers.
-const HEAD: usize = 1024;
+const TRUNCATED_PREFIX_BYTES: usize = 1024;
 
 /// A line without its newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct ProgramLine {
     /// The line, or its start if it was too long.
     pub(super) text: String,
-    /// Whether it was longer than the limit.
-    pub(super) is_cut: bool,
+    /// Whether the line was longer than the limit.
+    pub(super) is_truncated: bool,
     /// The assumed encoding, if it is not UTF-8.
-    pub(super) foreign: Option<&'static str>,
+    pub(super) other_encoding: Option<&'static str>,
 }
 
-/// Reads lines of at most `most` bytes until the end of `from`, or until `tell` returns false. Of longer lines, only
+/// Reads lines of at most `max` bytes until the end of `from`, or until `on_line` returns false. Of longer lines, only
 /// the start is reported. A complete JSON object is reported without waiting for its newline, which some programs never
 /// write.
-pub(super) fn read_lines(mut from: impl Read, most: usize, mut tell: impl FnMut(Line) -> bool) {
+pub(super) fn read_lines(mut from: impl Read, max: usize, mut on_line: impl FnMut(ProgramLine) -> bool) {
     let mut line: Vec<u8> = Vec::new();
-    let mut skips = false;
+    let mut is_skipping = false;
     // Whether to skip the newline of a line that was reported before it arrived.
-    let mut skips_end = false;
+    let mut skip_newline = false;
     let mut bytes = [0; 8 * 1024];
     loop {
         let count = match from.read(&mut bytes) {
@@ -39,7 +39,7 @@ pub(super) fn read_lines(mut from: impl Read, most: usize, mut tell: impl FnMut(
             Err(_) => break,
         };
         let mut rest = &bytes[..count];
-        if std::mem::take(&mut skips_end) {
+        if std::mem::take(&mut skip_newline) {
             rest = rest.strip_prefix(b"\r").unwrap_or(rest);
             rest = rest.strip_prefix(b"\n").unwrap_or(rest);
         }
@@ -47,30 +47,30 @@ pub(super) fn read_lines(mut from: impl Read, most: usize, mut tell: impl FnMut(
             let end = memchr::memchr(b'\n', rest);
             let (part, after) = rest.split_at(end.map_or(rest.len(), |at| at + 1));
             rest = after;
-            if !skips {
+            if !is_skipping {
                 line.extend_from_slice(part);
                 let length = line.len() - usize::from(end.is_some());
-                if length > most {
-                    line.truncate(HEAD);
-                    skips = true;
+                if length > max {
+                    line.truncate(TRUNCATED_PREFIX_BYTES);
+                    is_skipping = true;
                 }
-                if (skips || end.is_some()) && !tell(told(&mut line, skips)) {
+                if (is_skipping || end.is_some()) && !on_line(take_line(&mut line, is_skipping)) {
                     return;
                 }
             }
             if end.is_some() {
-                skips = false;
+                is_skipping = false;
             }
         }
-        if !skips && is_object(&line) {
-            skips_end = true;
-            if !tell(told(&mut line, false)) {
+        if !is_skipping && is_object(&line) {
+            skip_newline = true;
+            if !on_line(take_line(&mut line, false)) {
                 return;
             }
         }
     }
     if !line.is_empty() {
-        tell(told(&mut line, false));
+        on_line(take_line(&mut line, false));
     }
 }
 
@@ -80,28 +80,28 @@ fn is_object(bytes: &[u8]) -> bool {
     bytes.ends_with(b"}") && bytes.starts_with(b"{") && serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
 }
 
-fn told(line: &mut Vec<u8>, is_cut: bool) -> Line {
+fn take_line(line: &mut Vec<u8>, is_truncated: bool) -> ProgramLine {
     let bytes = std::mem::take(line);
     // In UTF-16, half of the bytes of plain text are zero.
     let is_wide = bytes.iter().filter(|byte| **byte == 0).count() > bytes.len() / 3;
     if is_wide {
         let text: String = bytes.iter().filter(|byte| (1..0x80).contains(*byte)).copied().map(char::from).collect();
-        return Line { text: text.trim_end().to_owned(), is_cut, foreign: Some("UTF-16") };
+        return ProgramLine { text: text.trim_end().to_owned(), is_truncated, other_encoding: Some("UTF-16") };
     }
     let mut text = String::with_capacity(bytes.len());
-    let mut foreign = None;
+    let mut other_encoding = None;
     for chunk in bytes.utf8_chunks() {
         text += chunk.valid();
         // A truncated line may end with an incomplete character. In Latin-1, each byte is the character with the same
         // number.
-        let is_end = is_cut && text.len() + chunk.invalid().len() >= HEAD;
+        let is_end = is_truncated && text.len() + chunk.invalid().len() >= TRUNCATED_PREFIX_BYTES;
         if !chunk.invalid().is_empty() && !is_end {
-            foreign = Some("Latin-1 or Windows-1252");
+            other_encoding = Some("Latin-1 or Windows-1252");
             text.extend(chunk.invalid().iter().copied().map(char::from));
         }
     }
     let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned();
-    Line { text, is_cut, foreign }
+    ProgramLine { text, is_truncated, other_encoding }
 }
 
 /// Formats a request to a program.
@@ -109,16 +109,16 @@ pub(super) fn request(
     id: u64,
     run: &Run,
     files: Option<&JobFiles>,
-    got: Option<&Allotment>,
+    grant: Option<&Allotment>,
     timeout_ms: u64,
 ) -> Vec<u8> {
-    let mut line = head(id, run.method.as_str());
+    let mut line = request_prefix(id, run.method.as_str());
     // Pass PARAMS on unchanged.
     line += &format!(",\"PARAMS\":{}", run.params.as_str());
     if let Some(attempt) = &run.attempt {
         line += &format!(",\"JOB_ID\":{},\"ATTEMPT\":{}", Json::string(attempt.job_id.as_str()), attempt.attempt);
     }
-    line.extend(got.map(crate::allotment::fields));
+    line.extend(grant.map(crate::resources::json_fields));
     for (name, path) in files.into_iter().flat_map(JobFiles::named) {
         line += &format!(",\"{name}\":{}", Json::string(&path.to_string_lossy()));
     }
@@ -128,15 +128,15 @@ pub(super) fn request(
 
 /// Formats a health check.
 pub(super) fn health_request(id: u64, method: &str, timeout_ms: u64) -> Vec<u8> {
-    format!("{},\"PARAMS\":null,\"TIMEOUT_MS\":{timeout_ms}}}\n", head(id, method)).into_bytes()
+    format!("{},\"PARAMS\":null,\"TIMEOUT_MS\":{timeout_ms}}}\n", request_prefix(id, method)).into_bytes()
 }
 
-fn head(id: u64, method: &str) -> String {
+fn request_prefix(id: u64, method: &str) -> String {
     format!("{{\"ID\":\"{id}\",\"METHOD\":{}", Json::string(method))
 }
 
 /// Extracts the `ID` from the start of an answer.
-pub(super) fn id_of_head(head: &str) -> Option<u64> {
+pub(super) fn id_from_prefix(head: &str) -> Option<u64> {
     let (_, after) = head.split_once("\"ID\"")?;
     let value = after.trim_start().strip_prefix(':')?.trim_start();
     leading_number(value.strip_prefix('"').unwrap_or(value))
@@ -170,10 +170,10 @@ mod tests {
         }
     }
 
-    fn lines(bytes: &[u8], sizes: Vec<usize>, most: usize) -> Vec<(String, bool)> {
+    fn lines(bytes: &[u8], sizes: Vec<usize>, max: usize) -> Vec<(String, bool)> {
         let mut found = Vec::new();
-        read_lines(Pieces(bytes, sizes, 0), most, |line| {
-            found.push((line.text, line.is_cut));
+        read_lines(Pieces(bytes, sizes, 0), max, |line| {
+            found.push((line.text, line.is_truncated));
             true
         });
         found
@@ -181,37 +181,37 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lines_are_the_same_however_they_come(
+        fn lines_do_not_depend_on_read_boundaries(
             text in prop::collection::vec("[a-z]{0,12}", 0..8), ended: bool, sizes in prop::collection::vec(1usize..9, 1..5)
         ) {
-            let most = 6;
+            let max = 6;
             let mut bytes = text.join("\n");
             if ended { bytes.push('\n'); }
-            // Of a line that is too long, only the start is known.
-            let found = lines(bytes.as_bytes(), sizes, most);
+            // Only the start of an overlong line is kept.
+            let found = lines(bytes.as_bytes(), sizes, max);
             let mut expected: Vec<&str> = bytes.split('\n').collect();
             if expected.last() == Some(&"") { expected.pop(); }
             prop_assert_eq!(found.len(), expected.len(), "{:?} of {:?}", found, expected);
-            for ((text, is_cut), expected) in found.iter().zip(expected) {
-                prop_assert_eq!(*is_cut, expected.len() > most);
-                let is_right = if *is_cut { expected.starts_with(text.as_str()) } else { text == expected };
+            for ((text, is_truncated), expected) in found.iter().zip(expected) {
+                prop_assert_eq!(*is_truncated, expected.len() > max);
+                let is_right = if *is_truncated { expected.starts_with(text.as_str()) } else { text == expected };
                 prop_assert!(is_right, "{:?} of {:?}", text, expected);
             }
         }
     }
 
     #[test]
-    fn a_line_without_end_is_told_once_and_skipped() {
+    fn an_endless_line_is_reported_once_and_skipped() {
         let mut bytes = vec![b'x'; 100_000];
         bytes.extend_from_slice(b"\r\nnext\r\n\nlast");
         let found = lines(&bytes, vec![999], 5000);
         assert_eq!(found.len(), 4);
-        assert!(found[0].1 && found[0].0.len() == HEAD);
+        assert!(found[0].1 && found[0].0.len() == TRUNCATED_PREFIX_BYTES);
         assert_eq!(found[1..], [("next".into(), false), (String::new(), false), ("last".into(), false)]);
     }
 
     #[test]
-    fn requests_are_lines_of_json_with_what_the_manual_names() {
+    fn requests_are_json_lines_with_the_documented_fields() {
         let name = |text| ServiceName::new(text).unwrap();
         let attempt = Attempt { job_id: JobId::new("a-1-2").unwrap(), attempt: 3 };
         let params = Json::new("{\"big\":123456789012345678901234567890}").unwrap();
@@ -235,11 +235,11 @@ mod tests {
     }
 
     #[test]
-    fn the_id_of_a_long_answer_is_found_in_its_begin() {
-        assert_eq!(id_of_head("{\"ID\":\"42\",\"RESULT\":\"xxx"), Some(42));
-        assert_eq!(id_of_head("{\"ID\" : 42, \"RESULT\":\"xxx"), Some(42));
+    fn the_id_of_a_long_answer_is_found_in_its_prefix() {
+        assert_eq!(id_from_prefix("{\"ID\":\"42\",\"RESULT\":\"xxx"), Some(42));
+        assert_eq!(id_from_prefix("{\"ID\" : 42, \"RESULT\":\"xxx"), Some(42));
         for none in ["{\"RESULT\":\"xxx", "{\"ID\":\"\",", "{\"ID\"", "{\"ID\":\"99999999999999999999999\""] {
-            assert_eq!(id_of_head(none), None, "{none}");
+            assert_eq!(id_from_prefix(none), None, "{none}");
         }
     }
 }

@@ -1,32 +1,31 @@
-//! Logs other output of a program, with a limit on the number of lines.
+//! Rate-limited logging of a service program's non-protocol output.
 
 use std::time::{Duration, Instant};
 
 use mutirao_wire::ServiceName;
 
 /// Maximum number of lines of one program that are logged in a second.
-const MOST: u32 = 100;
+const MAX_LINES: u32 = 100;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Limits the log output of one program.
 #[derive(Debug)]
-pub(super) struct LogLimiter {
+pub(super) struct ProgramLogLimiter {
     since: Instant,
-    said: u32,
+    lines: u32,
 }
 
-impl LogLimiter {
-    /// Creates the limiter.
-    pub(super) fn new(now: Instant) -> LogLimiter {
-        LogLimiter { since: now, said: 0 }
+impl ProgramLogLimiter {
+    pub(super) fn new(now: Instant) -> ProgramLogLimiter {
+        ProgramLogLimiter { since: now, lines: 0 }
     }
 
     /// Logs a line, unless the limit is reached.
-    pub(super) fn note(&mut self, name: &ServiceName, line: &str) {
-        let (is_logged, left_out) = self.count(Instant::now());
-        if left_out > 0 {
-            log::info!("service {name}: {left_out} lines omitted");
+    pub(super) fn log_line(&mut self, name: &ServiceName, line: &str) {
+        let (is_logged, omitted) = self.count(Instant::now());
+        if omitted > 0 {
+            log::info!("service {name}: {omitted} lines omitted");
         }
         if is_logged {
             log::info!("service {name}: {line}");
@@ -35,13 +34,13 @@ impl LogLimiter {
 
     /// Whether to log a line, and how many lines before it were omitted.
     fn count(&mut self, now: Instant) -> (bool, u32) {
-        let mut left_out = 0;
+        let mut omitted = 0;
         if now.saturating_duration_since(self.since) >= PERIOD {
-            left_out = self.said.saturating_sub(MOST);
-            *self = LogLimiter::new(now);
+            omitted = self.lines.saturating_sub(MAX_LINES);
+            *self = ProgramLogLimiter::new(now);
         }
-        self.said = self.said.saturating_add(1);
-        (self.said <= MOST, left_out)
+        self.lines = self.lines.saturating_add(1);
+        (self.lines <= MAX_LINES, omitted)
     }
 }
 
@@ -52,7 +51,7 @@ mod tests {
     #[test]
     fn a_hundred_lines_a_second_are_logged_and_the_others_are_counted() {
         let start = Instant::now();
-        let mut chatter = LogLimiter::new(start);
+        let mut chatter = ProgramLogLimiter::new(start);
         let logged = (0..250).filter(|_| chatter.count(start).0).count();
         assert_eq!(logged, 100);
         assert_eq!(chatter.count(start + PERIOD), (true, 150));

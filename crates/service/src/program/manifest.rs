@@ -20,7 +20,7 @@ use crate::cache::MAX_CACHE_TIME;
 use crate::child_command;
 
 /// Default limit for a line of output: the longest RESULT that fits on the wire, with the other fields.
-const OUTPUT: usize = 64 * 1024;
+const DEFAULT_OUTPUT_LIMIT: usize = 64 * 1024;
 
 /// Describes the keys of a manifest.
 pub fn manifest_help() -> &'static str {
@@ -49,7 +49,7 @@ with a quote. All other output is shown to clients that watch the job"
 
 /// A parsed manifest.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Manifest {
+pub(super) struct ProgramManifest {
     /// Path of the manifest.
     pub(super) file: PathBuf,
     /// The offered service.
@@ -70,25 +70,25 @@ pub(super) struct Manifest {
     pub(super) interval: Duration,
     /// Working directory.
     pub(super) dir: PathBuf,
-    /// The cache times of methods.
+    /// The cache TTL of each method.
     pub(super) cache: SortedMap<ServiceName, Duration>,
     /// Additional environment variables.
     pub(super) env: SortedMap<String, String>,
 }
 
-impl Manifest {
+impl ProgramManifest {
     /// Parses a manifest. The error names the file, the key and what was expected.
-    pub(super) fn read(file: &Path, text: &str) -> Result<Manifest, String> {
-        Manifest::parse(file, text).map_err(|error| format!("{}: {error}", file.display()))
+    pub(super) fn read(file: &Path, text: &str) -> Result<ProgramManifest, String> {
+        ProgramManifest::parse(file, text).map_err(|error| format!("{}: {error}", file.display()))
     }
 
-    fn parse(file: &Path, text: &str) -> Result<Manifest, String> {
-        let mut keys = Keys(text.parse::<Table>().map_err(|error| {
+    fn parse(file: &Path, text: &str) -> Result<ProgramManifest, String> {
+        let mut keys = ManifestKeys(text.parse::<Table>().map_err(|error| {
             let line = error.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());
             let cause = error.span().and_then(|span| typographic_quote(text, span.start));
             format!("line {line} is not valid TOML: {}", cause.as_deref().unwrap_or(error.message()))
         })?);
-        let beside = file.parent().unwrap_or(Path::new("."));
+        let base = file.parent().unwrap_or(Path::new("."));
         let is_name = "a name of 1 to 64 letters, digits, _ and -";
         let name =
             keys.take("name", is_name, |value| ServiceName::new(value.as_str()?))?.ok_or(missing("name", is_name))?;
@@ -106,10 +106,10 @@ impl Manifest {
         if let Some(method) = idempotent.iter().find(|method| !methods.contains(method)) {
             return Err(format!("`idempotent` contains {method}; expected only names from `methods`"));
         }
-        let mut words = |key, most| {
-            let expected = format!("a text in quotes, of one line and at most {most} characters");
+        let mut words = |key, max| {
+            let expected = format!("a text in quotes, of one line and at most {max} characters");
             keys.take(key, &expected, |value| {
-                value.as_str().filter(|text| quote(text, most) == *text).map(str::to_owned)
+                value.as_str().filter(|text| quote(text, max) == *text).map(str::to_owned)
             })
         };
         let version = words("version", MAX_VERSION)?.unwrap_or_default();
@@ -128,7 +128,7 @@ impl Manifest {
         let is_health = "a method, or \"none\"";
         let health = keys.take("health", is_health, |value| ServiceName::new(value.as_str()?))?;
         let health = health.filter(|method| method.as_str() != "none");
-        let dir = keys.take("dir", "a directory", |value| Some(beside.join(value.as_str()?)))?;
+        let dir = keys.take("dir", "a directory", |value| Some(base.join(value.as_str()?)))?;
         let env = keys.take("env", "a table of texts", variables)?.unwrap_or_default();
         let is_cache = "a table of names from `methods`, each with a time from 1 ms to 24 h, such as \"30s\"";
         let cached = |(name, value): (&String, &Value)| {
@@ -141,14 +141,27 @@ impl Manifest {
                          output, health, interval, dir, cache, env";
             return Err(format!("unknown key `{key}`; expected {known}"));
         }
-        let output = output.map_or(OUTPUT, |bytes| bytes as usize);
-        let dir = dir.unwrap_or_else(|| beside.to_owned());
+        let output = output.map_or(DEFAULT_OUTPUT_LIMIT, |bytes| bytes as usize);
+        let dir = dir.unwrap_or_else(|| base.to_owned());
         let offer = ServiceOffer { name, methods, idempotent }.described(&version, &description);
         let file = file.to_owned();
-        Ok(Manifest { file, offer, command, concurrency, timeout, memory, output, health, interval, dir, cache, env })
+        Ok(ProgramManifest {
+            file,
+            offer,
+            command,
+            concurrency,
+            timeout,
+            memory,
+            output,
+            health,
+            interval,
+            dir,
+            cache,
+            env,
+        })
     }
 
-    /// Creates the command, with pipes for all standard streams.
+    /// Builds the command that starts the program, with its working directory and environment.
     pub(super) fn command(&self) -> Command {
         let mut command = child_command(self.program());
         command.args(&self.command[1..]).current_dir(&self.dir);
@@ -163,9 +176,9 @@ impl Manifest {
         if !program.contains(['/', std::path::MAIN_SEPARATOR]) {
             return PathBuf::from(program);
         }
-        let beside = self.file.parent().unwrap_or(Path::new(".")).join(program);
+        let resolved = self.file.parent().unwrap_or(Path::new(".")).join(program);
         // Some systems would search for a relative path in `dir`.
-        std::path::absolute(&beside).unwrap_or(beside)
+        std::path::absolute(&resolved).unwrap_or(resolved)
     }
 
     /// A hash of the command, its environment and the contents of its files. Nodes share cached results only if their
@@ -187,7 +200,7 @@ impl Manifest {
         BASE64_URL_SAFE_NO_PAD.encode(hash.finish())
     }
 
-    /// Files that belong to the program, as far as the command names them. Arguments may be scripts.
+    /// The program's files that appear in its command, including arguments, which may be scripts.
     pub(super) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let named = self.command.iter().skip(1).map(|word| self.dir.join(word));
         std::iter::once(self.program()).chain(named).filter(|path| path.is_file())
@@ -195,9 +208,9 @@ impl Manifest {
 }
 
 /// The keys that have not been read yet.
-struct Keys(Table);
+struct ManifestKeys(Table);
 
-impl Keys {
+impl ManifestKeys {
     /// Reads a key; `None` if it is missing. The error contains the value and what was expected.
     fn take<T>(&mut self, key: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Result<Option<T>, String> {
         let Some(value) = self.0.remove(key) else { return Ok(None) };
@@ -226,19 +239,19 @@ fn variables(value: &Value) -> Option<SortedMap<String, String>> {
     value.as_table()?.iter().map(pair).collect()
 }
 
-fn number(value: &Value, least: usize, most: usize) -> Option<usize> {
-    usize::try_from(value.as_integer()?).ok().filter(|number| (least..=most).contains(number))
+fn number(value: &Value, min: usize, max: usize) -> Option<usize> {
+    usize::try_from(value.as_integer()?).ok().filter(|number| (min..=max).contains(number))
 }
 
-fn time(value: &Value, least: Duration, most: Duration) -> Option<Duration> {
+fn time(value: &Value, min: Duration, max: Duration) -> Option<Duration> {
     let time = match value {
         Value::Integer(seconds) => Duration::from_secs(u64::try_from(*seconds).ok()?),
         value => parse_duration(value.as_str()?)?,
     };
-    Some(time).filter(|time| (least..=most).contains(time))
+    Some(time).filter(|time| (min..=max).contains(time))
 }
 
-fn size(value: &Value, least: u64, most: u64) -> Option<u64> {
+fn size(value: &Value, min: u64, max: u64) -> Option<u64> {
     let units = [("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
     let bytes = match value {
         Value::Integer(bytes) => u64::try_from(*bytes).ok()?,
@@ -248,40 +261,40 @@ fn size(value: &Value, least: u64, most: u64) -> Option<u64> {
             number.parse::<u64>().ok()?.checked_mul(*factor)?
         }
     };
-    Some(bytes).filter(|bytes| (least..=most).contains(bytes))
+    Some(bytes).filter(|bytes| (min..=max).contains(bytes))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LEAST: &str = "name = \"n\"\ncommand = [\"./run\"]\nmethods = [\"a\", \"b\"]\n";
+    const MINIMAL: &str = "name = \"n\"\ncommand = [\"./run\"]\nmethods = [\"a\", \"b\"]\n";
 
-    fn read(text: &str) -> Result<Manifest, String> {
-        Manifest::read(Path::new("/services/n.toml"), text)
+    fn read(text: &str) -> Result<ProgramManifest, String> {
+        ProgramManifest::read(Path::new("/services/n.toml"), text)
     }
 
     #[test]
-    fn the_least_manifest_has_the_defaults_of_the_help() {
-        let manifest = read(LEAST).unwrap();
+    fn a_minimal_manifest_has_the_documented_defaults() {
+        let manifest = read(MINIMAL).unwrap();
         assert_eq!((manifest.concurrency, manifest.timeout, manifest.memory, manifest.output), (1, None, None, 65536));
         assert_eq!((manifest.health.as_ref(), manifest.interval), (None, Duration::from_secs(10)));
         assert_eq!(manifest.dir, Path::new("/services"));
         assert_eq!(manifest.command().get_program(), "/services/run");
-        assert_eq!(read(&LEAST.replace("./run", "python3")).unwrap().command().get_program(), "python3");
+        assert_eq!(read(&MINIMAL.replace("./run", "python3")).unwrap().command().get_program(), "python3");
     }
 
     #[test]
-    fn everything_can_be_said() {
+    fn every_key_is_parsed() {
         let rest = "idempotent = [\"a\"]\nconcurrency = 4\ntimeout = \"1500ms\"\nmemory = \"256 MiB\"\noutput = 2048\n\
                     health = \"b\"\ninterval = 5\ndir = \"work\"\n[env]\nA = \"b\"\n";
-        let manifest = read(&format!("{LEAST}{rest}")).unwrap();
+        let manifest = read(&format!("{MINIMAL}{rest}")).unwrap();
         assert_eq!(manifest.offer.idempotent, [ServiceName::new("a").unwrap()]);
         assert_eq!((manifest.concurrency, manifest.timeout), (4, Some(Duration::from_millis(1500))));
         assert_eq!((manifest.memory, manifest.output), (Some(256 << 20), 2048));
         assert_eq!((manifest.health, manifest.interval), (ServiceName::new("b"), Duration::from_secs(5)));
         assert_eq!((manifest.dir.as_path(), manifest.env["A"].as_str()), (Path::new("/services/work"), "b"));
-        assert_eq!(read(&format!("{LEAST}health = \"none\"")).unwrap().health, None);
+        assert_eq!(read(&format!("{MINIMAL}health = \"none\"")).unwrap().health, None);
     }
 
     #[test]
@@ -305,7 +318,7 @@ mod tests {
             ("metods = []", "unknown key `metods`; expected name, command"),
             ("x = [", "line 4 is not valid TOML: "),
         ] {
-            let error = read(&format!("{LEAST}{line}\n")).unwrap_err();
+            let error = read(&format!("{MINIMAL}{line}\n")).unwrap_err();
             assert!(error.starts_with("/services/n.toml: ") && error.contains(part), "{line}: {error}");
         }
         for (from, to, part) in [
@@ -316,14 +329,14 @@ mod tests {
             ("[\"a\", \"b\"]", "[]", "`methods` has 0 names; expected a list of 1 to 64"),
             ("[\"a\", \"b\"]", "[\"\"]", "`methods` is [\"\"]; expected"),
         ] {
-            let error = read(&LEAST.replace(from, to)).unwrap_err();
+            let error = read(&MINIMAL.replace(from, to)).unwrap_err();
             assert!(error.contains(part), "{to}: {error}");
         }
     }
 
     #[test]
     fn the_help_names_every_key() {
-        let error = read(&format!("{LEAST}x = 1")).unwrap_err();
+        let error = read(&format!("{MINIMAL}x = 1")).unwrap_err();
         let keys = error.split_once("expected ").unwrap().1;
         for key in keys.split(", ") {
             assert!(manifest_help().contains(key), "{key}");

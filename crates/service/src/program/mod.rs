@@ -1,4 +1,4 @@
-//! Programs: executables that read requests as lines and write answers as lines.
+//! Runs service programs: external executables that read requests from stdin and write answers to stdout, one per line.
 //!
 //! Each line of the protocol is a JSON object:
 //!
@@ -35,149 +35,154 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
-use directory::{Changes, Directory};
-use manifest::Manifest;
+use directory::{ManifestChanges, ManifestDirectory};
+use manifest::ProgramManifest;
 pub use manifest::manifest_help;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 pub use python::PYTHON_MODULE;
-use runner::{Command, Runner};
+use runner::{ProgramRunner, RunnerCommand};
 
 use super::Failure;
-use super::cache::Filter;
-use super::running::Running;
-use super::runs::Runs;
+use super::active_run::ActiveRun;
+use super::cache::CacheFilter;
+use super::run_table::RunTable;
 
 /// All programs of this node.
-pub(super) struct Programs {
-    shelf: Arc<Shared>,
+pub(super) struct ProgramManager {
+    shared: Arc<SharedPrograms>,
     /// The thread that monitors the directory. Closing the channel ends it.
-    looking: Option<(Sender<()>, JoinHandle<()>)>,
+    watcher: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
-struct Shared {
-    programs: Mutex<Table>,
+struct SharedPrograms {
+    programs: Mutex<ProgramTable>,
     /// The Rust services, and whether a program may replace each.
-    own: Mutex<Vec<(ServiceOffer, bool)>>,
+    rust_services: Mutex<Vec<(ServiceOffer, bool)>>,
     /// The services that were last reported as available.
-    told: Mutex<Option<Vec<ServiceOffer>>>,
-    runs: Arc<Runs>,
+    reported: Mutex<Option<Vec<ServiceOffer>>>,
+    runs: Arc<RunTable>,
 }
 
 #[derive(Default)]
-struct Table {
-    active: SortedMap<ServiceName, Started>,
-    /// Programs without a manifest, until they have ended.
-    retired: Vec<Started>,
+struct ProgramTable {
+    active: SortedMap<ServiceName, StartedProgram>,
+    /// Programs whose manifest was removed, until they have exited.
+    retired: Vec<StartedProgram>,
 }
 
 /// A program with its thread.
-struct Started {
-    program: Arc<Program>,
+struct StartedProgram {
+    program: Arc<ProgramHandle>,
     /// Whether the service should be offered.
     is_up: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 /// A handle for sending requests to a program.
-pub(super) struct Program {
+pub(super) struct ProgramHandle {
     pub(super) offer: ServiceOffer,
     /// Time limit for one request.
     pub(super) timeout: Option<Duration>,
-    /// The cache times of methods.
+    /// The cache TTL of each method.
     pub(super) cache: SortedMap<ServiceName, Duration>,
-    /// See [`Manifest::version`].
+    /// A hash of the program, for cache keys. See [`ProgramManifest::version`].
     pub(super) version: String,
-    commands: Sender<Command>,
+    commands: Sender<RunnerCommand>,
 }
 
-impl Program {
-    fn new(manifest: &Manifest, version: String, commands: Sender<Command>) -> Arc<Program> {
+impl ProgramHandle {
+    fn new(manifest: &ProgramManifest, version: String, commands: Sender<RunnerCommand>) -> Arc<ProgramHandle> {
         let offer = manifest.offer.clone();
         let cache = manifest.cache.clone();
-        Arc::new(Program { offer, timeout: manifest.timeout, cache, version, commands })
+        Arc::new(ProgramHandle { offer, timeout: manifest.timeout, cache, version, commands })
     }
 
     /// Sends a request. The run must already be in the table.
-    pub(super) fn request(&self, running: Arc<Running>) -> Result<(), Failure> {
-        running.never_waits();
+    pub(super) fn request(&self, running: Arc<ActiveRun>) -> Result<(), Failure> {
+        running.set_nonblocking();
         let run = running.run.run;
         let commands = self.commands.clone();
-        running.on_stop(move || drop(commands.send(Command::Stop(run))));
-        let sent = self.commands.send(Command::Request(running));
+        running.on_stop(move || drop(commands.send(RunnerCommand::Stop(run))));
+        let sent = self.commands.send(RunnerCommand::Request(running));
         sent.map_err(|_| Failure::broken(format!("{} has just been removed", self.offer.name)))
     }
 }
 
-impl Programs {
+impl ProgramManager {
     /// Starts the programs of a directory, and checks it for changes every `rescan`. They are offered together with
     /// `own`, the Rust services.
     pub(super) fn start(
         path: PathBuf,
         rescan: Duration,
         own: Vec<(ServiceOffer, bool)>,
-        runs: Arc<Runs>,
-    ) -> io::Result<Programs> {
-        let shelf = Arc::new(Shared { programs: Mutex::default(), own: Mutex::new(own), told: Mutex::default(), runs });
-        let mut directory = Directory::new(path.clone());
+        runs: Arc<RunTable>,
+    ) -> io::Result<ProgramManager> {
+        let shared = Arc::new(SharedPrograms {
+            programs: Mutex::default(),
+            rust_services: Mutex::new(own),
+            reported: Mutex::default(),
+            runs,
+        });
+        let mut directory = ManifestDirectory::new(path.clone());
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        shelf.apply(directory.look().map_err(named)?);
-        let shared = Arc::clone(&shelf);
+        shared.apply(directory.scan().map_err(named)?);
+        let for_watcher = Arc::clone(&shared);
         let (alive, ended) = bounded::<()>(0);
         let thread = thread::Builder::new().name("services-dir".into()).stack_size(512 * 1024).spawn(move || {
             while ended.recv_timeout(rescan) == Err(RecvTimeoutError::Timeout) {
-                if let Some(changes) = directory.look_again() {
-                    shared.apply(changes);
+                if let Some(changes) = directory.rescan() {
+                    for_watcher.apply(changes);
                 }
             }
         })?;
-        Ok(Programs { shelf, looking: Some((alive, thread)) })
+        Ok(ProgramManager { shared, watcher: Some((alive, thread)) })
     }
 
-    /// Changes what one of the Rust services offers.
-    pub(super) fn replace_own(&self, new: &ServiceOffer) {
-        if let Some((offer, _)) = self.shelf.own().iter_mut().find(|(offer, _)| offer.name == new.name) {
+    /// Updates the offer of one of the Rust services.
+    pub(super) fn replace_rust_offer(&self, new: &ServiceOffer) {
+        if let Some((offer, _)) = self.shared.rust_services().iter_mut().find(|(offer, _)| offer.name == new.name) {
             offer.clone_from(new);
         }
-        self.shelf.tell();
+        self.shared.report_offers();
     }
 
     /// Finds a program by name.
-    pub(super) fn find(&self, name: &ServiceName) -> Option<Arc<Program>> {
-        self.shelf.programs().active.get(name).map(|found| Arc::clone(&found.program))
+    pub(super) fn find(&self, name: &ServiceName) -> Option<Arc<ProgramHandle>> {
+        self.shared.programs().active.get(name).map(|found| Arc::clone(&found.program))
     }
 
-    /// Tells all programs to end, by force at this time.
-    pub(super) fn end(&mut self, by: Instant) {
-        if let Some((alive, thread)) = self.looking.take() {
+    /// Tells all programs to exit. Those still running at `by` are killed.
+    pub(super) fn shut_down(&mut self, by: Instant) {
+        if let Some((alive, thread)) = self.watcher.take() {
             drop(alive);
-            // Checking the directory takes only some milliseconds. After it, no program is started any more.
+            // A scan takes only a few milliseconds. Once the thread has exited, no more programs are started.
             let _ = thread.join();
         }
-        let programs = self.shelf.programs();
-        for one in programs.active.values().chain(&programs.retired) {
-            let _ = one.program.commands.send(Command::End(by));
+        let programs = self.shared.programs();
+        for started in programs.active.values().chain(&programs.retired) {
+            let _ = started.program.commands.send(RunnerCommand::Shutdown(by));
         }
     }
 
     /// Waits until all programs have ended.
     pub(super) fn join(self) {
-        let Table { active, retired } = mem::take(&mut *self.shelf.programs());
-        for one in active.into_values().chain(retired) {
-            if one.thread.join().is_err() {
-                log::warn!("the thread of the program {} panicked", one.program.offer.name);
+        let ProgramTable { active, retired } = mem::take(&mut *self.shared.programs());
+        for started in active.into_values().chain(retired) {
+            if started.thread.join().is_err() {
+                log::warn!("the thread of the program {} panicked", started.program.offer.name);
             }
         }
     }
 }
 
-impl Shared {
-    fn programs(&self) -> MutexGuard<'_, Table> {
+impl SharedPrograms {
+    fn programs(&self) -> MutexGuard<'_, ProgramTable> {
         self.programs.lock().expect("no holder of this lock panics")
     }
 
     /// Starts, changes and removes programs to match the directory.
-    fn apply(self: &Arc<Shared>, changes: Changes) {
+    fn apply(self: &Arc<SharedPrograms>, changes: ManifestChanges) {
         for warning in &changes.warnings {
             log::warn!("{warning}");
         }
@@ -187,9 +192,10 @@ impl Shared {
         let mut wanted = SortedSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
-            let problem = if self.own().iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback) {
+            let problem = if self.rust_services().iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback)
+            {
                 Some("is the name of a built-in service")
-            } else if wanted.len() + self.own().len() >= MAX_SERVICES {
+            } else if wanted.len() + self.rust_services().len() >= MAX_SERVICES {
                 Some("exceeds the number of services that a node may have")
             } else {
                 None
@@ -208,9 +214,9 @@ impl Shared {
             let version = manifest.version();
             let mut programs = self.programs();
             match programs.active.get_mut(&name) {
-                Some(Started { program, .. }) => {
-                    let old = mem::replace(program, Program::new(&manifest, version, program.commands.clone()));
-                    let _ = program.commands.send(Command::Change(Box::new(manifest)));
+                Some(StartedProgram { program, .. }) => {
+                    let old = mem::replace(program, ProgramHandle::new(&manifest, version, program.commands.clone()));
+                    let _ = program.commands.send(RunnerCommand::Change(Box::new(manifest)));
                     self.invalidate(&old);
                 }
                 None => match self.start_runner(manifest, version) {
@@ -220,54 +226,63 @@ impl Shared {
             }
         }
         let mut programs = self.programs();
-        programs.retired.retain(|one| !one.thread.is_finished());
+        programs.retired.retain(|started| !started.thread.is_finished());
         let (kept, gone) = mem::take(&mut programs.active).into_iter().partition(|(name, _)| wanted.contains(name));
         programs.active = kept;
-        for one in gone.into_values() {
-            let _ = one.program.commands.send(Command::Retire);
-            self.invalidate(&one.program);
-            programs.retired.push(one);
+        for started in gone.into_values() {
+            let _ = started.program.commands.send(RunnerCommand::Retire);
+            self.invalidate(&started.program);
+            programs.retired.push(started);
         }
         drop(programs);
-        self.tell();
+        self.report_offers();
     }
 
     /// Drops the cached results of a program that was changed or removed.
-    fn invalidate(&self, program: &Program) {
+    fn invalidate(&self, program: &ProgramHandle) {
         if !program.cache.is_empty() {
-            self.runs.counts.cache.invalidate(&Filter::service(&program.offer.name));
+            self.runs.counts.cache.invalidate(&CacheFilter::service(&program.offer.name));
         }
     }
 
     /// Starts the thread of a program, which starts the program.
-    fn start_runner(self: &Arc<Shared>, manifest: Manifest, version: String) -> io::Result<Started> {
-        let (commands, told) = unbounded();
-        let program = Program::new(&manifest, version, commands);
+    fn start_runner(
+        self: &Arc<SharedPrograms>,
+        manifest: ProgramManifest,
+        version: String,
+    ) -> io::Result<StartedProgram> {
+        let (commands, command_receiver) = unbounded();
+        let program = ProgramHandle::new(&manifest, version, commands);
         let is_up = Arc::new(AtomicBool::new(true));
-        let runner = Runner::new(manifest, self, Arc::clone(&is_up));
+        let runner = ProgramRunner::new(manifest, self, Arc::clone(&is_up));
         let thread = thread::Builder::new().name(format!("program-{}", program.offer.name)).stack_size(512 * 1024);
-        Ok(Started { program, is_up, thread: thread.spawn(move || runner.run(&told))? })
+        Ok(StartedProgram { program, is_up, thread: thread.spawn(move || runner.run(&command_receiver))? })
     }
 
-    fn own(&self) -> MutexGuard<'_, Vec<(ServiceOffer, bool)>> {
-        self.own.lock().expect("no holder of this lock panics")
+    fn rust_services(&self) -> MutexGuard<'_, Vec<(ServiceOffer, bool)>> {
+        self.rust_services.lock().expect("no holder of this lock panics")
     }
 
     /// Reports the available services in order, if they have changed.
-    fn tell(&self) {
-        // Collect them under this lock, so that the last report is always the newest.
-        let mut told = self.told.lock().expect("no holder of this lock panics");
-        let offered = |one: &Started| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
+    fn report_offers(&self) {
+        // Collect the offers under this lock, so that the last report is always the newest.
+        let mut reported = self.reported.lock().expect("no holder of this lock panics");
+        let offered =
+            |started: &StartedProgram| started.is_up.load(Ordering::SeqCst).then(|| started.program.offer.clone());
         let mut offers: Vec<ServiceOffer> = {
             let active = &self.programs().active;
-            let own =
-                self.own().clone().into_iter().map(|(offer, _)| offer).filter(|it| !active.contains_key(&it.name));
+            let own = self
+                .rust_services()
+                .clone()
+                .into_iter()
+                .map(|(offer, _)| offer)
+                .filter(|it| !active.contains_key(&it.name));
             own.chain(active.values().filter_map(offered)).collect()
         };
         offers.order();
-        if told.as_ref() != Some(&offers) {
+        if reported.as_ref() != Some(&offers) {
             self.runs.report.offers(offers.clone());
-            *told = Some(offers);
+            *reported = Some(offers);
         }
     }
 }

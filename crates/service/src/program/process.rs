@@ -1,4 +1,4 @@
-//! A process of a program, with the threads for its pipes.
+//! The child process of a service program, and the threads that serve its pipes.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
@@ -7,27 +7,27 @@ use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use mutirao_process::tree::{self, End, Rules, Tree, small_thread};
 use mutirao_wire::Stream;
 
-use super::lines::{Line, read_lines};
-use super::manifest::Manifest;
+use super::lines::{ProgramLine, read_lines};
+use super::manifest::ProgramManifest;
 use super::python;
 use crate::STOP_GRACE;
-use crate::output::{Tail, head};
-use crate::shell::{is_terminated, said};
+use crate::output::{OutputTail, log_excerpt};
+use crate::shell::{describe_exit, is_terminated};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its
 /// pipe.
-const UNREAD: usize = 64;
+const MAX_UNREAD_LINES: usize = 64;
 
 /// How many bytes of standard error are included in the message about a crash.
-const STDERR_KEPT: usize = 1024;
+const STDERR_TAIL_BYTES: usize = 1024;
 
 /// Longest line of standard error, in bytes.
-const STDERR_LINE: usize = 8 * 1024;
+const MAX_STDERR_LINE: usize = 8 * 1024;
 
 /// A message from the threads of a process.
-pub(super) enum Note {
+pub(super) enum ProgramEvent {
     /// The process wrote a line.
-    Line(Stream, Line),
+    Line(Stream, ProgramLine),
     /// An output was closed.
     Closed(Stream),
     /// The first process has ended.
@@ -37,7 +37,7 @@ pub(super) enum Note {
 }
 
 /// A running process.
-pub(super) struct Process {
+pub(super) struct ProgramProcess {
     pub(super) tree: Tree,
     /// The id of the first process.
     pub(super) id: u32,
@@ -45,19 +45,19 @@ pub(super) struct Process {
     /// Dropped to close the standard input of the process.
     requests: Option<Sender<Vec<u8>>>,
     /// Messages from the threads. Dropping the receiver ends them.
-    pub(super) notes: Receiver<Note>,
+    pub(super) events: Receiver<ProgramEvent>,
     /// Start time.
     pub(super) started: Instant,
     /// Whether the process has answered a request.
     pub(super) has_answered: bool,
-    stderr: Tail,
+    stderr: OutputTail,
     /// The directory with the Python module, which is deleted with the process.
     _module: Option<tempfile::TempDir>,
 }
 
-impl Process {
+impl ProgramProcess {
     /// Starts the program.
-    pub(super) fn start(manifest: &Manifest) -> io::Result<Process> {
+    pub(super) fn start(manifest: &ProgramManifest) -> io::Result<ProgramProcess> {
         if manifest.memory.is_some() && !cfg!(target_os = "linux") {
             log::warn!("service {}: memory limits are only supported on Linux", manifest.offer.name);
         }
@@ -65,37 +65,37 @@ impl Process {
         let (stdout, output) = tree::pipe()?;
         let (stderr, errors) = tree::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
-        let rules = Rules { address_space: manifest.memory, is_detached: true, ..Rules::with_grace(STOP_GRACE) };
+        let options = Rules { address_space: manifest.memory, is_detached: true, ..Rules::with_grace(STOP_GRACE) };
         let mut command = manifest.command();
         let module = python::provide(manifest, &mut command);
-        let (tree, mut ending) = Tree::spawn(&command, streams, rules)?;
-        let Some(id) = ending.started() else {
-            return Err(ending.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));
+        let (tree, mut waiter) = Tree::spawn(&command, streams, options)?;
+        let Some(id) = waiter.started() else {
+            return Err(waiter.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));
         };
-        let (tell, notes) = bounded(UNREAD);
+        let (sender, events) = bounded(MAX_UNREAD_LINES);
         let (requests, to_write) = unbounded::<Vec<u8>>();
         small_thread("program-in", move || {
-            // A write error means that the process no longer reads. Its end will be reported.
+            // A write error means that the process has stopped reading. Its exit is reported separately.
             to_write.iter().try_for_each(|line| stdin.write_all(&line)).unwrap_or_default();
         })?;
-        follow(stdout, Stream::Out, manifest.output, tell.clone())?;
-        follow(stderr, Stream::Err, STDERR_LINE, tell.clone())?;
-        let (tell_end, end) = bounded(1);
+        spawn_reader(stdout, Stream::Out, manifest.output, sender.clone())?;
+        spawn_reader(stderr, Stream::Err, MAX_STDERR_LINE, sender.clone())?;
+        let (exit_sender, end) = bounded(1);
         small_thread("program-end", move || {
-            // Sending fails only if the process has been given up.
-            ending.wait_for_first();
-            let _ = tell.send(Note::FirstEnded);
-            let _ = tell_end.send(ending.wait());
-            let _ = tell.send(Note::Ended);
+            // Sending fails only if the process handle has been dropped.
+            waiter.wait_for_first();
+            let _ = sender.send(ProgramEvent::FirstEnded);
+            let _ = exit_sender.send(waiter.wait());
+            let _ = sender.send(ProgramEvent::Ended);
         })?;
-        let stderr = Tail::new(STDERR_KEPT);
+        let stderr = OutputTail::new(STDERR_TAIL_BYTES);
         let started = Instant::now();
-        Ok(Process {
+        Ok(ProgramProcess {
             tree,
             id,
             end,
             requests: Some(requests),
-            notes,
+            events,
             started,
             has_answered: false,
             stderr,
@@ -106,12 +106,12 @@ impl Process {
     /// Queues a line for the standard input.
     pub(super) fn write(&self, line: Vec<u8>) {
         if let Some(requests) = &self.requests {
-            // This fails if the process no longer reads. Its end will be reported.
+            // This fails if the process has stopped reading. Its exit is reported separately.
             let _ = requests.send(line);
         }
     }
 
-    /// How many lines wait for room in the standard input.
+    /// The number of lines still queued for standard input.
     pub(super) fn unwritten(&self) -> usize {
         self.requests.as_ref().map_or(0, Sender::len)
     }
@@ -127,25 +127,30 @@ impl Process {
         self.stderr.push(b"\n");
     }
 
-    /// Kills the remaining processes, and describes how the first one ended. Also returns whether SIGTERM did that.
+    /// Kills the remaining processes. Returns a description of how the first one exited, and whether SIGTERM killed it.
     pub(super) fn end(self) -> (String, bool) {
-        drop(self.notes);
+        drop(self.events);
         drop(self.tree);
         let end = self.end.recv_timeout(Duration::from_secs(1)).ok().and_then(Result::ok);
         let status = end.and_then(|end| end.status);
-        let mut text = status.map_or("it was killed, and its exit status is unknown".to_owned(), said);
+        let mut text = status.map_or("it was killed, and its exit status is unknown".to_owned(), describe_exit);
         let last = self.stderr.text();
         if !last.trim().is_empty() {
-            text += &format!("; stderr ends: {}", head(last.trim(), STDERR_KEPT));
+            text += &format!("; stderr ends: {}", log_excerpt(last.trim(), STDERR_TAIL_BYTES));
         }
         (text, status.is_some_and(is_terminated))
     }
 }
 
-fn follow(from: impl Read + Send + 'static, stream: Stream, most: usize, tell: Sender<Note>) -> io::Result<()> {
+fn spawn_reader(
+    from: impl Read + Send + 'static,
+    stream: Stream,
+    max: usize,
+    sender: Sender<ProgramEvent>,
+) -> io::Result<()> {
     small_thread("program-out", move || {
-        read_lines(from, most, |line| tell.send(Note::Line(stream, line)).is_ok());
-        let _ = tell.send(Note::Closed(stream));
+        read_lines(from, max, |line| sender.send(ProgramEvent::Line(stream, line)).is_ok());
+        let _ = sender.send(ProgramEvent::Closed(stream));
     })
     .map(drop)
 }

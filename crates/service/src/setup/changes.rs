@@ -1,5 +1,5 @@
-//! Tells whether files have changed, without reading them. The caches of Python and of fonts do not count, because any
-//! import or plot may write them.
+//! Detects changes to files from their metadata. Python's bytecode cache and the font cache are ignored, because any
+//! import or plot may write to them.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,8 +14,8 @@ pub(super) fn is_cache(path: &Path) -> bool {
     path.ends_with("__pycache__") || path.ends_with("var/cache/fontconfig")
 }
 
-/// Stands for all that is below `top`. Another release may compute another value, which only repeats a setup.
-/// `enter` gets each directory before it is read.
+/// A hash of the metadata of everything below `top`. Another release may compute a different value, which only causes a
+/// setup to be repeated. `enter` is called with each directory before it is read.
 pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Result<u64> {
     let mut sum: u64 = 0;
     enter(top);
@@ -26,14 +26,14 @@ pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Resul
         if found.is_dir() {
             enter(&top.join(path));
         }
-        sum = sum.wrapping_add(mark(path, Stamp::of(found).digest(false)));
+        sum = sum.wrapping_add(entry_hash(path, Stamp::of(found).digest(false)));
         Ok(true)
     })?;
     Ok(sum)
 }
 
 /// A hash of each entry below `top`, followed by a hash of the number of entries in each directory there.
-pub(super) fn marks(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+pub(super) fn entry_hashes(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut entries = Vec::new();
     let mut counts = HashMap::new();
     walk(top, |path, found| {
@@ -49,33 +49,33 @@ pub(super) fn marks(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
         entries.push((path.to_owned(), Stamp::of(found).digest(false)));
         Ok(true)
     })?;
-    Ok(entries.into_iter().chain(counts).map(|(path, value)| (path.clone(), mark(&path, value))).collect())
+    Ok(entries.into_iter().chain(counts).map(|(path, value)| (path.clone(), entry_hash(&path, value))).collect())
 }
 
-fn mark(path: &Path, value: u64) -> u64 {
+fn entry_hash(path: &Path, value: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     (path, value).hash(&mut hasher);
     hasher.finish()
 }
 
-/// Saves a look at each file of an environment after each job, as long as the kernel reports no write.
+/// Uses inotify to avoid checking every file of an environment after each job.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct ChangeWatcher {
     #[cfg(target_os = "linux")]
     events: Option<std::os::fd::OwnedFd>,
 }
 
-impl Watch {
+impl ChangeWatcher {
     /// Whether `top` still has the `expected` fingerprint.
     #[cfg(target_os = "linux")]
-    pub(super) fn confirms(&mut self, top: &Path, expected: u64) -> bool {
+    pub(super) fn is_unchanged(&mut self, top: &Path, expected: u64) -> bool {
         use rustix::fs::inotify::{self, CreateFlags, WatchFlags as On};
         if self.events.as_ref().is_some_and(|events| rustix::io::ioctl_fionread(events) == Ok(0)) {
             return true;
         }
         let writes = On::MODIFY | On::CLOSE_WRITE | On::ATTRIB | On::CREATE | On::DELETE | On::MOVE | On::MOVE_SELF;
         self.events = inotify::init(CreateFlags::CLOEXEC).ok();
-        // If the user has no watches left, every check looks at all files.
+        // If the user has run out of inotify watches, fall back to scanning all files on every check.
         let watch = |dir: &Path| drop(self.events.take_if(|events| inotify::add_watch(&*events, dir, writes).is_err()));
         let is_same = fingerprint(top, watch).is_ok_and(|found| found == expected);
         if !is_same {
@@ -85,7 +85,7 @@ impl Watch {
     }
 
     #[cfg(not(target_os = "linux"))]
-    pub(super) fn confirms(&mut self, top: &Path, expected: u64) -> bool {
+    pub(super) fn is_unchanged(&mut self, top: &Path, expected: u64) -> bool {
         fingerprint(top, |_| {}).is_ok_and(|found| found == expected)
     }
 }

@@ -1,7 +1,7 @@
-//! Brings the inputs of a setup into its directory, and finds what it has made there.
+//! Copies a setup's inputs into its directory, and finds the files that it has produced.
 //!
-//! A confined command may have put links anywhere in these directories, so none is followed. Nothing else writes in a
-//! directory while these functions work on it.
+//! A sandboxed command may have put symlinks anywhere in these directories, so none is followed. Nothing else writes in
+//! a directory while these functions work on it.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -15,28 +15,28 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 pub(super) const FILES: &str = "files";
-const RECORD: &str = "inputs.json";
+const MANIFEST_FILE: &str = "inputs.json";
 
-/// What a file counts as at least, in bytes.
+/// The minimum size that is counted for a file, in bytes.
 const BLOCK: u64 = 4096;
 
 #[derive(Default, Deserialize, Serialize)]
-struct Record {
-    /// By their paths in the directory.
-    inputs: HashMap<String, Input>,
+struct InputManifest {
+    /// The inputs, by their paths in the directory.
+    inputs: HashMap<String, SetupInput>,
     /// The size of the directory after the last setup.
     bytes: u64,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Input {
-    /// Stands for its kind and content. It is empty for a directory.
+struct SetupInput {
+    /// Identifies the input's type and content. Empty for a directory.
     digest: String,
     bytes: u64,
     modified: SystemTime,
 }
 
-impl Input {
+impl SetupInput {
     fn is_untouched(&self, found: &Metadata) -> bool {
         match self.digest.is_empty() {
             true => found.is_dir(),
@@ -45,22 +45,22 @@ impl Input {
     }
 }
 
-impl Record {
-    fn read(root: &Path) -> Option<Record> {
-        serde_json::from_slice(&fs::read(root.join(RECORD)).ok()?).ok()
+impl InputManifest {
+    fn read(root: &Path) -> Option<InputManifest> {
+        serde_json::from_slice(&fs::read(root.join(MANIFEST_FILE)).ok()?).ok()
     }
 
     fn write(&self, root: &Path) -> io::Result<()> {
-        fs::write(root.join(RECORD), serde_json::to_vec(self)?)
+        fs::write(root.join(MANIFEST_FILE), serde_json::to_vec(self)?)
     }
 }
 
-/// 32 hexadecimal digits.
+/// The first 128 bits of the SHA-256 of `bytes`, in hexadecimal.
 pub(super) fn digest_of(bytes: &[u8]) -> String {
-    digits(ring::digest::digest(&SHA256, bytes))
+    to_hex(ring::digest::digest(&SHA256, bytes))
 }
 
-fn digits(digest: ring::digest::Digest) -> String {
+fn to_hex(digest: ring::digest::Digest) -> String {
     format!("{:032x}", u128::from_be_bytes(*digest.as_ref().first_chunk().expect("a hash has 32 bytes")))
 }
 
@@ -73,14 +73,14 @@ fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
     }
     let mut file = File::open(path)?;
     let mut hash = Context::new(&SHA256);
-    let mut piece = vec![0; 64 << 10];
-    while let count @ 1.. = file.read(&mut piece)? {
-        hash.update(&piece[..count]);
+    let mut buffer = vec![0; 64 << 10];
+    while let count @ 1.. = file.read(&mut buffer)? {
+        hash.update(&buffer[..count]);
     }
-    Ok(format!("{} Permissions(FilePermissions {{ {} }})", digits(hash.finish()), permissions_of(found)))
+    Ok(format!("{} Permissions(FilePermissions {{ {} }})", to_hex(hash.finish()), permissions_of(found)))
 }
 
-/// The text is stored, so it must never change.
+/// Formats a file's permissions. The text is persisted, so its format must never change.
 #[cfg(unix)]
 fn permissions_of(file: &Metadata) -> String {
     let mode = std::os::unix::fs::MetadataExt::mode(file);
@@ -97,7 +97,8 @@ fn key_of(path: &Path) -> String {
     spelled("%", &[&path.to_owned()]).0
 }
 
-/// Visits everything below `top` by its relative path, a directory before its entries. `visit` says whether to enter it.
+/// Walks the tree below `top` with relative paths, visiting each directory before its entries. `visit` returns whether
+/// to descend.
 pub(super) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
@@ -112,17 +113,19 @@ pub(super) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Re
     Ok(())
 }
 
-/// Makes the inputs in the directory of a setup `only` these paths in `from`. What the setup has made stays.
+/// Synchronises the inputs in a setup directory with the paths `only` in `from`. The setup's products are kept.
 ///
-/// An unchanged input keeps its time, and a new one gets the present time, whatever the clock of the client says.
+/// An unchanged input keeps its mtime, and a new one gets the current time, regardless of the client's clock.
 pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) -> io::Result<()> {
     let dir = root.join(FILES);
-    let old = match Record::read(root) {
-        Some(record) => record,
-        // Without the record, nobody knows which files are inputs.
-        None => remove_all(&dir).and_then(|()| mutirao_os::create_scratch_dir(&dir)).map(|()| Record::default())?,
+    let old = match InputManifest::read(root) {
+        Some(manifest) => manifest,
+        // Without the manifest there is no way to tell which files are inputs, so start from an empty directory.
+        None => {
+            remove_all(&dir).and_then(|()| mutirao_os::create_scratch_dir(&dir)).map(|()| InputManifest::default())?
+        }
     };
-    remove_all(&root.join(RECORD))?;
+    remove_all(&root.join(MANIFEST_FILE))?;
     let mut wanted = Vec::new();
     if let Some(from) = from {
         walk(from, |path, found| {
@@ -136,17 +139,17 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
     let digests: HashMap<String, &String> = wanted.iter().map(|(path, _, digest)| (key_of(path), digest)).collect();
     walk(&dir, |path, found| {
         let before = old.inputs.get(&key_of(path));
-        let stays = match digests.get(&key_of(path)) {
+        let keep = match digests.get(&key_of(path)) {
             Some(digest) if digest.is_empty() => found.is_dir(),
             Some(digest) => before.is_some_and(|it| it.digest == **digest && it.is_untouched(found)),
             None if before.is_none() => return Ok(false),
             None => false,
         };
-        if stays { Ok(true) } else { remove_all(&dir.join(path)).map(|()| false) }
+        if keep { Ok(true) } else { remove_all(&dir.join(path)).map(|()| false) }
     })?;
-    // The directories stay in their order, before all files.
+    // Directories keep their order and come first; files follow by mtime.
     wanted.sort_by_key(|(_, found, _)| (!found.is_dir()).then(|| Stamp::of(found).modified));
-    let mut record = Record { bytes: old.bytes, ..Record::default() };
+    let mut manifest = InputManifest { bytes: old.bytes, ..InputManifest::default() };
     for (path, found, digest) in wanted {
         let source = from.unwrap_or(root).join(&path);
         let target = dir.join(&path);
@@ -156,7 +159,8 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
             Err(_) if found.is_symlink() => link(&fs::read_link(source)?, &target)?,
             Err(_) => {
                 let before = old.inputs.get(&key_of(&path)).filter(|it| it.digest == digest);
-                // Python misses an edit that keeps the size and the second.
+                // Delete Python's bytecode cache, which misses an edit that keeps the size and happens in the same
+                // second.
                 if before.is_none() && old.inputs.contains_key(&key_of(&path)) {
                     remove_all(&target.with_file_name("__pycache__"))?;
                 }
@@ -164,9 +168,9 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
             }
         }
         let (bytes, modified) = Stamp::of(&target.symlink_metadata()?).size_and_time();
-        record.inputs.insert(key_of(&path), Input { digest, bytes, modified });
+        manifest.inputs.insert(key_of(&path), SetupInput { digest, bytes, modified });
     }
-    record.write(root)
+    manifest.write(root)
 }
 
 pub(super) fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Result<()> {
@@ -175,8 +179,8 @@ pub(super) fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Re
     io::copy(&mut source, &mut file)?;
     file.set_permissions(source.metadata()?.permissions())?;
     file.set_modified(modified)?;
-    // A process that another thread is just starting has the file open for writing too, and until it has closed it the
-    // file cannot be executed. It also shares this lock, so the second lock waits for that.
+    // A process being forked by another thread may have inherited this writable descriptor, and the file cannot be
+    // executed until that is closed. It shares this lock too, so taking a second lock waits for it.
     if file.lock().is_ok() {
         drop(file);
         File::open(target)?.lock_shared()?;
@@ -189,52 +193,55 @@ pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(to, path)
 }
 
-/// Symbolic links need special rights on Windows, so a file gets a hard link, or a copy if that fails.
+/// Symlinks need special privileges on Windows, so files are hard-linked, or copied if that fails.
 #[cfg(windows)]
 pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
     if to.is_dir() {
-        // Directories are copied, so this one is a symbolic link that the setup itself has made.
+        // Real directories are copied, so this must be a symlink that the setup created.
         return std::os::windows::fs::symlink_dir(to, path);
     }
     fs::hard_link(to, path).or_else(|_| fs::copy(to, path).map(drop))
 }
 
-/// Looks at the directory of a setup that has ended, and notes its size. Returns what it has created or changed, without
-/// what is below these paths.
-pub(super) fn survey(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut record = Record::read(root).ok_or(ErrorKind::NotFound)?;
-    let mut made = Vec::new();
+/// Scans the directory of a finished setup and records its size. Returns the topmost paths that the setup created or
+/// changed.
+pub(super) fn find_products(root: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut manifest = InputManifest::read(root).ok_or(ErrorKind::NotFound)?;
+    let mut products = Vec::new();
     let mut bytes: u64 = 0;
-    let is_input_directory = |path: &Path| record.inputs.get(&key_of(path)).is_some_and(|it| it.digest.is_empty());
+    let is_input_directory = |path: &Path| manifest.inputs.get(&key_of(path)).is_some_and(|it| it.digest.is_empty());
     walk(&root.join(FILES), |path, found| {
         bytes = bytes.saturating_add(found.len().max(BLOCK));
-        if path.parent().is_none_or(|above| above.as_os_str().is_empty() || is_input_directory(above)) {
-            match record.inputs.get(&key_of(path)) {
+        if path.parent().is_none_or(|parent| parent.as_os_str().is_empty() || is_input_directory(parent)) {
+            match manifest.inputs.get(&key_of(path)) {
                 Some(input) if input.is_untouched(found) => {}
-                _ => made.push(path.to_owned()),
+                _ => products.push(path.to_owned()),
             }
         }
         Ok(true)
     })?;
-    record.bytes = bytes.max(BLOCK);
-    record.write(root).map(|()| made)
+    manifest.bytes = bytes.max(BLOCK);
+    manifest.write(root).map(|()| products)
 }
 
-/// Lets the age of a directory begin anew.
-pub(super) fn renew(root: &Path) -> io::Result<()> {
-    File::options().write(true).open(root.join(RECORD))?.set_modified(SystemTime::now())
+/// Resets the age of a setup directory.
+pub(super) fn touch(root: &Path) -> io::Result<()> {
+    File::options().write(true).open(root.join(MANIFEST_FILE))?.set_modified(SystemTime::now())
 }
 
-/// The time since the last setup in a directory, and its size then. The age is highest if no setup has ended there.
+/// The time since the last setup in a directory, and its size at that point. The age is `Duration::MAX` if no setup has
+/// finished there.
 pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
-    let age = || Some(root.join(RECORD).metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default());
-    age().zip(Record::read(root).map(|record| record.bytes).filter(|bytes| *bytes > 0)).unwrap_or((Duration::MAX, 0))
+    let age = || Some(root.join(MANIFEST_FILE).metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default());
+    age()
+        .zip(InputManifest::read(root).map(|manifest| manifest.bytes).filter(|bytes| *bytes > 0))
+        .unwrap_or((Duration::MAX, 0))
 }
 
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
-    use crate::setup::{Given, Made};
+    use crate::setup::{SetupJobFiles, SetupProducts};
 
     fn update(root: &Path, from: &Path) {
         let mut all = HashSet::new();
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_run_finds_its_own_inputs_and_what_was_made() {
+    fn the_next_run_gets_its_own_inputs_and_the_earlier_products() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join(FILES);
         let modified = |name: &str| dir.join(name).metadata().unwrap().modified().unwrap();
@@ -274,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_sees_what_was_made_or_changed_and_keeps_only_what_it_has_written() {
+    fn a_job_sees_the_setup_products_and_keeps_only_its_own_files() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join(FILES);
         let sent = [("src/a.c", "a"), ("program", "stale")];
@@ -282,9 +289,9 @@ mod tests {
         write(&dir, &[("src/a.o", "o"), ("program", "rebuilt"), (".venv/bin/python", "p"), ("own", "made")]);
         write(&dir, &[("out/deep/table", "t"), ("unused/table", "t")]);
         let job = inputs(&[sent[0], sent[1], ("own", "input")]);
-        let given = Given { own: HashSet::from(["own".into()]), ..Given::default() };
-        let made = Made::find(root.path(), &given).unwrap();
-        let lent = made.lend(job.path(), &given).unwrap();
+        let job_files = SetupJobFiles { own: HashSet::from(["own".into()]), ..SetupJobFiles::default() };
+        let products = SetupProducts::find(root.path(), &job_files).unwrap();
+        let lent = products.provide(job.path(), &job_files).unwrap();
         let read = |name: &str| fs::read_to_string(job.path().join(name)).ok();
         let texts = ["src/a.o", "program", ".venv/bin/python", "own"].map(|name| read(name).unwrap());
         assert_eq!(texts, ["o", "rebuilt", "p", "input"]);
@@ -296,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn no_link_of_a_command_leads_the_worker_out_of_its_directories() {
+    fn the_worker_never_follows_a_symlink_created_by_a_command() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join(FILES);
         let outside = inputs(&[("a.c", "the owner's")]);
@@ -307,8 +314,8 @@ mod tests {
         write(&dir, &[("src/a.o", "o")]);
         let job = inputs(&[]);
         link(outside.path(), &job.path().join("src")).unwrap();
-        let made = Made::find(root.path(), &Given::default()).unwrap();
-        let _lent = made.lend(job.path(), &Given::default()).unwrap();
+        let products = SetupProducts::find(root.path(), &SetupJobFiles::default()).unwrap();
+        let _lent = products.provide(job.path(), &SetupJobFiles::default()).unwrap();
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(outside.path().join("a.c")).unwrap(), "the owner's");
     }

@@ -1,5 +1,5 @@
-//! The conda environment of a job is a setup of its own, which depends only on its bundle and on whose job it is.
-//! Bundles that differ only in their editable wheels are versions of one family, and so take over each other's directories.
+//! Caches a job's conda environment like a setup, keyed only by its package bundle and the job's owner. Bundles that
+//! differ only in their editable wheels belong to the same family, so they can reuse each other's directories.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,50 +9,50 @@ use mutirao_wire::conda::Conda;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
 
-use super::{Access, Lease, Purpose, contents, locked};
-use crate::{Dataset, Failure};
+use super::{SetupAccess, SetupKey, SetupLease, contents, locked};
+use crate::{Failure, LocalDataset};
 
-/// The environment as one job sees it.
+/// The conda environment of one job.
 #[derive(Default)]
-pub struct Environment {
+pub struct JobCondaEnv {
     pub(super) id: String,
     owner: String,
-    /// The installation is confined like a command of this method of `shell`.
+    /// The `shell` method whose sandbox policy applies to the installation.
     pub(crate) method: String,
-    /// It is set when the inputs have arrived.
-    pub(crate) bundle: OnceLock<Arc<dyn Dataset>>,
-    /// A digest of the bundle, in which only the name of an editable project counts.
+    /// The bundle of packages. Set when the inputs have arrived.
+    pub(crate) bundle: OnceLock<Arc<dyn LocalDataset>>,
+    /// A digest of the bundle that covers only the names of editable projects, not their contents.
     base: OnceLock<String>,
-    /// Keeps the installation for a job that has fetched no inputs, until that job runs.
-    pub(super) reserved: Mutex<Option<Lease>>,
-    /// It is set before any command of the job starts.
-    pub(crate) installed: OnceLock<Installed>,
+    /// Holds the lease on the installation for a job that skipped fetching its inputs, until that job runs.
+    pub(super) reserved: Mutex<Option<SetupLease>>,
+    /// The installation. Set before any command of the job starts.
+    pub(crate) installed: OnceLock<CondaInstallation>,
 }
 
 /// The installation that a job uses.
-pub(crate) struct Installed {
-    /// As [`Lease::dir`] has it.
+pub(crate) struct CondaInstallation {
+    /// The installation's directory, from [`SetupLease::dir`].
     pub(crate) dir: PathBuf,
     pub(crate) number: u64,
-    /// What the sandbox has denied the post-link scripts.
-    pub(crate) doubts: Vec<mutirao_process::confine::Doubt>,
-    pub(crate) made: Arc<super::Made>,
+    /// The sandbox violations of the post-link scripts.
+    pub(crate) violations: Vec<mutirao_process::confine::Doubt>,
+    pub(crate) products: Arc<super::SetupProducts>,
 }
 
-impl fmt::Debug for Environment {
+impl fmt::Debug for JobCondaEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.id.fmt(f)
     }
 }
 
-impl Environment {
-    /// `owner` is like [`Access::owner`].
-    pub fn new(conda: &Conda, method: &str, owner: String) -> Environment {
-        Environment { id: conda.id.clone(), owner, method: method.to_owned(), ..Environment::default() }
+impl JobCondaEnv {
+    /// Creates an environment that is not installed yet. For `owner`, see [`SetupAccess::owner`].
+    pub fn new(conda: &Conda, method: &str, owner: String) -> JobCondaEnv {
+        JobCondaEnv { id: conda.id.clone(), owner, method: method.to_owned(), ..JobCondaEnv::default() }
     }
 
-    /// Takes the bundle, with the path and the hash of each of its files.
-    pub fn set_bundle(&self, bundle: Arc<dyn Dataset>, files: impl Iterator<Item = (String, String)>) {
+    /// Sets the package bundle. `files` gives the path and hash of each of its files.
+    pub fn set_bundle(&self, bundle: Arc<dyn LocalDataset>, files: impl Iterator<Item = (String, String)>) {
         let packages = files.filter(|(path, _)| !path.ends_with("/micromamba"));
         let lines = packages.map(|(path, hash)| match path.split_once("-0.editable-") {
             Some((release, _)) => format!("{}\n", release.rsplit_once('-').unwrap_or_default().0),
@@ -63,49 +63,46 @@ impl Environment {
     }
 }
 
-fn once() -> Setup {
+fn run_once_spec() -> Setup {
     Setup { once: true, ..Setup::default() }
 }
 
-impl Access {
-    fn purpose_of(&self, environment: &Environment) -> Purpose {
+impl SetupAccess {
+    fn environment_key(&self, environment: &JobCondaEnv) -> SetupKey {
         // An environment works only at the path at which it was installed.
         let digest = |id: &String| {
-            contents::digest_of(spelled("conda (%, %, %)", &[&environment.owner, id, &self.setups.place]).0.as_bytes())
+            contents::digest_of(
+                spelled("conda (%, %, %)", &[&environment.owner, id, &self.setups.cache_dir]).0.as_bytes(),
+            )
         };
         let family = digest(environment.base.get().unwrap_or(&environment.id));
-        Purpose { family, version: digest(&environment.id), run: self.run.clone() }
+        SetupKey { family, version: digest(&environment.id), run: self.run.clone() }
     }
 
-    /// Takes the directory of the environment, if it is ready.
-    pub(super) fn ready_environment(&self, environment: &Environment) -> Option<Lease> {
-        let mut purpose = self.purpose_of(environment);
+    /// Leases the environment's directory if it is already installed.
+    pub(super) fn ready_environment(&self, environment: &JobCondaEnv) -> Option<SetupLease> {
+        let mut key = self.environment_key(environment);
         let mut table = self.setups.table();
-        // The family is not known without the bundle, but the version implies it.
-        purpose.family = table
-            .dirs
-            .iter()
-            .find(|it| it.purpose.version == purpose.version && it.made().is_some())?
-            .purpose
-            .family
-            .clone();
-        let at = table.find(&once(), &purpose)?;
-        table.dirs[at].made().map(|_| self.lease(&mut table.dirs[at], &purpose))
+        // The family cannot be computed without the bundle, so look it up by version.
+        key.family =
+            table.dirs.iter().find(|it| it.key.version == key.version && it.products().is_some())?.key.family.clone();
+        let at = table.find(&run_once_spec(), &key)?;
+        table.dirs[at].products().map(|_| self.lease(&mut table.dirs[at], &key))
     }
 
-    /// Like [`Access::take`].
-    pub(crate) fn take_environment(
+    /// Leases the environment's directory, like [`SetupAccess::acquire`].
+    pub(crate) fn acquire_environment(
         &self,
-        environment: &Environment,
+        environment: &JobCondaEnv,
         is_stopped: impl Fn() -> bool,
-    ) -> Result<Option<Lease>, Failure> {
+    ) -> Result<Option<SetupLease>, Failure> {
         if let Some(lease) = locked(&environment.reserved).take() {
             return Ok(Some(lease));
         }
-        self.take_for(&once(), self.purpose_of(environment), is_stopped)
+        self.acquire_for(&run_once_spec(), self.environment_key(environment), is_stopped)
     }
 
-    pub(crate) fn installed(&self) -> Option<&Installed> {
+    pub(crate) fn installed(&self) -> Option<&CondaInstallation> {
         self.environment.as_ref()?.installed.get()
     }
 }

@@ -1,8 +1,8 @@
-//! Gives each job what its setup has made, and takes it back so that it is no output.
+//! Puts a setup's products into each job's directory, and removes them afterwards so that they do not count as outputs.
 //!
-//! A job gets copies, and those that it leaves unchanged are moved on to the next job. Two things are shared instead, and
-//! must be checked after each job: an environment is one symbolic link, and the largest files are hard links.
-//! No link that a command has made is followed.
+//! Each job gets its own copies, and unchanged ones are reused for the next job. Two kinds of product are shared
+//! instead, and must be checked after each job: a package environment is symlinked, and the largest files are
+//! hard-linked. Symlinks created by a command are never followed.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
@@ -12,46 +12,51 @@ use std::sync::Mutex;
 
 use mutirao_os::{Stamp, create_scratch_dir, remove_all};
 
-use super::changes::{Watch, fingerprint, is_cache, marks};
-use super::contents::{FILES, copy, link, survey, walk};
-use super::{Given, locked};
+use super::changes::{ChangeWatcher, entry_hashes, fingerprint, is_cache};
+use super::contents::{FILES, copy, find_products, link, walk};
+use super::{SetupJobFiles, locked};
 
-/// The directory beside [`FILES`] in which copies wait for the next job.
+/// The sibling directory of [`FILES`] that holds spare copies for later jobs.
 const SPARES: &str = "spares";
 
-/// The most bytes that are copied for each slot.
-const MAX_COPIED: u64 = 128 << 20;
+/// The maximum number of bytes copied per slot.
+const MAX_COPIED_BYTES: u64 = 128 << 20;
 
-/// What a setup has done to its directory.
+/// The changes that a setup has made to its directory.
 #[derive(Debug, Default)]
-pub(crate) struct Made {
+pub(crate) struct SetupProducts {
     dir: PathBuf,
-    /// What it has created or changed, without what is below these paths.
-    tops: Vec<PathBuf>,
-    /// The inputs that it has deleted, each before its directory.
+    /// The topmost paths that the setup created or changed.
+    roots: Vec<PathBuf>,
+    /// The inputs that the setup deleted, each before its parent directory.
     deleted: Vec<PathBuf>,
     environments: Vec<PathBuf>,
     /// The files that are too large to copy, with their stamps.
     large: HashMap<PathBuf, u64>,
     pub(super) fingerprint: u64,
-    /// See [`marks`]. The paths are not kept, because an environment has very many.
-    marks: HashSet<u64>,
-    watch: Mutex<Watch>,
-    /// By their paths in a job, each with the place where it waits.
-    spares: Mutex<HashMap<PathBuf, Vec<(PathBuf, Stamps)>>>,
+    /// The hashes from [`entry_hashes`], without their paths, of which an environment has very many.
+    entry_hashes: HashSet<u64>,
+    watch: Mutex<ChangeWatcher>,
+    /// Unchanged copies for the next jobs, by their path in a job, each with its current location.
+    spares: Mutex<HashMap<PathBuf, Vec<(PathBuf, CopyStamps)>>>,
 }
 
-/// The entries of one copy, by their paths in a job.
-type Stamps = HashMap<PathBuf, u64>;
+/// The file stamps of one copy's entries, by their paths in a job.
+type CopyStamps = HashMap<PathBuf, u64>;
 
-/// Whether a directory has installed packages. Their scripts name its absolute path, so a copy would not be private.
+/// Whether a directory is a package environment. Its scripts contain its absolute path, so a copy would still refer to
+/// the original.
 fn is_environment(dir: &Path) -> bool {
-    let is_sign = |name: &str| matches!(name, "pyvenv.cfg" | "conda-meta") || name.ends_with(".dist-info");
+    let is_marker = |name: &str| matches!(name, "pyvenv.cfg" | "conda-meta") || name.ends_with(".dist-info");
     cfg!(unix)
-        && fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| is_sign(&entry.file_name().to_string_lossy()))
+        && fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|entry| is_marker(&entry.file_name().to_string_lossy()))
 }
 
-/// Like [`walk`] for `top` itself and all below it, with paths that begin in `base`.
+/// Like [`walk`], but also visits `top` itself, and gives paths relative to `base`.
 fn walk_from(base: &Path, top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
     let found = base.join(top).symlink_metadata()?;
     if visit(top, &found)? && found.is_dir() {
@@ -60,22 +65,22 @@ fn walk_from(base: &Path, top: &Path, mut visit: impl FnMut(&Path, &Metadata) ->
     Ok(())
 }
 
-fn is_reached_without_links(path: &Path) -> bool {
-    path.parent().is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above))
+fn has_canonical_parent(path: &Path) -> bool {
+    path.parent().is_some_and(|ancestor| ancestor.canonicalize().is_ok_and(|real| real == ancestor))
 }
 
-impl Made {
-    /// Looks at the directory of a setup that has ended.
-    pub(super) fn find(root: &Path, given: &Given) -> io::Result<Made> {
+impl SetupProducts {
+    /// Scans the directory of a finished setup.
+    pub(super) fn find(root: &Path, job_files: &SetupJobFiles) -> io::Result<SetupProducts> {
         remove_all(&root.join(SPARES))?;
         let dir = crate::real_dir(&root.join(FILES))?;
-        let tops = survey(root)?;
+        let roots = find_products(root)?;
         let mut deleted =
-            Vec::from_iter(given.paths.iter().filter(|path| dir.join(path).symlink_metadata().is_err()).cloned());
+            Vec::from_iter(job_files.paths.iter().filter(|path| dir.join(path).symlink_metadata().is_err()).cloned());
         deleted.sort_by(|one, other| other.cmp(one));
         let mut environments = Vec::new();
         let mut files = Vec::new();
-        for top in &tops {
+        for top in &roots {
             walk_from(&dir, top, |path, found| {
                 if found.is_dir() && is_environment(&dir.join(path)) {
                     environments.push(path.to_owned());
@@ -92,85 +97,95 @@ impl Made {
         let mut all_bytes: u64 = 0;
         for (bytes, path, stamp) in files {
             all_bytes = all_bytes.saturating_add(bytes);
-            if all_bytes > MAX_COPIED {
+            if all_bytes > MAX_COPIED_BYTES {
                 large.insert(path, stamp);
             }
         }
         let fingerprint = fingerprint(&dir, |_| {})?;
-        let marks = marks(&dir)?.into_iter().map(|(_, mark)| mark).collect();
-        Ok(Made { dir, tops, deleted, environments, large, fingerprint, marks, ..Made::default() })
+        let hashes = entry_hashes(&dir)?.into_iter().map(|(_, hash)| hash).collect();
+        Ok(SetupProducts {
+            dir,
+            roots,
+            deleted,
+            environments,
+            large,
+            fingerprint,
+            entry_hashes: hashes,
+            ..SetupProducts::default()
+        })
     }
 
-    /// Whether all is as the setup has left it. A confined job can write only to the hard links.
-    pub(crate) fn is_intact(&self, is_confined: bool) -> bool {
+    /// Whether the directory is as the setup left it. A sandboxed job can modify only the hard-linked files.
+    pub(crate) fn is_intact(&self, is_sandboxed: bool) -> bool {
         let stamp_at =
             |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
-            && (is_confined || locked(&self.watch).confirms(&self.dir, self.fingerprint))
+            && (is_sandboxed || locked(&self.watch).is_unchanged(&self.dir, self.fingerprint))
     }
 
-    /// A new or changed file, or else a directory that has lost one, as ` ("PATH")`. Empty if none is found.
-    pub(crate) fn change(&self) -> String {
-        let changed = marks(&self.dir).into_iter().flatten().find(|(_, mark)| !self.marks.contains(mark));
+    /// Formats a new or modified file, or else a directory from which one was deleted, as ` ("PATH")`. Empty if none is
+    /// found.
+    pub(crate) fn describe_change(&self) -> String {
+        let changed = entry_hashes(&self.dir).into_iter().flatten().find(|(_, hash)| !self.entry_hashes.contains(hash));
         changed.map(|(path, _)| format!(" ({path:?})")).unwrap_or_default()
     }
 
-    /// Frees what only makes the next job quicker.
-    pub(super) fn rest(&self) {
-        *locked(&self.watch) = Watch::default();
+    /// Drops the change watcher and the spare copies, which only speed up the next job.
+    pub(super) fn drop_caches(&self) {
+        *locked(&self.watch) = ChangeWatcher::default();
         let spares = std::mem::take(&mut *locked(&self.spares));
-        for (place, _) in spares.into_values().flatten() {
-            // What stays is deleted with the next setup.
-            let _: io::Result<()> = remove_all(&place);
+        for (spare_path, _) in spares.into_values().flatten() {
+            // Any leftovers are deleted with the next setup.
+            let _: io::Result<()> = remove_all(&spare_path);
         }
     }
 
-    /// Does to the directory of a job what the setup has done to its own, until the result is dropped.
-    pub(crate) fn lend(&self, job: &Path, given: &Given) -> io::Result<Lent<'_>> {
-        let mut lent = Lent { made: self, job: job.canonicalize()?, copies: Vec::new() };
-        let job = lent.job.clone();
+    /// Applies the setup's changes to a job's directory. Dropping the result removes the products again.
+    pub(crate) fn provide(&self, job: &Path, job_files: &SetupJobFiles) -> io::Result<ProvidedProducts<'_>> {
+        let mut provided = ProvidedProducts { products: self, job: job.canonicalize()?, copies: Vec::new() };
+        let job = provided.job.clone();
         let is_free = |path: &Path| {
-            !path.ancestors().any(|above| given.own.contains(above)) && is_reached_without_links(&job.join(path))
+            !path.ancestors().any(|ancestor| job_files.own.contains(ancestor)) && has_canonical_parent(&job.join(path))
         };
-        for path in self.deleted.iter().filter(|path| is_free(path) && given.stdin.as_ref() != Some(*path)) {
-            // A directory stays if the job has more in it.
+        for path in self.deleted.iter().filter(|path| is_free(path) && job_files.stdin.as_ref() != Some(*path)) {
+            // A directory is kept if it contains other files of the job.
             let _: io::Result<()> = fs::remove_file(job.join(path)).or_else(|_| fs::remove_dir(job.join(path)));
         }
         let is_dir = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
         let mut removed =
             HashSet::from_iter(self.deleted.iter().filter(|path| job.join(path).symlink_metadata().is_err()).cloned());
-        let mut open = self.tops.clone();
-        while let Some(path) = open.pop() {
+        let mut pending = self.roots.clone();
+        while let Some(path) = pending.pop() {
             if !is_free(&path) {
                 continue;
             }
             let source = self.dir.join(&path);
             if is_dir(&job.join(&path)) && is_dir(&source) && !self.environments.contains(&path) {
-                open.extend(fs::read_dir(&source)?.flatten().map(|entry| path.join(entry.file_name())));
+                pending.extend(fs::read_dir(&source)?.flatten().map(|entry| path.join(entry.file_name())));
                 continue;
             }
             remove_all(&job.join(&path))?;
             removed.insert(path.clone());
-            if given.outputs.iter().any(|output| path.starts_with(output)) {
+            if job_files.outputs.iter().any(|output| path.starts_with(output)) {
                 self.copy_into(&job, &path, false)?;
             } else {
                 let stamps = self.move_spare(&job, &path).map_or_else(|| self.copy_into(&job, &path, true), Ok)?;
-                lent.copies.push((path, stamps));
+                provided.copies.push((path, stamps));
             }
         }
-        given.removed.get_or_init(|| removed);
-        Ok(lent)
+        job_files.removed.get_or_init(|| removed);
+        Ok(provided)
     }
 
-    fn move_spare(&self, job: &Path, top: &Path) -> Option<Stamps> {
-        let (place, mut stamps) = locked(&self.spares).get_mut(top)?.pop()?;
-        fs::rename(place, job.join(top)).ok()?;
+    fn move_spare(&self, job: &Path, top: &Path) -> Option<CopyStamps> {
+        let (spare_path, mut stamps) = locked(&self.spares).get_mut(top)?.pop()?;
+        fs::rename(spare_path, job.join(top)).ok()?;
         stamps.insert(top.to_owned(), self.stamp_of_copy(top, &job.join(top).symlink_metadata().ok()?));
         Some(stamps)
     }
 
-    fn copy_into(&self, job: &Path, top: &Path, may_share: bool) -> io::Result<Stamps> {
-        let mut stamps = Stamps::new();
+    fn copy_into(&self, job: &Path, top: &Path, may_share: bool) -> io::Result<CopyStamps> {
+        let mut stamps = CopyStamps::new();
         walk_from(&self.dir, top, |path, found| {
             let source = self.dir.join(path);
             let target = job.join(path);
@@ -196,8 +211,8 @@ impl Made {
         Stamp::of(found).digest(!self.large.contains_key(path))
     }
 
-    /// Keeps a copy for the next job if it is unchanged. Otherwise only what the job has written stays in its directory.
-    fn take_back(&self, job: &Path, top: PathBuf, stamps: Stamps) -> io::Result<()> {
+    /// Saves an unchanged copy for the next job. If it was changed, deletes everything except what the job wrote.
+    fn reclaim(&self, job: &Path, top: PathBuf, stamps: CopyStamps) -> io::Result<()> {
         let mut unchanged = Vec::new();
         let mut caches = Vec::new();
         let mut is_changed = false;
@@ -212,33 +227,33 @@ impl Made {
             Ok(!is_cache(path) && stamps.contains_key(path))
         })?;
         let spares = self.dir.with_file_name(SPARES);
-        let place = spares.join(uuid::Uuid::new_v4().to_string());
-        let is_whole = !is_changed && unchanged.len() == stamps.len();
-        if is_whole && create_scratch_dir(&spares).and_then(|()| fs::rename(job.join(&top), &place)).is_ok() {
-            locked(&self.spares).entry(top).or_default().push((place, stamps));
+        let spare_path = spares.join(uuid::Uuid::new_v4().to_string());
+        let is_reusable = !is_changed && unchanged.len() == stamps.len();
+        if is_reusable && create_scratch_dir(&spares).and_then(|()| fs::rename(job.join(&top), &spare_path)).is_ok() {
+            locked(&self.spares).entry(top).or_default().push((spare_path, stamps));
             return Ok(());
         }
         caches.iter().try_for_each(|cache| remove_all(cache))?;
         for path in unchanged.iter().rev() {
-            // This fails for a directory with outputs.
+            // This fails harmlessly for a directory that contains outputs.
             let _: io::Result<()> = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
         }
         Ok(())
     }
 }
 
-/// What a job has got from its setup. Drop it when the command has ended.
-pub(crate) struct Lent<'a> {
-    made: &'a Made,
+/// The setup products in one job's directory. Drop this when the command has exited.
+pub(crate) struct ProvidedProducts<'a> {
+    products: &'a SetupProducts,
     job: PathBuf,
-    copies: Vec<(PathBuf, Stamps)>,
+    copies: Vec<(PathBuf, CopyStamps)>,
 }
 
-impl Drop for Lent<'_> {
+impl Drop for ProvidedProducts<'_> {
     fn drop(&mut self) {
-        for (top, stamps) in self.copies.drain(..).filter(|(top, _)| is_reached_without_links(&self.job.join(top))) {
-            // The job may have deleted it. What stays counts as an output.
-            let _: io::Result<()> = self.made.take_back(&self.job, top, stamps);
+        for (top, stamps) in self.copies.drain(..).filter(|(top, _)| has_canonical_parent(&self.job.join(top))) {
+            // The job may have deleted the copy. Anything left behind counts as an output.
+            let _: io::Result<()> = self.products.reclaim(&self.job, top, stamps);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a command with its datasets. It has failed if one of them is not the same afterwards.
+//! Runs a command with its datasets, and fails it if a dataset has changed afterwards.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -9,46 +9,49 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use serde_json::Value;
 
-use super::Shell;
-use crate::files::Dataset;
+use super::ShellService;
+use crate::files::LocalDataset;
 use crate::{Context, Failure};
 
 /// The datasets that were sent with a job.
-fn sent(context: &Context) -> &[Arc<dyn Dataset>] {
+fn datasets_of(context: &Context) -> &[Arc<dyn LocalDataset>] {
     context.0.workspace.as_ref().and_then(|workspace| workspace.datasets.get()).map_or(&[], Vec::as_slice)
 }
 
-/// Does some work while the directory of a job has its datasets.
-pub(super) fn shown_to(context: &Context, work: &mut dyn FnMut() -> Result<Value, Failure>) -> Result<Value, Failure> {
+/// Runs `work` with the job's datasets linked into its directory.
+pub(super) fn with_job_datasets(
+    context: &Context,
+    work: &mut dyn FnMut() -> Result<Value, Failure>,
+) -> Result<Value, Failure> {
     match context.files() {
-        Some(files) => shown_in(&files.dir, sent(context), work),
+        Some(files) => with_datasets_in(&files.dir, datasets_of(context), work),
         None => work(),
     }
 }
 
-/// Does some work while these datasets are in `dir`.
-pub(super) fn shown_in(
+/// Runs `work` with these datasets linked into `dir`.
+pub(super) fn with_datasets_in(
     dir: &Path,
-    datasets: &[Arc<dyn Dataset>],
+    datasets: &[Arc<dyn LocalDataset>],
     work: &mut dyn FnMut() -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
     let [first, others @ ..] = datasets else { return work() };
     let mut outcome = Ok(Value::Null);
-    match first.show_in(dir, &mut || outcome = shown_in(dir, others, work)) {
+    match first.with_linked_in(dir, &mut || outcome = with_datasets_in(dir, others, work)) {
         Ok(()) => outcome,
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
-            Err(overrule(outcome, Failure::refused(error.to_string())))
+            Err(override_outcome(outcome, Failure::refused(error.to_string())))
         }
-        // Another job may be to blame, and the next attempt gets a new copy.
-        Err(error) => Err(overrule(outcome, Failure::broken(error.to_string()))),
+        // Allow a retry: another job may have caused the error, and the next attempt gets a fresh copy.
+        Err(error) => Err(override_outcome(outcome, Failure::broken(error.to_string()))),
     }
 }
 
-/// The failure, with what the command has printed.
-fn overrule(outcome: Result<Value, Failure>, failure: Failure) -> Failure {
+/// Replaces `outcome` with `failure`, but keeps the command's output.
+fn override_outcome(outcome: Result<Value, Failure>, failure: Failure) -> Failure {
     match outcome {
         Ok(Value::Object(mut result)) => {
-            // Clients end with the exit code of a command, which must not be 0 now.
+            // Omit the exit code of 0, because clients exit with the command's code and the job has failed.
             result.remove("EXIT");
             failure.with(Value::Object(result))
         }
@@ -57,8 +60,8 @@ fn overrule(outcome: Result<Value, Failure>, failure: Failure) -> Failure {
     }
 }
 
-impl Shell {
-    /// Does the work of a job, if this worker has its datasets.
+impl ShellService {
+    /// Runs `work`, checking before and after that this worker has the job's datasets.
     pub(super) fn with_datasets(
         &self,
         method: &str,
@@ -67,13 +70,13 @@ impl Shell {
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
         let has_directory = spec.resident.as_ref().is_none_or(|resident| resident.has_outputs);
-        if spec.states_visible_datasets() && (sent(context).is_empty() || !has_directory) {
+        if spec.states_visible_datasets() && (datasets_of(context).is_empty() || !has_directory) {
             return Err(Failure::refused(
                 "a command with `datasets` must be a job with FILES, and not resident without `has_outputs`",
             ));
         }
         if let Some((path, why)) = self.differing_dataset(method, spec) {
-            context.0.fails(Cause::NoDataset);
+            context.0.report_cause(Cause::NoDataset);
             return Err(Failure::refused(format!(
                 "the worker does not see the dataset {path} as it was submitted: {why}"
             )));
@@ -81,26 +84,28 @@ impl Shell {
         let result = work()?;
         match self.check_datasets_in_place(method, spec) {
             Ok(()) => Ok(result),
-            Err(failure) => Err(overrule(Ok(result), failure)),
+            Err(failure) => Err(override_outcome(Ok(result), failure)),
         }
     }
 
-    /// Fails if a dataset that stays in place has changed since the job has started.
+    /// Fails if an in-place dataset has changed since the job started.
     pub(super) fn check_datasets_in_place(&self, method: &str, spec: &CommandSpec) -> Result<(), Failure> {
         let Some((path, _)) = self.differing_dataset(method, spec) else { return Ok(()) };
         Err(Failure::refused(format!("the dataset {path} has changed while the command ran")))
     }
 
-    /// The path of a dataset that stays in place and is not as the job expects it, and the reason.
+    /// Finds an in-place dataset that differs from the version the job expects. Returns its path and the reason.
     fn differing_dataset<'p>(&self, method: &str, spec: &'p CommandSpec) -> Option<(&'p String, String)> {
-        let terms = self.terms(method);
-        let may_see = |real: &Path| terms.is_none_or(|terms| terms.lets_read(real));
+        let policy = self.policy_for(method);
+        let may_see = |real: &Path| policy.is_none_or(|policy| policy.lets_read(real));
         spec.datasets_in_place.iter().find_map(|(path, expected)| {
             let why = match version_of(path.as_ref(), &may_see) {
                 Ok(version) if *expected == version => return None,
                 Ok(_) => "the names, sizes or times of its files differ".to_owned(),
-                // The error would tell a guest what the owner has.
-                Err(_) if terms.is_some() => "it is missing, or not shared with confined commands (--share)".to_owned(),
+                // Hide the error, which would reveal the owner's files to a guest.
+                Err(_) if policy.is_some() => {
+                    "it is missing, or not shared with confined commands (--share)".to_owned()
+                }
                 Err(error) => error.to_string(),
             };
             Some((path, why))

@@ -1,7 +1,7 @@
-//! Finds the device files of the GPUs that a confined command has got. It can open no others.
+//! Finds the device files of the GPUs granted to a sandboxed command, which can open no others.
 //!
-//! The number of a file is not CUDA's index. CUDA counts the GPUs that it can open, which under Slurm or in a container
-//! are only some, and a GPU may also be named by its UUID.
+//! A device file's number is not its CUDA index. CUDA numbers only the GPUs that it can open, which may be a subset
+//! under Slurm or in a container. A GPU may also be identified by its UUID.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,31 +9,31 @@ use std::path::{Path, PathBuf};
 
 use mutirao_sorted::Order;
 
-/// What the drivers need beside the file of a GPU.
+/// The device files that drivers need in addition to each GPU's own.
 const COMMON: [&str; 6] = ["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools", "nvidia-caps", "kfd", "dxg"];
 
-/// What a command gets.
+/// The GPU device files that a command may open.
 #[derive(Debug)]
-pub(super) struct Devices {
+pub(super) struct GpuDevices {
     pub(super) files: Vec<PathBuf>,
-    /// What `CUDA_VISIBLE_DEVICES` must be if only these can be opened. `None`: it stays as it is.
+    /// The value of `CUDA_VISIBLE_DEVICES` that matches these files, or `None` to leave it unchanged.
     pub(super) visible: Option<String>,
 }
 
-/// The devices in `dir` for these entries of `CUDA_VISIBLE_DEVICES`, or all for `None`. NVIDIA's driver describes its GPUs
-/// in `driver`. Fails if it is not certain which one an entry means.
-pub(super) fn find(wanted: Option<&[String]>, dir: &Path, driver: &Path) -> io::Result<Devices> {
-    let mut present = numbered(dir, "nvidia");
+/// Finds the device files in `dir` for these `CUDA_VISIBLE_DEVICES` entries, or all of them for `None`. `driver` is the
+/// directory in which NVIDIA's driver describes its GPUs. Fails if an entry cannot be matched with certainty.
+pub(super) fn find(wanted: Option<&[String]>, dir: &Path, driver: &Path) -> io::Result<GpuDevices> {
+    let mut present = numbered_files(dir, "nvidia");
     if present.is_empty() {
-        present = numbered(&dir.join("dri"), "renderD");
+        present = numbered_files(&dir.join("dri"), "renderD");
     }
     let mut files = Vec::from(COMMON.map(|name| dir.join(name)));
-    // Without a file for each GPU, as under WSL, the command has what an unconfined one has.
+    // Without a device file per GPU, as under WSL, the command gets the same access as outside the sandbox.
     let (Some(wanted), false) = (wanted, present.is_empty()) else {
         files.extend(present.into_iter().map(|(_, file)| file));
-        return Ok(Devices { files, visible: None });
+        return Ok(GpuDevices { files, visible: None });
     };
-    let described = descriptions(driver);
+    let described = read_gpu_info(driver);
     present.retain(|(_, file)| File::open(file).is_ok());
     present.order_by_key(|(minor, _)| (described.iter().position(|(known, _)| known == minor), *minor));
     let mut chosen = Vec::new();
@@ -50,19 +50,19 @@ pub(super) fn find(wanted: Option<&[String]>, dir: &Path, driver: &Path) -> io::
         Ok(_) => chosen.iter().filter(|other| *other < index).count().to_string(),
         Err(_) => name.clone(),
     };
-    Ok(Devices { files, visible: Some(Vec::from_iter(wanted.iter().zip(&chosen).map(renumbered)).join(",")) })
+    Ok(GpuDevices { files, visible: Some(Vec::from_iter(wanted.iter().zip(&chosen).map(renumbered)).join(",")) })
 }
 
 /// The files whose names are this prefix and a number.
-fn numbered(dir: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
+fn numbered_files(dir: &Path, prefix: &str) -> Vec<(u32, PathBuf)> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter_map(|entry| Some((entry.file_name().to_str()?.strip_prefix(prefix)?.parse().ok()?, entry.path())))
         .collect()
 }
 
-/// The number of the file and the UUID of each GPU, in the order of the bus.
-fn descriptions(driver: &Path) -> Vec<(u32, String)> {
+/// The minor device number and UUID of each GPU, in bus order.
+fn read_gpu_info(driver: &Path) -> Vec<(u32, String)> {
     let mut buses = Vec::from_iter(fs::read_dir(driver).into_iter().flatten().flatten().map(|entry| entry.path()));
     buses.order();
     let describe = |bus: PathBuf| {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gpu_is_found_by_its_place_among_the_usable_ones_or_by_its_uuid_and_never_guessed() {
+    fn a_gpu_is_found_by_its_index_among_usable_ones_or_by_uuid_and_never_guessed() {
         let dir = tempfile::tempdir().unwrap();
         let driver = dir.path().join("gpus");
         for (bus, minor) in [("01", 0), ("02", 3), ("03", 2)] {
@@ -91,7 +91,7 @@ mod tests {
         }
         let got = |names: &str| {
             let wanted = Vec::from_iter(names.split(',').map(str::to_owned));
-            let Devices { files, visible } = find(Some(&wanted), dir.path(), &driver).ok()?;
+            let GpuDevices { files, visible } = find(Some(&wanted), dir.path(), &driver).ok()?;
             let files = files[COMMON.len()..].iter().map(|file| file.file_name().unwrap().to_str().unwrap());
             Some(format!("{} as {}", Vec::from_iter(files).join(","), visible?))
         };

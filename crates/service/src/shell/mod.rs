@@ -1,4 +1,4 @@
-//! `shell`: runs any command of the operating system, if the owner of this node allows it.
+//! The `shell` service, which runs arbitrary commands if the node's owner allows it.
 
 mod conda;
 mod datasets;
@@ -6,12 +6,12 @@ mod denial;
 mod gpus;
 mod outputs;
 mod overuse;
-mod prepared;
 mod residents;
+mod sandbox_dirs;
 mod slurm;
 mod start;
-mod stay;
 mod terminal;
+mod with_setup;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -32,17 +32,18 @@ use mutirao_wire::text::bytes_text;
 use mutirao_wire::{Json, ServiceOffer, shell};
 use serde_json::Value;
 
-use self::outputs::Outputs;
-use self::residents::Residents;
-use self::start::{Start, process_for, process_of};
-use self::stay::Stay;
+use self::outputs::OutputCollector;
+use self::residents::ResidentPool;
+use self::sandbox_dirs::SandboxDirs;
+use self::start::{PreparedCommand, build_command, build_run_command};
 use super::{Context, Failure, STOP_GRACE, Service, parse_params};
 
 /// The bash script that installs a conda bundle. Its first lines say how it is used.
 pub const CONDA_INSTALLER: &str = include_str!("conda/install.sh");
 
-/// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
-const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
+/// How long to delay reporting a job that SIGTERM killed. If the worker gets the signal too in that time, it hands the
+/// job back.
+const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 
 /// `shell.run` runs a [`CommandSpec`], such as `{"command":["prog","arg"]}` or `{"line":"a line for the shell"}`.
 ///
@@ -59,35 +60,36 @@ const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
 ///
-/// `shell.guest` is the same for the command of a confined neighbour, `shell.circle` for that of a member of a circle,
-/// and `shell.isolated` for a speculative attempt.
+/// Three more methods take the same parameters: `shell.guest` for a sandboxed neighbour's command, `shell.circle` for a
+/// circle member's, and `shell.isolated` for a speculative attempt.
 #[derive(Default)]
-pub(super) struct Shell {
-    /// `None`: it confines nothing, and takes no such guests.
-    confinement: Option<Confinement>,
-    /// The terms for members of circles.
+pub(super) struct ShellService {
+    /// The sandbox policy. With `None`, nothing is sandboxed, and guests that need a sandbox are refused.
+    sandbox_policy: Option<Confinement>,
+    /// The policy for members of circles.
     without_grants: Confinement,
-    /// Why this machine cannot confine commands.
-    obstacle: Option<String>,
-    residents: Residents,
-    unattended: conda::Unattended,
+    /// The reason why this machine cannot sandbox commands, if any.
+    sandbox_error: Option<String>,
+    residents: ResidentPool,
+    background_installs: conda::BackgroundInstalls,
 }
 
-impl Service for Shell {
+impl Service for ShellService {
     fn offer(&self) -> ServiceOffer {
-        let takes_guests = self.confinement.as_ref().is_some_and(|it| self.obstacle.is_none() || it.lends_unconfined);
-        if self.obstacle.is_some()
+        let takes_guests =
+            self.sandbox_policy.as_ref().is_some_and(|it| self.sandbox_error.is_none() || it.lends_unconfined);
+        if self.sandbox_error.is_some()
             && let broken @ Sandbox::Broken(_) = Sandbox::probe(&[])
         {
             log::warn!("{broken}");
-        } else if let Some(why) = &self.obstacle {
+        } else if let Some(why) = &self.sandbox_error {
             let what = if takes_guests { "run unconfined, because of" } else { "do not run here without" };
             log::info!(
                 "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
             );
         }
-        let methods: &[&str] = match self.terms(GUEST) {
-            Some(terms) if terms.has_network => &["run", GUEST, CIRCLE],
+        let methods: &[&str] = match self.policy_for(GUEST) {
+            Some(policy) if policy.has_network => &["run", GUEST, CIRCLE],
             Some(_) => &["run", GUEST, ISOLATED, CIRCLE],
             None if takes_guests => &["run", GUEST],
             None => &["run"],
@@ -99,8 +101,8 @@ impl Service for Shell {
         true
     }
 
-    fn abilities(&self) -> Vec<String> {
-        crate::pythons::usual_names(self.terms("run"), self.terms(GUEST), self.terms(CIRCLE))
+    fn capabilities(&self) -> Vec<String> {
+        crate::pythons::default_python_names(self.policy_for("run"), self.policy_for(GUEST), self.policy_for(CIRCLE))
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
@@ -109,58 +111,58 @@ impl Service for Shell {
 
     fn call_json(&self, method: &str, params: &Json, context: &Context) -> Result<Json, Failure> {
         let result = match context.0.workspace.as_ref().and_then(|workspace| workspace.command.as_ref()) {
-            // An input of the job may have replaced the parameters of its order.
-            Some((ordered, spec)) if ordered == params && spec.is_object() => self.run_spec(method, spec, context),
+            // Reuse the parsed spec, unless an input file has replaced the parameters of the assignment.
+            Some((assigned, spec)) if assigned == params && spec.is_object() => self.run_spec(method, spec, context),
             _ => self.run_spec(method, &CommandSpec::from(parse_params(params)?), context),
         };
         result.map(|result| Json::of(&result))
     }
 }
 
-/// The service `shell` on these terms. It needs [`crate::use_guards`]. `private`: the paths of the worker's state and
-/// credentials.
+/// Creates the `shell` service with a sandbox policy. It needs [`crate::use_guards`]. `private` lists the paths of the
+/// worker's state and credentials.
 ///
 /// # Errors
-/// Those of [`Confinement::prepare`].
-pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
-    let obstacle = terms.prepare(private)?;
-    Ok(Box::new(Shell {
-        without_grants: terms.without_grants(),
-        confinement: Some(terms),
-        obstacle,
-        ..Shell::default()
+/// The errors of [`Confinement::prepare`].
+pub fn sandboxing_shell(mut policy: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+    let sandbox_error = policy.prepare(private)?;
+    Ok(Box::new(ShellService {
+        without_grants: policy.without_grants(),
+        sandbox_policy: Some(policy),
+        sandbox_error,
+        ..ShellService::default()
     }))
 }
 
-impl Shell {
+impl ShellService {
     fn run_spec(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
         let work = || {
             if spec.states_preparation() {
-                return self.run_prepared(method, spec, context);
+                return self.run_with_setup(method, spec, context);
             }
-            let start = self.equip(process_for(spec, context)?, method, spec, context)?;
-            run(&start, spec.stdin.as_deref(), context)
+            let prepared = self.prepare_command(build_run_command(spec, context)?, method, spec, context)?;
+            run(&prepared, spec.stdin.as_deref(), context)
         };
         self.with_datasets(method, spec, context, || self.with_conda(method, spec, context, work))
     }
 
-    /// The terms on which a command of this method is confined, if it is.
-    fn terms(&self, method: &str) -> Option<&Confinement> {
-        let terms = self.confinement.as_ref()?;
+    /// The sandbox policy for commands of this method, or `None` if they are not sandboxed.
+    fn policy_for(&self, method: &str) -> Option<&Confinement> {
+        let policy = self.sandbox_policy.as_ref()?;
         match method {
-            _ if self.obstacle.is_some() => None,
+            _ if self.sandbox_error.is_some() => None,
             CIRCLE => Some(&self.without_grants),
-            GUEST | ISOLATED => Some(terms),
-            _ => terms.is_for_all.then_some(terms),
+            GUEST | ISOLATED => Some(policy),
+            _ => policy.is_for_all.then_some(policy),
         }
     }
 }
 
-/// Whether a command names a file, as a word or as `$INPUT`. It then opens the file itself, and would take the same bytes
-/// on its standard input for keystrokes.
+/// Whether a command refers to a file, by name or as `$INPUT`. If so, it opens the file itself, and might treat the
+/// same bytes on stdin as keystrokes.
 fn names_file(command: &Command, file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    // A program without a directory is looked for elsewhere.
+    // A program name without a directory refers to `PATH`, not to an input.
     let program = Some(command.get_program()).filter(|program| Path::new(program).components().count() > 1);
     let mut texts = command.get_args().chain(program).map(OsStr::to_string_lossy);
     name != STDIN_FILE && texts.any(|text| shell::names_file(&text, &name) || shell::names_variable(&text, "INPUT"))
@@ -172,118 +174,123 @@ fn command_of(program: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
     command
 }
 
-/// Runs the command of a job, while its directory has the datasets.
-fn run(start: &Start, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
-    context.0.ask_to_start()?;
-    datasets::shown_to(context, &mut || run_and_judge(start, input, context))
+/// Runs a job's command with its datasets linked into its directory.
+fn run(prepared: &PreparedCommand, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+    context.0.check_start()?;
+    datasets::with_job_datasets(context, &mut || run_to_result(prepared, input, context))
 }
 
-fn run_and_judge(start: &Start, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
-    let command = &start.command;
-    let cell = start.cell();
+fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+    let command = &prepared.command;
+    let sandbox = prepared.sandbox();
     let file = context.files().and_then(|files| files.input.as_ref());
     let file = file.filter(|file| input.is_none() && !names_file(command, file));
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
-    let mut outputs = Outputs::new(context);
-    outputs.warn(&start.warnings);
-    if let Some(cell) = cell.filter(|cell| cell.reruns_in_doubt()) {
-        outputs.held = denial::HeldOutput::new(cell, !start.doubts.is_empty());
+    let mut outputs = OutputCollector::new(context);
+    outputs.warn(&prepared.warnings);
+    if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.reruns_in_doubt()) {
+        outputs.held = denial::HeldOutput::new(sandbox, !prepared.violations.is_empty());
     }
-    outputs.differences.clone_from(&start.differences);
-    let end = execute(command, file, input, cell, &mut outputs);
-    let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error, cell.is_some()))?;
-    let denial = outputs.judge(cell, end.denied.as_deref(), &[&start.doubts[..], &end.doubts].concat());
+    outputs.differences.clone_from(&prepared.differences);
+    let end = execute(command, file, input, sandbox, &mut outputs);
+    let end =
+        end.map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some()))?;
+    let denial =
+        outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.doubts].concat());
     outputs.finish(&end.left_behind);
     let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
     let result = outputs.result(status, &end);
-    let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
-    if let Some(why) = limit_passed(&end, cell, context) {
+    let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
+    if let Some(why) = exceeded_limit(&end, sandbox, context) {
         return Err(Failure::refused(why).with(result));
     }
     if let Some(status) = status
-        && let Some(why) = overuse::oom_reason(&end, cell)
+        && let Some(why) = overuse::oom_reason(&end, sandbox)
     {
-        // Clients end with the exit code of the command, which must not be 0 now.
+        // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
         let result = if status.success() { outputs.result(None, &end) } else { result };
         return Err(overuse::oom_failure(why, context).with(result));
     }
-    // `cat FILE | wc -l` ends with 0 even if it may not read the file.
+    // A denial overrides success: `cat FILE | wc -l` exits with 0 even if it cannot read the file.
     if let Some(why) = denial
         && status.is_some_and(|status| status.success())
     {
         return Err(Failure::refused(why).with(outputs.result(None, &end)));
     }
-    let failure = match (status, lost) {
+    let failure = match (status, spill_error) {
         (None, _) => {
-            // The master may have given up the attempt, and then takes no outcome.
-            context.0.progress(&result);
+            // Also send the result as progress, because the master ignores the outcome of an attempt that it has
+            // abandoned.
+            context.0.report_progress(&result);
             let without_status = || Failure::broken("the command was killed, and its exit status is unknown");
-            context.0.why().map_or_else(without_status, |why| context.0.stopped(why))
+            context.0.stop_reason().map_or_else(without_status, |why| context.0.stop_failure(why))
         }
         (Some(status), Some(error)) => {
             let failure = Failure::refused(format!("cannot keep what the command printed: {error}"));
-            // Clients end with the exit code of the command, which must not be 0 now.
+            // Omit an exit code of 0, because clients exit with the command's code and the job has failed.
             return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
         }
         (Some(status), None) if status.success() => {
             overuse::report_cores(&end, context);
             return Ok(result);
         }
-        (Some(status), None) => failure_of(status, context),
+        (Some(status), None) => exit_failure(status, context),
     };
     Err(failure.with(result))
 }
 
-/// The failure of a command that has ended by itself.
-fn failure_of(status: ExitStatus, context: &Context) -> Failure {
+/// The failure for a command that exited unsuccessfully on its own.
+fn exit_failure(status: ExitStatus, context: &Context) -> Failure {
     if is_terminated(status) && context.attempt().is_some() {
-        context.0.fails(Cause::Terminated);
-        context.0.wait(SHUTDOWN_SPREADS);
+        context.0.report_cause(Cause::Terminated);
+        context.0.wait(SHUTDOWN_SIGNAL_DELAY);
     }
-    Failure::refused(said(status))
+    Failure::refused(describe_exit(status))
 }
 
-/// Whether SIGTERM has ended a process, or a shell reports such an end.
+/// Whether a process was killed by SIGTERM, either directly or as reported by a shell.
 pub(super) fn is_terminated(status: ExitStatus) -> bool {
     signal_of(status) == Some(15) || status.code() == Some(143)
 }
 
-/// Why a command was killed, if that was for a limit.
-fn limit_passed(end: &End, cell: Option<&Cell>, context: &Context) -> Option<String> {
+/// The error message for a command that was killed for exceeding a limit.
+fn exceeded_limit(end: &End, sandbox: Option<&Cell>, context: &Context) -> Option<String> {
     if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
         let used = bytes_text(used);
         let limit = bytes_text(limit);
         return Some(format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory"));
     }
-    guest_limit_passed(end, cell)
+    exceeded_guest_limit(end, sandbox)
 }
 
-fn guest_limit_passed(end: &End, cell: Option<&Cell>) -> Option<String> {
-    let excess = end.excess.and(cell).map(|cell| format!("it has more than {} of memory", bytes_text(cell.memory)));
+fn exceeded_guest_limit(end: &End, sandbox: Option<&Cell>) -> Option<String> {
+    let excess =
+        end.excess.and(sandbox).map(|sandbox| format!("it has more than {} of memory", bytes_text(sandbox.memory)));
     excess.as_ref().or(end.breach.as_ref()).map(|why| format!("killed, because {why} (--guest-limit of the worker)"))
 }
 
-fn rules_for(cell: Option<&Cell>, context: &Context) -> Rules {
-    // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
+fn tree_options(sandbox: Option<&Cell>, context: &Context) -> Rules {
+    // If the worker dies, kill the command without a grace period, because the next attempt may start immediately.
     Rules {
         grace_without_owner: Duration::ZERO,
         is_measured: true,
         is_detached: true,
-        // The cell of a neighbour's command has a priority of its own.
-        yields: context.0.allotment.as_ref().is_some_and(|got| got.yields) && !cell.is_some_and(|cell| cell.is_guest),
-        memory: cell.map(|cell| cell.memory).or(context.memory_limit()),
+        // A guest's sandbox sets the priority itself.
+        yields: context.0.grant.as_ref().is_some_and(|grant| grant.yields)
+            && !sandbox.is_some_and(|sandbox| sandbox.is_guest),
+        memory: sandbox.map(|sandbox| sandbox.memory).or(context.memory_limit()),
         ..Rules::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))
     }
 }
 
-/// Runs the command to its end. Its standard input is `input`, or else `file`.
+/// Runs the command to completion. Its standard input is `input` if given, and otherwise `file`.
 fn execute(
     command: &Command,
     file: Option<File>,
     input: Option<&str>,
-    cell: Option<&Cell>,
-    outputs: &mut Outputs<'_>,
+    sandbox: Option<&Cell>,
+    outputs: &mut OutputCollector<'_>,
 ) -> io::Result<End> {
     let (stdin, input) = match input {
         Some(text) => {
@@ -293,40 +300,42 @@ fn execute(
     };
     let (stdout, stdout_writer) = tree::pipe()?;
     let (stderr, stderr_writer) = tree::pipe()?;
-    outputs.refusals = denial::Search::in_errors(cell);
-    let rules = rules_for(cell, outputs.context);
+    outputs.denial_scanner = denial::DenialScanner::for_stderr(sandbox);
+    let options = tree_options(sandbox, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
-    let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_of_setup);
-    checkpoint.iter().for_each(|checkpoint| checkpoint.note_others());
+    let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_setup);
+    checkpoint.iter().for_each(|checkpoint| checkpoint.record_other_files());
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
     #[cfg(unix)]
-    let (tree, ending) = Tree::spawn_in(cell, command, streams, rules)?;
+    let (tree, waiter) = Tree::spawn_in(sandbox, command, streams, options)?;
     #[cfg(windows)]
-    let (tree, ending) = Tree::spawn(command, streams, rules)?;
+    let (tree, waiter) = Tree::spawn(command, streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
-    outputs.context.0.follow(&tree);
+    outputs.context.0.set_tree(&tree);
     outputs.context.0.allow_raise(&tree);
-    let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree, cell));
+    let to_protect = checkpoint.clone().inspect(|checkpoint| checkpoint.on_started(&tree, sandbox));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {
         let limit = running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill());
-        match to_spare {
-            Some(checkpoint) => checkpoint.begin_to_stop(to_stop, rules.grace, limit),
+        match to_protect {
+            Some(checkpoint) => checkpoint.begin_stop(to_stop, options.grace, limit),
             None => to_stop.stop(limit),
         }
     });
-    let end = ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))?;
+    let end = waiter.follow(input, [stdout, stderr], |printed| outputs.on_output(printed))?;
     checkpoint.inspect(|checkpoint| {
-        checkpoint
-            .ended(&end, denial::explain(end.denied.as_deref(), &end.doubts, outputs.refusals.has_found).is_some())
+        checkpoint.on_ended(
+            &end,
+            denial::explain(end.denied.as_deref(), &end.doubts, outputs.denial_scanner.has_found).is_some(),
+        )
     });
     Ok(end)
 }
 
-fn cannot_start(program: &str, error: &io::Error, is_confined: bool) -> Failure {
-    let detail = match is_confined {
-        // An explanation would quote a file that the command may not read.
+fn start_failure(program: &str, error: &io::Error, is_sandboxed: bool) -> Failure {
+    let detail = match is_sandboxed {
+        // Skip the detailed explanation, which could quote a file that the sandboxed command may not read.
         true => format!("{program} cannot be started: {error}"),
         false => explain_start_error(Path::new(program), error),
     };
@@ -339,7 +348,7 @@ fn cannot_start(program: &str, error: &io::Error, is_confined: bool) -> Failure 
 }
 
 /// Describes how a process ended.
-pub(super) fn said(status: ExitStatus) -> String {
+pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), signal_of(status)) {
         (Some(code), _) => format!("exit status {code}"),
         (None, Some(signal)) => format!("ended by signal {signal}"),
@@ -365,15 +374,15 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_named() {
-        let error = process_of(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
+        let error = build_command(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
         assert!(error.contains("lacks the directory /nowhere/at/all"), "{error}");
-        assert!(process_of(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
+        assert!(build_command(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
     }
 
     #[test]
     fn a_command_names_its_input_as_a_word_or_by_the_variable() {
         let names = |line: &str, file: &str| {
-            names_file(&process_of(&json!({"line": line}).into()).unwrap(), &Path::new("/job").join(file))
+            names_file(&build_command(&json!({"line": line}).into()).unwrap(), &Path::new("/job").join(file))
         };
         for line in ["ffmpeg -i a.mp3 out.ogg", "dd if=./a.mp3", "cat 'a.mp3'", "wc \"$INPUT\""] {
             assert!(names(line, "a.mp3"), "{line}");

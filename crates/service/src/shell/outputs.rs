@@ -1,4 +1,4 @@
-//! Collects what a command prints, passes it on while it runs, and makes the result of it.
+//! Collects a command's output, forwards it while the command runs, and builds the result from it.
 
 use std::borrow::Cow;
 use std::io;
@@ -15,125 +15,134 @@ use mutirao_wire::terminal::{DIFFERENCES, Differences};
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
-use super::denial::{self, HeldOutput, Search};
+use super::denial::{self, DenialScanner, HeldOutput};
 use super::signal_of;
 use crate::Context;
-use crate::output::Joiner;
-use crate::spill::Printed;
+use crate::output::Utf8Joiner;
+use crate::spill::CapturedStream;
 
 /// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
 /// message with a stack trace, and both outputs usually fit into one line.
-pub(super) const KEPT: usize = 16 * 1024;
+pub(super) const MAX_KEPT_BYTES: usize = 16 * 1024;
 
-/// The pause before the master is told what a job has printed so far. It grows with each byte of the last report, so
-/// that the reports of a job need at most 10 kB a second.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(50);
-const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
+/// The interval between progress reports to the master. It grows with the size of the last report, so that a job's
+/// reports use at most 10 kB a second.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+const PROGRESS_DELAY_PER_BYTE: Duration = Duration::from_micros(100);
 
-/// What a command has printed on its two streams.
-pub(super) struct Outputs<'a> {
+/// Collects a command's standard output and standard error.
+pub(super) struct OutputCollector<'a> {
     pub(super) context: &'a Context,
-    /// Whether the command is a setup. Its output is not that of the job, and is shown only if it fails.
-    pub(super) is_of_setup: bool,
-    /// How many bytes of a line the result leaves free.
+    /// Whether the command is a setup, whose output is separate from the job's and shown only on failure.
+    pub(super) is_setup: bool,
+    /// The bytes to leave free in the result, for fields that are added later.
     pub(super) reserved: usize,
-    /// Looks at standard error.
-    pub(super) refusals: Search,
+    /// Scans standard error for denials.
+    pub(super) denial_scanner: DenialScanner,
     pub(super) held: HeldOutput,
-    /// How the surroundings of the command differ from the terminal of its user.
+    /// How the command's environment differs from the submitter's terminal.
     pub(super) differences: Differences,
     /// Why the master should rerun the job in its own lab.
-    doubt: Option<String>,
-    kept: usize,
-    streams: [(Printed, Joiner); 2],
-    /// Whether there is output that the master has not been told of.
-    has_news: bool,
-    /// The earliest time at which it is told again.
-    tell_at: Instant,
+    rerun_reason: Option<String>,
+    max_kept: usize,
+    streams: [(CapturedStream, Utf8Joiner); 2],
+    /// Whether there is output that has not been reported to the master.
+    has_unreported: bool,
+    /// The earliest time for the next progress report.
+    next_report: Instant,
 }
 
-impl<'a> Outputs<'a> {
-    pub(super) fn new(context: &'a Context) -> Outputs<'a> {
-        let kept = if context.attempt().is_some() { KEPT } else { MAX_JSON_BYTES };
-        let stream = |stream| (Printed::new(stream, kept, context.0.workspace.clone()), Joiner::default());
+impl<'a> OutputCollector<'a> {
+    pub(super) fn new(context: &'a Context) -> OutputCollector<'a> {
+        let kept = if context.attempt().is_some() { MAX_KEPT_BYTES } else { MAX_JSON_BYTES };
+        let stream = |stream| (CapturedStream::new(stream, kept, context.0.workspace.clone()), Utf8Joiner::default());
         let streams = [Stream::Out, Stream::Err].map(stream);
-        let tell_at = Instant::now() + PROGRESS_PAUSE;
-        Outputs {
+        let next_report = Instant::now() + PROGRESS_INTERVAL;
+        OutputCollector {
             context,
-            is_of_setup: false,
+            is_setup: false,
             reserved: 0,
-            refusals: Search::default(),
+            denial_scanner: DenialScanner::default(),
             held: HeldOutput::default(),
             differences: Differences::default(),
-            doubt: None,
-            kept,
+            rerun_reason: None,
+            max_kept: kept,
             streams,
-            has_news: false,
-            tell_at,
+            has_unreported: false,
+            next_report,
         }
     }
 
-    pub(super) fn of_setup(context: &'a Context) -> Outputs<'a> {
-        let streams = [Stream::Out, Stream::Err].map(|stream| (Printed::new(stream, KEPT, None), Joiner::default()));
-        Outputs { is_of_setup: true, streams, ..Outputs::new(context) }
+    pub(super) fn for_setup(context: &'a Context) -> OutputCollector<'a> {
+        let streams = [Stream::Out, Stream::Err]
+            .map(|stream| (CapturedStream::new(stream, MAX_KEPT_BYTES, None), Utf8Joiner::default()));
+        OutputCollector { is_setup: true, streams, ..OutputCollector::new(context) }
     }
 
-    /// Takes new output, if any, and tells the master when that is due. Returns the time for the next call.
-    pub(super) fn take(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
+    /// Handles new output, if any, and sends the master a progress report when one is due. Returns when to call this
+    /// again.
+    pub(super) fn on_output(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
         if let Some((stream, bytes)) = printed {
             self.push(stream, bytes);
             if let Some(checkpoint) = self.workspace().and_then(|workspace| workspace.checkpoint.as_ref()) {
-                checkpoint.note_printed(stream);
+                checkpoint.on_output(stream);
             }
-            self.has_news = self.context.attempt().is_some() && !self.is_of_setup;
+            self.has_unreported = self.context.attempt().is_some() && !self.is_setup;
         }
         let now = Instant::now();
-        if self.has_news && now >= self.tell_at {
-            self.context.0.progress(&self.result(None, &End::default()));
+        if self.has_unreported && now >= self.next_report {
+            self.context.0.report_progress(&self.result(None, &End::default()));
             let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
-            let next = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_BYTE * bytes;
-            // The master waits only a moment beyond the time limit, so it must be up to date by then.
+            let next = now + PROGRESS_INTERVAL + PROGRESS_DELAY_PER_BYTE * bytes;
+            // Report by the deadline at the latest, because the master waits only briefly beyond it.
             let deadline = self.context.deadline();
-            self.tell_at = if now < deadline { next.min(deadline) } else { next };
-            self.has_news = false;
+            self.next_report = if now < deadline { next.min(deadline) } else { next };
+            self.has_unreported = false;
         }
-        self.has_news.then_some(self.tell_at)
+        self.has_unreported.then_some(self.next_report)
     }
 
     pub(super) fn push(&mut self, stream: Stream, bytes: &[u8]) {
         let (printed, joiner) = &mut self.streams[usize::from(stream == Stream::Err)];
         printed.push(bytes);
         if stream == Stream::Err {
-            self.refusals.push(bytes);
+            self.denial_scanner.push(bytes);
         }
-        if !self.is_of_setup {
-            self.held.pass(stream, &joiner.whole(bytes), |stream, bytes| self.context.print_bytes(stream, bytes));
+        if !self.is_setup {
+            self.held
+                .forward_or_hold(stream, &joiner.push(bytes), |stream, bytes| self.context.print_bytes(stream, bytes));
         }
     }
 
-    /// Adds lines of the worker to standard error.
+    /// Appends the worker's own warnings to standard error.
     pub(super) fn warn(&mut self, lines: &str) {
         if !lines.is_empty() {
             self.push(Stream::Err, lines.as_bytes());
         }
     }
 
-    /// Takes what the guard has recorded. Returns why the job must fail, or else warns about the doubts.
-    pub(super) fn judge(&mut self, cell: Option<&Cell>, denied: Option<&str>, doubts: &[Doubt]) -> Option<String> {
-        self.held.verdict = Some(!doubts.is_empty());
-        // A speculative attempt is not needed, because the job also runs elsewhere.
-        let is_strict = self.refusals.has_found || self.context.0.run.method.as_str() == ISOLATED;
-        let failure = denial::explain(denied, doubts, is_strict);
+    /// Applies the sandbox's denied path and violations. Returns the reason if the job must fail, and warns about the
+    /// violations.
+    pub(super) fn apply_violations(
+        &mut self,
+        sandbox: Option<&Cell>,
+        denied: Option<&str>,
+        violations: &[Doubt],
+    ) -> Option<String> {
+        self.held.has_violation = Some(!violations.is_empty());
+        // Be strict with a speculative attempt, whose job also runs elsewhere.
+        let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED;
+        let failure = denial::explain(denied, violations, is_strict);
         if denied.is_none()
-            && let Some(why) = denial::describe(doubts)
+            && let Some(why) = denial::describe(violations)
         {
             self.warn(&format!("mutirao: warning: {why}\n"));
-            self.doubt = cell.is_some_and(Cell::reruns_in_doubt).then_some(why);
+            self.rerun_reason = sandbox.is_some_and(Cell::reruns_in_doubt).then_some(why);
         }
         failure
     }
 
-    /// Ends the output, with a note about the processes that the command has left behind.
+    /// Flushes the output, adding a note about any background processes that had to be stopped.
     pub(super) fn finish(&mut self, left_behind: &[String]) {
         if !left_behind.is_empty() {
             let names = left_behind.join(", ");
@@ -141,19 +150,19 @@ impl<'a> Outputs<'a> {
             self.push(Stream::Err, note.as_bytes());
         }
         for (stream, (_, joiner)) in [Stream::Out, Stream::Err].into_iter().zip(&mut self.streams) {
-            self.held.pass(stream, &joiner.rest(), |stream, bytes| self.context.print_bytes(stream, bytes));
+            self.held.forward_or_hold(stream, &joiner.flush(), |stream, bytes| self.context.print_bytes(stream, bytes));
         }
     }
 
     pub(super) fn result(&self, status: Option<ExitStatus>, end: &End) -> Value {
         let [(out, _), (err, _)] = &self.streams;
-        fitting(self.kept, MAX_JSON_BYTES - self.reserved, |most| {
-            let mut result = result_of(status, out.tail.end(most), err.tail.end(most));
+        truncate_to_fit(self.max_kept, MAX_JSON_BYTES - self.reserved, |max| {
+            let mut result = build_result(status, out.tail.last_bytes(max), err.tail.last_bytes(max));
             if !end.left_behind.is_empty() {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
-            self.add_gaps(&mut result);
-            if let Some(why) = &self.doubt {
+            self.add_checkpoint_gaps(&mut result);
+            if let Some(why) = &self.rerun_reason {
                 result[DOUBT] = why.as_str().into();
             }
             if self.differences != Differences::default() {
@@ -166,16 +175,16 @@ impl<'a> Outputs<'a> {
         })
     }
 
-    /// That of the job, unless the command is its setup.
+    /// The job's workspace, or `None` if the command is a setup.
     fn workspace(&self) -> Option<&crate::Workspace> {
-        if self.is_of_setup { None } else { self.context.0.workspace.as_deref() }
+        if self.is_setup { None } else { self.context.0.workspace.as_deref() }
     }
 
-    /// Says in a result what the checkpoint does not cover.
-    fn add_gaps(&self, result: &mut Value) {
+    /// Adds to a result the output that the checkpoint does not cover, and the checkpoint paths that never appeared.
+    fn add_checkpoint_gaps(&self, result: &mut Value) {
         let Some(workspace) = self.workspace() else { return };
-        if let Some(unkept) = workspace.unkept.get().filter(|unkept| **unkept != Unkept::default()) {
-            result[INCOMPLETE] = json!(unkept);
+        if let Some(unsaved) = workspace.unsaved_outputs.get().filter(|unsaved| **unsaved != Unkept::default()) {
+            result[INCOMPLETE] = json!(unsaved);
         }
         let unseen = workspace.checkpoint.as_ref().map(|checkpoint| checkpoint.never_seen()).unwrap_or_default();
         if !unseen.is_empty() {
@@ -184,18 +193,18 @@ impl<'a> Outputs<'a> {
     }
 
     /// Writes the streams that are too long for `result` to files. Returns the error if that has failed.
-    pub(super) fn keep_what_is_left_out(&mut self, result: &Value) -> Option<&io::Error> {
+    pub(super) fn spill_truncated(&mut self, result: &Value) -> Option<&io::Error> {
         for ((printed, _), field) in self.streams.iter_mut().zip(["STDOUT_LEFT_OUT", "STDERR_LEFT_OUT"]) {
             if result.get(field).is_some() {
                 printed.spill(&[]);
             }
         }
-        self.streams.iter().find_map(|(printed, _)| printed.lost.as_ref())
+        self.streams.iter().find_map(|(printed, _)| printed.spill_error.as_ref())
     }
 }
 
-/// Builds the result from the exit status, and the end and number of omitted bytes of each output.
-fn result_of(status: Option<ExitStatus>, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64)) -> Value {
+/// Builds the result from the exit status, and from each stream's tail and count of omitted bytes.
+fn build_result(status: Option<ExitStatus>, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64)) -> Value {
     let mut result = json!({});
     for (name, (kept, left_out)) in [("STDOUT", stdout), ("STDERR", stderr)] {
         let text = String::from_utf8_lossy(&kept);
@@ -215,9 +224,9 @@ fn result_of(status: Option<ExitStatus>, stdout: (Vec<u8>, u64), stderr: (Vec<u8
     result
 }
 
-/// Builds the largest result of at most `room` bytes, with at most `kept` bytes of each output.
-fn fitting(kept: usize, room: usize, result: impl Fn(usize) -> Value) -> Value {
-    let fits = |result: &Value| result.to_string().len() <= room;
+/// Builds the largest result of at most `max_bytes` bytes, with at most `kept` bytes of each output.
+fn truncate_to_fit(kept: usize, max_bytes: usize, result: impl Fn(usize) -> Value) -> Value {
+    let fits = |result: &Value| result.to_string().len() <= max_bytes;
     let whole = result(kept);
     if fits(&whole) {
         return whole;
@@ -226,8 +235,8 @@ fn fitting(kept: usize, room: usize, result: impl Fn(usize) -> Value) -> Value {
     let mut fitting = 0;
     let mut too_much = kept;
     while too_much - fitting > 64 {
-        let most = fitting.midpoint(too_much);
-        if fits(&result(most)) { fitting = most } else { too_much = most }
+        let max = fitting.midpoint(too_much);
+        if fits(&result(max)) { fitting = max } else { too_much = max }
     }
     result(fitting)
 }
@@ -238,8 +247,12 @@ mod tests {
 
     #[test]
     fn tails_are_cut_until_the_result_fits() {
-        let noisy = "\u{1}".repeat(KEPT);
-        let result = fitting(KEPT, MAX_JSON_BYTES, |most| json!({ "STDOUT": noisy[..most], "STDERR": noisy[..most] }));
+        let noisy = "\u{1}".repeat(MAX_KEPT_BYTES);
+        let result = truncate_to_fit(
+            MAX_KEPT_BYTES,
+            MAX_JSON_BYTES,
+            |max| json!({ "STDOUT": noisy[..max], "STDERR": noisy[..max] }),
+        );
         let bytes = result.to_string().len();
         assert!((MAX_JSON_BYTES - 2000..=MAX_JSON_BYTES).contains(&bytes), "{bytes} bytes");
     }

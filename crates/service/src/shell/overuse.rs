@@ -1,4 +1,4 @@
-//! Judges what a command has used without declaring it: memory, if the OOM killer has struck, and cores.
+//! Detects resources that a command used without declaring them: memory, after an OOM kill, and cores.
 
 use std::thread::available_parallelism;
 
@@ -11,23 +11,23 @@ use mutirao_wire::usage::busy_cores_report;
 use super::signal_of;
 use crate::{Context, Failure, usable_memory};
 
-/// The OOM killer picks the largest process. One below this many bytes, and below a sixteenth of the memory, is not it.
+/// The OOM killer picks the largest process, so one below both this size and a sixteenth of the memory is ruled out.
 const SMALLEST_VICTIM: u64 = 32 << 20;
 
 /// Why the result of a command cannot be trusted, if the OOM killer has or may have hit it.
-pub(super) fn oom_reason(end: &End, cell: Option<&Cell>) -> Option<String> {
+pub(super) fn oom_reason(end: &End, sandbox: Option<&Cell>) -> Option<String> {
     let largest = end.oom_suspect?;
     if end.is_over_budget {
         let peak = bytes_text(largest);
         return Some(format!("out of memory: the command was killed at {peak}, because its allocation was full"));
     }
     let memory = usable_memory();
-    // A shell reports the signal that has ended its child by adding 128.
+    // A shell exits with 128 plus the number of the signal that killed its child.
     let was_killed = end.status.is_some_and(|status| signal_of(status) == Some(9) || status.code() == Some(137));
     let what = if was_killed && !end.stopped {
         "the kernel killed the command"
-    } else if cell.is_some_and(|cell| cell.is_guest) || largest >= SMALLEST_VICTIM.min(memory / 16) {
-        // Confined guests are killed first, whatever their size.
+    } else if sandbox.is_some_and(|sandbox| sandbox.is_guest) || largest >= SMALLEST_VICTIM.min(memory / 16) {
+        // Sandboxed guests are killed first, whatever their size.
         "the kernel killed a process, which may have been part of this command"
     } else {
         return None;
@@ -36,9 +36,9 @@ pub(super) fn oom_reason(end: &End, cell: Option<&Cell>) -> Option<String> {
     Some(format!("out of memory: {what} (it had reached {peak} of the worker's {})", bytes_text(memory)))
 }
 
-/// The failure for an [`oom_reason`]. It allows another attempt, to which the master gives more room.
+/// The failure for an [`oom_reason`]. It allows a retry, for which the master reserves more memory.
 pub(super) fn oom_failure(reason: String, context: &Context) -> Failure {
-    context.0.fails(Cause::OutOfMemory);
+    context.0.report_cause(Cause::OutOfMemory);
     Failure::broken(reason)
 }
 

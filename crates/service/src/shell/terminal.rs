@@ -1,6 +1,6 @@
-//! Gives a command the variables of `--inherit-env`, and compares what it gets with the terminal of its user.
+//! Applies the variables of `--inherit-env` to a command, and compares its environment with the submitter's terminal.
 //!
-//! A failure means that the command has not started. No message or result has the value of a variable, and a confined
+//! A failure means that the command has not started. No message or result has the value of a variable, and a sandboxed
 //! job learns nothing that its command could not find out.
 
 use std::ffi::{OsStr, OsString};
@@ -13,17 +13,18 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::terminal::{ENVIRONMENTS, MAX_NAMES, Terminal, Variables, checksum, is_inherited, setting};
 
-use super::Start;
+use super::PreparedCommand;
 use crate::{Context, Failure, locale, set_unless_given};
 
-/// These select software, so a job does not get them from its worker if its terminal has none.
-const OF_INTERPRETERS: &str = "VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONHOME R_LIBS R_LIBS_USER PERL5LIB CLASSPATH";
+/// Variables that select software. A job does not inherit them from the worker if the submitter's terminal lacks them.
+const INTERPRETER_VARIABLES: &str =
+    "VIRTUAL_ENV CONDA_PREFIX PYTHONPATH PYTHONHOME R_LIBS R_LIBS_USER PERL5LIB CLASSPATH";
 
 /// Longer names are not reported, so that the result has room for the output.
 const MAX_NAME_BYTES: usize = 200;
 
-fn lacks(context: &Context, detail: String) -> Failure {
-    context.0.fails(Cause::NoEnvironment);
+fn environment_failure(context: &Context, detail: String) -> Failure {
+    context.0.report_cause(Cause::NoEnvironment);
     Failure::refused(detail)
 }
 
@@ -43,44 +44,46 @@ pub(super) fn inherit(
     for (name, kind) in ENVIRONMENTS {
         if variables.0.get(name).is_some_and(|dir| !is_usable(dir.as_ref())) {
             let advice = "deactivate it, and install the packages with --setup or --conda";
-            return Err(lacks(context, format!("the worker lacks your active {kind}; {advice}")));
+            return Err(environment_failure(context, format!("the worker lacks your active {kind}; {advice}")));
         }
     }
-    for name in OF_INTERPRETERS.split(' ') {
-        if !variables.0.contains_key(name) && !spec.env.contains_key(name) && !locale::is_named(name) {
+    for name in INTERPRETER_VARIABLES.split(' ') {
+        if !variables.0.contains_key(name) && !spec.env.contains_key(name) && !locale::is_set_by_owner(name) {
             command.env_remove(name);
         }
     }
-    for (name, value) in variables.0.iter().filter(|(name, _)| !locale::is_sent(name)) {
+    for (name, value) in variables.0.iter().filter(|(name, _)| !locale::is_locale_variable(name)) {
         set_unless_given(command, name, value);
     }
     Ok(Some(variables))
 }
 
-/// A shell skips a Python that is a broken link or out of reach, and silently runs the next one on the `PATH`.
+/// Whether an environment is readable and its Python is not a broken or inaccessible symlink. A shell would skip such a
+/// link and silently run the next Python on the `PATH`.
 fn is_usable(environment: &Path) -> bool {
     let python = environment.join("bin/python");
     environment.read_dir().is_ok() && (python.exists() || !python.is_symlink())
 }
 
-fn listed<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
+fn reportable_names<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
     names.filter(|name| name.len() <= MAX_NAME_BYTES).take(MAX_NAMES).cloned().collect()
 }
 
-impl Start {
-    /// The value that the command sees.
+impl PreparedCommand {
+    /// The value that an environment variable has for the command.
     pub(super) fn variable(&self, name: &str) -> Option<OsString> {
-        match (self.command.get_envs().find(|(given, _)| *given == name), self.cell()) {
+        match (self.command.get_envs().find(|(given, _)| *given == name), self.sandbox()) {
             (Some((_, value)), _) => value.map(OsStr::to_owned),
-            (None, Some(cell)) => cell.variable(name),
+            (None, Some(sandbox)) => sandbox.variable(name),
             (None, None) => env::var_os(name),
         }
     }
 
-    /// Notes the differences. Fails if the command would expand a variable that it lacks.
+    /// Records how the command's environment differs from the submitter's terminal. Fails if the command would expand a
+    /// missing variable.
     pub(super) fn compare_with(&mut self, terminal: &Terminal, context: &Context) -> Result<(), Failure> {
         let is_missing = |name: &&String| self.variable(name).is_none();
-        let missing = listed(terminal.required.iter().filter(is_missing));
+        let missing = reportable_names(terminal.required.iter().filter(is_missing));
         if !missing.is_empty() {
             let inherit = if missing.iter().all(|name| is_inherited(name)) { "--inherit-env, or " } else { "" };
             let detail = format!(
@@ -88,26 +91,29 @@ impl Start {
                 missing.join(", $"),
                 missing.join(" --env ")
             );
-            return Err(lacks(context, detail));
+            return Err(environment_failure(context, detail));
         }
         let path = self.variable("PATH").unwrap_or_default();
-        // A confined job chooses its `PATH`, and could otherwise probe the directories of the owner.
-        if self.cell().is_none()
+        // A sandboxed job chooses its `PATH`, and could otherwise probe the directories of the owner.
+        if self.sandbox().is_none()
             && let Some(name) = terminal.required_programs.iter().find(|it| directory_of_program(it, &path).is_none())
         {
-            return Err(lacks(context, format!("the worker lacks the program {}", mutirao_wire::quote(name, 64))));
+            return Err(environment_failure(
+                context,
+                format!("the worker lacks the program {}", mutirao_wire::quote(name, 64)),
+            ));
         }
-        self.differences.optional = listed(terminal.optional.iter().filter(is_missing));
+        self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));
         let differs = |name: &&String| setting(name, &|name| self.variable(name)) != terminal.settings[*name];
-        self.differences.settings = listed(terminal.settings.keys().filter(differs));
-        if terminal.boot == Some(boot()) && self.cell().is_none() {
+        self.differences.settings = reportable_names(terminal.settings.keys().filter(differs));
+        if terminal.boot == Some(boot()) && self.sandbox().is_none() {
             let differs =
                 |name: &&String| directory_of_program(name, &path).map(checksum) != Some(terminal.programs[*name]);
-            self.differences.programs = listed(terminal.programs.keys().filter(differs));
+            self.differences.programs = reportable_names(terminal.programs.keys().filter(differs));
         }
         self.compare_directory(terminal);
         if terminal.refuses_copy && self.differences.is_copy {
-            context.0.fails(Cause::NoDirectory);
+            context.0.report_cause(Cause::NoDirectory);
             return Err(Failure::refused(
                 "the worker has only a copy of the directory, which must be on a shared disk",
             ));
@@ -124,11 +130,12 @@ impl Start {
         let Ok(dir) = dir.canonicalize() else { return };
         let differs = |name: &&String| {
             let path = dir.join(name).canonicalize().ok();
-            let readable =
-                path.filter(|path| self.cell().is_none_or(|cell| cell.shared.iter().any(|it| path.starts_with(it))));
+            let readable = path.filter(|path| {
+                self.sandbox().is_none_or(|sandbox| sandbox.shared.iter().any(|it| path.starts_with(it)))
+            });
             readable.and_then(|path| file_version(&path)) != Some(terminal.files[*name])
         };
-        self.differences.files = listed(terminal.files.keys().take(MAX_NAMES).filter(differs));
+        self.differences.files = reportable_names(terminal.files.keys().take(MAX_NAMES).filter(differs));
         self.differences.is_copy = is_same == Some(false);
     }
 }

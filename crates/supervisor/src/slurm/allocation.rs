@@ -15,7 +15,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::routes::MasterAliases;
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_service::Allocation;
+use mutirao_service::SlurmAllocation;
 use mutirao_slurm::planner::AllocationId;
 
 use super::{SlurmSite, allocation_kinds, directory, modules, relay};
@@ -89,7 +89,7 @@ pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     }
     let mut command = worker_command(home, config, site, local)?;
     if let Some(time) = allocation_kinds(&machine)?.get(kind).and_then(|options| options.time()) {
-        command.env(Allocation::REQUESTED_END, (started_at + time).as_secs().to_string());
+        command.env(SlurmAllocation::REQUESTED_END, (started_at + time).as_secs().to_string());
     }
     command.args(profile.addresses(master).iter().map(|address| format!("--master={address}")));
     command.arg("--data-dir").arg(local.path("state")).env(WORKER_DIR_VARIABLE, &local.0);

@@ -84,20 +84,20 @@ impl Pipe {
     pub(in crate::holder) const BYTES: usize = 8192;
 
     pub(crate) fn new(mut reader: PipeReader) -> io::Result<Pipe> {
-        let (sender, pieces) = bounded(1);
+        let (sender, chunks) = bounded(1);
         thread::Builder::new().name("instance-pipe".to_owned()).spawn(move || {
             let mut bytes = [0; Pipe::BYTES];
             while let Ok(count @ 1..) = reader.read(&mut bytes)
                 && sender.send(bytes[..count].to_vec()).is_ok()
             {}
         })?;
-        Ok(Pipe(pieces))
+        Ok(Pipe(chunks))
     }
 
     pub(in crate::holder) fn stays_silent(&self, time: Duration) -> bool {
-        let mut pieces = Select::new();
-        pieces.recv(&self.0);
-        pieces.ready_timeout(time).is_err()
+        let mut chunks = Select::new();
+        chunks.recv(&self.0);
+        chunks.ready_timeout(time).is_err()
     }
 
     pub(in crate::holder) fn read(&mut self, buffer: &mut [u8; Pipe::BYTES]) -> io::Result<usize> {

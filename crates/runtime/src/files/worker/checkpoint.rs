@@ -13,7 +13,7 @@ use mutirao_files::link::{Peer, Pool, Request};
 use mutirao_files::store::Folder;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{AWAY, Pulse, listing, refused, stopped};
-use mutirao_service::checkpoint::{Checkpoint, Trust, Version};
+use mutirao_service::checkpoint::{Checkpoint, CheckpointSnapshot, CheckpointValidity};
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::checkpoint::{NOTES_FILE, Unkept};
 
@@ -74,7 +74,7 @@ impl Transfers<'_> {
         entry.saving = Some(SaverHandle { running, copied, saved });
         let run_files = Arc::clone(&entry.run_files);
         let scratch = self.files.scratch.clone();
-        let earlier = entry.workspace.unkept.get().cloned();
+        let earlier = entry.workspace.unsaved_outputs.get().cloned();
         let saver = CheckpointUploader {
             datasets: entry.workspace.datasets.get().cloned().unwrap_or_default(),
             run_files,
@@ -84,7 +84,7 @@ impl Transfers<'_> {
             scratch,
             ended,
             count: 0,
-            saved: Version::default(),
+            saved: CheckpointSnapshot::default(),
         };
         self.files.saving += 1;
         self.in_background(
@@ -122,12 +122,12 @@ fn is_closed(channel: &Receiver<()>) -> bool {
 }
 
 /// A copy of one version of the checkpoint, in a private directory.
-struct CheckpointCopy(Version, CheckpointNotes, Checkout);
+struct CheckpointCopy(CheckpointSnapshot, CheckpointNotes, Checkout);
 
 struct CheckpointUploader {
     run_files: Arc<RunFiles>,
     checkpoint: Arc<Checkpoint>,
-    datasets: Vec<Arc<dyn mutirao_service::Dataset>>,
+    datasets: Vec<Arc<dyn mutirao_service::LocalDataset>>,
     /// The outputs that earlier attempts did not save. `None` unless this attempt resumed from a checkpoint.
     earlier: Option<Unkept>,
     scratch: PathBuf,
@@ -135,7 +135,7 @@ struct CheckpointUploader {
     /// The number of uploads started.
     count: u32,
     /// The version that the master has.
-    saved: Version,
+    saved: CheckpointSnapshot,
     notes: CheckpointNotes,
 }
 
@@ -144,7 +144,7 @@ impl CheckpointUploader {
         let _heartbeat = self.start_heartbeat()?;
         let unsent = self.save_periodically();
         let last = self.last_snapshot();
-        self.checkpoint.discard_reserve();
+        self.checkpoint.discard_backup();
         drop(copying);
         let (snapshot, found) = match last {
             Ok(snapshot) => (snapshot, Ok(())),
@@ -187,12 +187,13 @@ impl CheckpointUploader {
         let mut copy_at = begun;
         while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             if copy_at <= Instant::now() {
-                copy_at = self.checkpoint.keep_recent(copy_at.elapsed()).unwrap_or(copy_at);
+                copy_at = self.checkpoint.refresh_backup(copy_at.elapsed()).unwrap_or(copy_at);
             }
             let is_due = due <= Instant::now();
             // Poll even when no save is due, so that a complete checkpoint is known if the command is killed.
-            let take = |version: &Version| if is_due { self.snapshot(version, None, false) } else { Ok(None) };
-            let Some(taken) = self.checkpoint.while_whole(due.elapsed(), take) else { continue };
+            let take =
+                |version: &CheckpointSnapshot| if is_due { self.snapshot(version, None, false) } else { Ok(None) };
+            let Some(taken) = self.checkpoint.while_complete(due.elapsed(), take) else { continue };
             let Some(snapshot) = taken.transpose() else {
                 due = due.max(Instant::now());
                 continue;
@@ -214,39 +215,46 @@ impl CheckpointUploader {
     /// The snapshot that the next attempt should find, unless the master has it already.
     fn last_snapshot(&self) -> io::Result<Option<CheckpointCopy>> {
         let last = self.checkpoint.last();
-        let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.has_begun_with_bytes();
-        match self.checkpoint.trust(last.as_ref().unwrap_or(&Version::default())) {
-            Trust::Sound => self.snapshot(&last?, None, true),
-            Trust::Doubtful if has_better => {
+        let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.started_with_data();
+        match self.checkpoint.validity(last.as_ref().unwrap_or(&CheckpointSnapshot::default())) {
+            CheckpointValidity::Valid => self.snapshot(&last?, None, true),
+            CheckpointValidity::Suspect if has_better => {
                 Err(io::Error::other("the command seems to have failed before it had written it"))
             }
-            Trust::Doubtful => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
-            Trust::Void if self.count == 0 => Ok(None),
+            CheckpointValidity::Suspect => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
+            CheckpointValidity::Invalid if self.count == 0 => Ok(None),
             // An empty snapshot retracts the ones that were sent.
-            Trust::Void => self.copy(&Version::default(), CheckpointNotes::default(), true).map(Some),
+            CheckpointValidity::Invalid => {
+                self.copy(&CheckpointSnapshot::default(), CheckpointNotes::default(), true).map(Some)
+            }
         }
     }
 
     /// Copies the checkpoint for upload. Returns `None` if it is empty or unchanged since the last save.
     fn snapshot(
         &self,
-        version: &Version,
+        version: &CheckpointSnapshot,
         only_for: Option<String>,
         has_ended: bool,
     ) -> io::Result<Option<CheckpointCopy>> {
         if version.is_empty() || *version == self.saved && !has_ended {
             return Ok(None);
         }
-        let only_for = if self.checkpoint.is_in_doubt() { Some(WORKER_NONCE.clone()) } else { only_for };
+        let only_for = if self.checkpoint.has_violations() { Some(WORKER_NONCE.clone()) } else { only_for };
         let notes = CheckpointNotes {
-            unkept: self.checkpoint.unkept(self.earlier.clone().unwrap_or_default(), version),
+            unkept: self.checkpoint.unsaved_outputs(self.earlier.clone().unwrap_or_default(), version),
             only_for,
         };
         let is_new = *version != self.saved || notes != self.notes;
         is_new.then(|| self.copy(version, notes, has_ended)).transpose()
     }
 
-    fn copy(&self, version: &Version, notes: CheckpointNotes, has_ended: bool) -> io::Result<CheckpointCopy> {
+    fn copy(
+        &self,
+        version: &CheckpointSnapshot,
+        notes: CheckpointNotes,
+        has_ended: bool,
+    ) -> io::Result<CheckpointCopy> {
         let copy_dir = Checkout::of(&self.scratch.join(nonce()));
         mutirao_os::create_scratch_dir(&copy_dir.dir())?;
         std::fs::write(copy_dir.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;

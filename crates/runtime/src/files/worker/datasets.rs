@@ -9,7 +9,7 @@ use mutirao_files::datasets::{Dataset, Wanted};
 use mutirao_files::link::{Peer, Sink};
 use mutirao_files::{Name, Object, listing, refused};
 use mutirao_service::Workspace;
-use mutirao_service::setup::{Environment, Given};
+use mutirao_service::setup::{JobCondaEnv, SetupJobFiles};
 use mutirao_sorted::Order;
 use mutirao_wire::conda;
 use mutirao_wire::setup::Setup;
@@ -25,7 +25,7 @@ pub(super) fn parse_paths(paths: &[String]) -> Vec<Name> {
 }
 
 /// The conda environment whose bundle this dataset is, if any. Commands never see a bundle.
-fn environment_of<'w>(spec: &Wanted, workspace: &'w Workspace) -> Option<&'w Environment> {
+fn environment_of<'w>(spec: &Wanted, workspace: &'w Workspace) -> Option<&'w JobCondaEnv> {
     if spec.name.at_top() == Some(conda::BUNDLE) { workspace.environment() } else { None }
 }
 
@@ -49,11 +49,11 @@ pub(super) fn provide(
     if specs.len() < run_files.datasets.len() {
         return Err(refused("PARAMS names a dataset that is not among the inputs"));
     }
-    let mut all: Vec<Arc<dyn mutirao_service::Dataset>> = Vec::new();
+    let mut all: Vec<Arc<dyn mutirao_service::LocalDataset>> = Vec::new();
     let mut bundle_time = Duration::ZERO;
     for specs in specs {
         let begun = Instant::now();
-        let dataset: Arc<dyn mutirao_service::Dataset> = Arc::new(FetchedDataset(fetch(run_files, peer, specs)?));
+        let dataset: Arc<dyn mutirao_service::LocalDataset> = Arc::new(FetchedDataset(fetch(run_files, peer, specs)?));
         if let Some(environment) = environment_of(specs, workspace) {
             let files = specs.tree.files().map(|(name, file)| (name.to_string(), file.content.to_string()));
             environment.set_bundle(dataset, files);
@@ -67,7 +67,7 @@ pub(super) fn provide(
 }
 
 /// Gives a setup the datasets that all jobs share or, if it names its inputs, the datasets that overlap with those.
-pub(super) fn add_to_setup(setup: &Setup, specs: &[Arc<Wanted>], workspace: &Workspace, given: &mut Given) {
+pub(super) fn add_to_setup(setup: &Setup, specs: &[Arc<Wanted>], workspace: &Workspace, given: &mut SetupJobFiles) {
     let shown = specs.iter().filter(|specs| environment_of(specs, workspace).is_none());
     for (specs, dataset) in shown.zip(workspace.datasets.get().into_iter().flatten()) {
         let is_named = |paths: &Vec<String>| paths.iter().any(|path| overlaps(&specs.name, path));
@@ -92,12 +92,12 @@ impl fmt::Debug for FetchedDataset {
     }
 }
 
-impl mutirao_service::Dataset for FetchedDataset {
+impl mutirao_service::LocalDataset for FetchedDataset {
     fn check(&self) -> io::Result<()> {
         self.0.check(Instant::now())
     }
 
-    fn show_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
+    fn with_linked_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
         self.0.show_in(dir, work)
     }
 }

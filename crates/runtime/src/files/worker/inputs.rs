@@ -156,7 +156,7 @@ pub(super) fn prepare(
             let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.pulse, resume)?;
             // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
             run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
-            workspace.unkept.get_or_init(|| unsaved);
+            workspace.unsaved_outputs.get_or_init(|| unsaved);
             Ok((inputs, checkout))
         })?,
         None if run_files.instructions.checkpoint.is_some() => {
@@ -188,14 +188,14 @@ pub(super) fn prepare(
         super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
         setup_files.outputs = setups::to_paths(outputs);
         setup_files.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
-        access.given.get_or_init(|| setup_files);
+        access.job_files.get_or_init(|| setup_files);
     }
     if let Some(checkpoint) = &workspace.checkpoint {
-        checkpoint.expect(setups::to_paths(expected.iter().map(|output| &output.name)));
+        checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
     // Reads by a setup cannot be watched: it has its own copies of the files, and may have run earlier.
-    let setup_files = workspace.setups.as_ref().and_then(|access| access.given.get());
+    let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
     let watch = if run_files.instructions.after && !is_in_setup { Watch::begin(dir.join(DIRECTORY)) } else { None };
     Ok(PreparedInputs { checkout, params, waited, watch })

@@ -31,7 +31,7 @@ use mutirao_files::store::Scope;
 use mutirao_files::unread::Watch;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{AWAY, Name, STALLED, is_passing, stopped};
-use mutirao_service::setup::{Access, Environment, Lease};
+use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::patience::{LONGEST, Patience};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
@@ -154,7 +154,7 @@ impl RunFiles {
             _ => return failure(error),
         };
         let (mailbox, run) = &self.report;
-        mutirao_service::Report::fails(mailbox, *run, cause);
+        mutirao_service::Report::failure_cause(mailbox, *run, cause);
         Outcome::Failed { detail: format!("{words}: {error}"), result: None, retry: true }
     }
 }
@@ -173,7 +173,7 @@ pub(super) struct FileRunEntry {
     /// Detects whether the run opens a file in `after`.
     watch: Option<Watch>,
     /// Keeps the setup's directory alive, if the run uses it instead of fetching inputs.
-    _setup_lease: Option<Lease>,
+    _setup_lease: Option<SetupLease>,
 }
 
 impl Transfers<'_> {
@@ -217,16 +217,16 @@ impl Transfers<'_> {
         workspace.is_guest = instructions.scope.is_some() || instructions.master.is_some();
         workspace.command = Some((params.clone(), Arc::clone(&spec)));
         let environment =
-            spec.conda.as_ref().map(|conda| Environment::new(conda, installer.as_str(), owner(installer)));
-        workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| Access {
+            spec.conda.as_ref().map(|conda| JobCondaEnv::new(conda, installer.as_str(), owner(installer)));
+        workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| SetupAccess {
             setups: Arc::clone(&self.files.shared.setups),
             owner: owner(&run.method),
             run: shared_set_of(&instructions.set).to_owned(),
             spec: Arc::clone(&spec),
-            given: OnceLock::new(),
+            job_files: OnceLock::new(),
             environment,
         });
-        let prepared = workspace.setups.as_ref().and_then(Access::without_inputs);
+        let prepared = workspace.setups.as_ref().and_then(SetupAccess::lease_without_inputs);
         let has_directory = instructions.has_directory() && prepared.is_none();
         let checkpoints = resuming::checkpoint_paths(&instructions, &spec);
         if let Some(asked) = instructions.stop_within_ms.map(Duration::from_millis) {
@@ -261,7 +261,7 @@ impl Transfers<'_> {
         });
         if spec.inherited.is_some() {
             let run_files = Arc::clone(&run_files);
-            workspace.fetch_variables_with(move || Ok(run_files.with_peer(|peer| peer.variables())?.variables));
+            workspace.set_variables_source(move || Ok(run_files.with_peer(|peer| peer.variables())?.variables));
         }
         let expected = if has_directory { outputs::expected_outputs(&spec) } else { Vec::new() };
         let asks_later =
@@ -318,7 +318,7 @@ impl Transfers<'_> {
                     entry.run_files.meter.begin(TransferPhase::Running);
                     if !entry.run_files.reports_traffic() {
                         let spent = transfers.scheduler.now.since(begun).saturating_sub(waited);
-                        entry.workspace.time_spent.get_or_init(|| spent);
+                        entry.workspace.input_fetch_time.get_or_init(|| spent);
                     }
                 }
                 transfers.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));

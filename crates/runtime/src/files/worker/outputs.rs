@@ -153,7 +153,7 @@ pub(super) fn collect_from_stopped(
 
 /// Filters `deleted` down to the inputs that the command deleted, excluding those that the setup deleted or replaced.
 fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name> {
-    if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.given.get()?.removed.get()) {
+    if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.job_files.get()?.removed.get()) {
         deleted.retain(|name| name.to_path().is_ok_and(|path| !path.ancestors().any(|it| removed.contains(it))));
     }
     deleted

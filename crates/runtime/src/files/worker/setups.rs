@@ -7,7 +7,7 @@ use std::{fs, io, iter};
 use mutirao_files::after::Pattern;
 use mutirao_files::{Name, Node, Tree, refused};
 use mutirao_service::Workspace;
-use mutirao_service::setup::Given;
+use mutirao_service::setup::SetupJobFiles;
 use mutirao_wire::setup::Setup;
 
 use super::RunFiles;
@@ -24,12 +24,13 @@ pub(super) fn setup_inputs(
     setup: &Setup,
     all: &Tree,
     common: &Tree,
-) -> io::Result<Given> {
+) -> io::Result<SetupJobFiles> {
     let tree = select_tree(setup, all, common, &run_files.datasets)?;
     let own = all.files().map(|(name, _)| name).filter(|name| common.get(name).or(tree.get(name)).is_none());
     let paths = to_paths(tree.iter().map(|(name, _)| name));
-    let mut setup_files = Given { paths, digest: tree.digest(), own: to_paths(own), ..Given::default() };
-    if workspace.unkept.get().is_some() {
+    let mut setup_files =
+        SetupJobFiles { paths, digest: tree.digest(), own: to_paths(own), ..SetupJobFiles::default() };
+    if workspace.unsaved_outputs.get().is_some() {
         setup_files.own.extend(to_paths::<Vec<_>>(&run_files.checkpoints));
         if run_files.checkpoints.iter().any(|path| tree.get(path).is_some()) {
             let shared = &run_files.shared;

@@ -70,12 +70,10 @@ impl RunFiles {
             return false;
         }
         let run_files = Arc::clone(self);
-        workspace.ask_before_command(move || {
-            match run_files.confirm_start().map_err(|error| run_files.failure(&error)) {
-                Err(Outcome::Failed { detail, retry: true, .. }) => Err(Failure::broken(detail)),
-                Err(Outcome::Failed { detail, .. }) => Err(Failure::refused(detail)),
-                _ => Ok(()),
-            }
+        workspace.set_start_check(move || match run_files.confirm_start().map_err(|error| run_files.failure(&error)) {
+            Err(Outcome::Failed { detail, retry: true, .. }) => Err(Failure::broken(detail)),
+            Err(Outcome::Failed { detail, .. }) => Err(Failure::refused(detail)),
+            _ => Ok(()),
         });
         true
     }

@@ -1,6 +1,7 @@
 //! Activates an environment for a command, from the variables that `install.sh` has recorded.
 //!
-//! A guest may have written that record. So no link to it is followed, and only the command itself gets the variables.
+//! A guest may have written that record, so it is never read through a symlink, and only the command itself gets the
+//! variables.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -16,13 +17,13 @@ use crate::set_unless_given;
 
 const MAX_RECORD_BYTES: u64 = 128 << 10;
 
-/// Variables of the worker that begin like this would mix its owner's software into the environment.
-const OF_OWNER: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB JULIA_ RUBY GEM_ NODE_PATH CLASSPATH";
+/// Prefixes of the worker's variables that would mix the machine owner's software into the environment.
+const OWNER_PREFIXES: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB JULIA_ RUBY GEM_ NODE_PATH CLASSPATH";
 
-/// If the job sets one of these too, its directories follow those of the environment. Otherwise its value wins.
+/// Search path variables. A job's own value is appended to the environment's; for any other variable it replaces it.
 const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
 
-/// The text of a file that the installation has written.
+/// Reads a file written by the installer, rejecting symlinks and oversized files.
 pub(super) fn read_record(path: &Path) -> io::Result<String> {
     let found = path.symlink_metadata()?;
     if !found.is_file() || found.len() > MAX_RECORD_BYTES {
@@ -31,13 +32,13 @@ pub(super) fn read_record(path: &Path) -> io::Result<String> {
     fs::read_to_string(path)
 }
 
-/// The variables of the environment in the directory of a setup.
+/// Reads the activation variables of the environment installed in `dir`.
 pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let record = read_record(&dir.join("activation"))?;
     let mut parts = record.split('\0');
-    let of_file: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
+    let file_variables: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
     let library = dir.join(PREFIX).join("lib/R/library").display().to_string();
-    // R still reads these two files in the directory of the job, but not in the owner's home.
+    // Relative paths make R read these two files from the job's directory instead of the machine owner's home.
     let without_home = [
         ("PYTHONNOUSERSITE", "1"),
         ("R_LIBS_USER", &*library),
@@ -50,40 +51,41 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     if !variables.contains_key("CONDA_PREFIX") {
         return Err(io::Error::other("a script of a package has ended it"));
     }
-    for (name, value) in of_file {
+    for (name, value) in file_variables {
         variables.insert(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }
     Ok(variables)
 }
 
-fn given(command: &Command, name: &str) -> Option<OsString> {
+fn explicit_value(command: &Command, name: &str) -> Option<OsString> {
     command.get_envs().find(|(other, _)| *other == name)?.1.map(OsStr::to_owned)
 }
 
-/// Lets a command use the environment in the directory of a setup.
-pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, cell: Option<&mut Cell>) -> io::Result<()> {
+/// Activates the environment installed in `dir` for a command.
+pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option<&mut Cell>) -> io::Result<()> {
     let dir = crate::real_dir(dir)?;
-    let usual_path = cell.as_deref().map_or_else(|| env::var_os("PATH"), Cell::search_path);
-    set_unless_given(command, "PATH", usual_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
-    let home_of_installation = dir.join("home").display().to_string();
-    let home = given(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
-    let temporary = given(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
+    let default_path = sandbox.as_deref().map_or_else(|| env::var_os("PATH"), Cell::search_path);
+    set_unless_given(command, "PATH", default_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
+    let install_home = dir.join("home").display().to_string();
+    let home = explicit_value(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
+    let temporary = explicit_value(command, "TMPDIR").unwrap_or_else(|| env::temp_dir().into());
     for (name, value) in read(&dir)? {
-        let value = value.replace(&format!("{home_of_installation}/.tmpdir"), &temporary.to_string_lossy());
-        let value = OsString::from(value.replace(&home_of_installation, &home.to_string_lossy()));
-        match given(command, &name) {
+        let value = value.replace(&format!("{install_home}/.tmpdir"), &temporary.to_string_lossy());
+        let value = OsString::from(value.replace(&install_home, &home.to_string_lossy()));
+        match explicit_value(command, &name) {
             Some(own) if SEARCH_PATHS.contains(&&*name) => _ = command.env(name, [value, own].join(OsStr::new(":"))),
             _ => set_unless_given(command, &name, value),
         }
     }
-    if let Some(cell) = cell {
-        // A confined command inherits none of the owner's variables anyway.
-        cell.let_read(&dir);
+    if let Some(sandbox) = sandbox {
+        // A sandboxed command inherits none of the owner's variables anyway.
+        sandbox.let_read(&dir);
         return Ok(());
     }
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        let is_of_owner = OF_OWNER.split(' ').any(|start| name.starts_with(start)) && name != "PYTHONUNBUFFERED";
-        if is_of_owner && given(command, &name).is_none() {
+        let is_owner_variable =
+            OWNER_PREFIXES.split(' ').any(|start| name.starts_with(start)) && name != "PYTHONUNBUFFERED";
+        if is_owner_variable && explicit_value(command, &name).is_none() {
             command.env_remove(name);
         }
     }
@@ -95,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_job_overrules_the_file_which_overrules_the_scripts_and_no_link_is_read() {
+    fn job_variables_override_the_file_and_scripts_and_symlinks_are_not_followed() {
         let place = tempfile::tempdir().unwrap();
         let dir = place.path().canonicalize().unwrap();
         let record = dir.join("activation");
@@ -104,7 +106,7 @@ mod tests {
         fs::write(&record, parts.join("\0")).unwrap();
         let mut command = Command::new("true");
         apply(&dir, command.envs([("A", "job"), ("PATH", "/job"), ("HOME", "/ana")]), None).unwrap();
-        let values = ["A", "b", "PATH", "CACHE"].map(|name| given(&command, name).unwrap());
+        let values = ["A", "b", "PATH", "CACHE"].map(|name| explicit_value(&command, name).unwrap());
         assert_eq!(values, ["job", "2", "/env/bin:/job", "/ana/cache"]);
 
         fs::rename(&record, dir.join("other")).unwrap();

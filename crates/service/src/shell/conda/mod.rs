@@ -1,6 +1,6 @@
 //! Runs a job in its conda environment, which is installed first unless the worker has it.
 //!
-//! An installation belongs to no job. It has a thread and limits of its own, and goes on when its job is stopped.
+//! An installation is independent of its job: it has its own thread and limits, and continues if the job is stopped.
 
 pub(super) mod activation;
 
@@ -21,61 +21,64 @@ use mutirao_wire::time::spoken;
 use serde_json::{Value, json};
 
 use super::overuse::oom_reason;
-use super::prepared::{failed, unusable};
-use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, process_for, rules_for, said};
-use crate::output::Tail;
-use crate::running::Why;
-use crate::setup::{Access, Environment, Given, Installed, LOOK_AGAIN, Lease, Setups};
-use crate::{Context, Dataset, Failure};
+use super::with_setup::{setup_failure, unusable_dir};
+use super::{
+    PreparedCommand, SandboxDirs, ShellService, build_run_command, command_of, datasets, denial, describe_exit,
+    exceeded_guest_limit, tree_options,
+};
+use crate::active_run::RunStopReason;
+use crate::output::OutputTail;
+use crate::setup::{CondaInstallation, JobCondaEnv, POLL_INTERVAL, SetupAccess, SetupCache, SetupJobFiles, SetupLease};
+use crate::{Context, Failure, LocalDataset};
 
-/// The environment, in the directory of its setup.
+/// The name of the environment's directory within its setup directory.
 const PREFIX: &str = "env";
 
-/// Compiled packages have only this much room for the path of their environment.
+/// The longest environment path that fits into the placeholders of compiled packages.
 const MAX_PREFIX_BYTES: usize = 255;
 
-/// The most installations that go on without their jobs, and so without a slot.
-const MAX_UNATTENDED: usize = 2;
+/// The maximum number of installations that may continue without a slot after their jobs were stopped.
+const MAX_BACKGROUND_INSTALLS: usize = 2;
 
-/// So much of the output of a failed installation is shown.
+/// How many bytes of a failed installation's output are shown.
 const SHOWN_BYTES: usize = 4096;
 
-/// Post-link scripts get these variables as the job has them, in upper and in lower case.
-const FOR_DOWNLOADS: &str =
+/// The variables that post-link scripts inherit from the job, in both upper and lower case.
+const DOWNLOAD_VARIABLES: &str =
     "HTTP_PROXY HTTPS_PROXY FTP_PROXY ALL_PROXY NO_PROXY SSL_CERT_FILE SSL_CERT_DIR CURL_CA_BUNDLE REQUESTS_CA_BUNDLE";
 
-/// An installation has a weak reference to this while it runs, and ends early if this is dropped.
-struct Wanted;
+/// Keeps an installation alive. The installer holds a weak reference, and aborts if the token is dropped.
+struct InstallToken;
 
 /// The installations whose jobs were stopped.
 #[derive(Default)]
-pub(super) struct Unattended(Mutex<Vec<Arc<Wanted>>>);
+pub(super) struct BackgroundInstalls(Mutex<Vec<Arc<InstallToken>>>);
 
-impl Unattended {
-    fn keep_if_there_is_room(&self, wanted: Arc<Wanted>) {
+impl BackgroundInstalls {
+    fn keep_if_below_limit(&self, token: Arc<InstallToken>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|other| Arc::weak_count(other) > 0);
-        if all.len() < MAX_UNATTENDED {
-            all.push(wanted);
+        if all.len() < MAX_BACKGROUND_INSTALLS {
+            all.push(token);
         }
     }
 }
 
-fn access_of(context: &Context) -> Option<&Access> {
+fn setup_access(context: &Context) -> Option<&SetupAccess> {
     context.0.workspace.as_ref()?.setups.as_ref()
 }
 
-/// The environment of a job, during [`Shell::with_conda`].
-pub(super) fn installed(context: &Context) -> Option<&Installed> {
-    access_of(context)?.installed()
+/// The job's installed conda environment. Available only inside [`ShellService::with_conda`].
+pub(super) fn installed(context: &Context) -> Option<&CondaInstallation> {
+    setup_access(context)?.installed()
 }
 
-fn not_installed(why: impl std::fmt::Display) -> Failure {
-    failed(format!("cannot install the conda environment: {why}"))
+fn install_failure(why: impl std::fmt::Display) -> Failure {
+    setup_failure(format!("cannot install the conda environment: {why}"))
 }
 
-impl Shell {
-    /// Does the work of a job while its environment is [`installed`], if it has one.
+impl ShellService {
+    /// Runs `work` with the job's conda environment [`installed`], if it has one.
     pub(super) fn with_conda(
         &self,
         method: &str,
@@ -86,215 +89,234 @@ impl Shell {
         if !spec.states_conda() {
             return work();
         }
-        let Some(access @ Access { environment: Some(environment), .. }) = access_of(context) else {
+        let Some(access @ SetupAccess { environment: Some(environment), .. }) = setup_access(context) else {
             return Err(Failure::refused("a command with `conda` must be a job with FILES, and `conda` needs an `id`"));
         };
-        let try_command = || self.equip(process_for(spec, context)?, method, spec, context);
-        let lease = context.0.in_time_of_setup(|| self.provide(access, environment, try_command, context))?;
-        let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
-        lease.note_use();
-        let made = lease.made.clone().expect("the installation has succeeded");
-        environment.installed.get_or_init(|| Installed {
+        let try_command = || self.prepare_command(build_run_command(spec, context)?, method, spec, context);
+        let lease = context.0.charge_to_setup(|| self.ensure_installed(access, environment, try_command, context))?;
+        let lease =
+            lease.ok_or_else(|| context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)))?;
+        lease.touch();
+        let products = lease.products.clone().expect("the installation has succeeded");
+        environment.installed.get_or_init(|| CondaInstallation {
             dir: lease.dir(),
             number: lease.number,
-            made,
-            doubts: lease.doubts(),
+            products,
+            violations: lease.violations(),
         });
         let outcome = work();
-        let is_spoiled = lease.is_spoiled(false);
-        if is_spoiled && self.terms(method).is_some() {
-            return Err(Failure::broken(format!("the conda environment has changed during the job{}", lease.change())));
+        let is_modified = lease.is_modified(false);
+        if is_modified && self.policy_for(method).is_some() {
+            return Err(Failure::broken(format!(
+                "the conda environment has changed during the job{}",
+                lease.describe_change()
+            )));
         }
-        if is_spoiled && lease.stop_sharing() {
+        if is_modified && lease.stop_sharing() {
             return Err(Failure::broken(format!(
                 "a job has changed the conda environment while several jobs used it{}; add what is missing to the file \
                  of the environment",
-                lease.change()
+                lease.describe_change()
             )));
         }
         outcome
     }
 
-    /// Returns a directory with the environment. `None` if the job is stopped before that.
-    fn provide(
+    /// Leases a directory with the environment, installing it if needed. Returns `None` if the job is stopped first.
+    fn ensure_installed(
         &self,
-        access: &Access,
-        environment: &Environment,
-        try_command: impl FnOnce() -> Result<Start, Failure>,
+        access: &SetupAccess,
+        environment: &JobCondaEnv,
+        try_command: impl FnOnce() -> Result<PreparedCommand, Failure>,
         context: &Context,
-    ) -> Result<Option<Lease>, Failure> {
-        let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
+    ) -> Result<Option<SetupLease>, Failure> {
+        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
         let lease = loop {
-            match access.take_environment(environment, || context.is_stopped()).inspect_err(blame_setup)? {
-                Some(lease) if lease.made.is_none() => break lease,
-                // No confined job can change it, but the owner or a cleanup program may have deleted files.
-                Some(lease) if lease.is_spoiled(false) => {}
+            match access.acquire_environment(environment, || context.is_stopped()).inspect_err(blame_setup)? {
+                Some(lease) if lease.products.is_none() => break lease,
+                // A sandboxed job cannot change the environment, but the owner or a cleanup program may have deleted
+                // files.
+                Some(lease) if lease.is_modified(false) => {}
                 ready => return Ok(ready),
             }
         };
-        // Nothing is installed for a job that cannot run here, for example because of its directory.
+        // Check first that the job can run here (its directory may be missing, for example), to avoid a useless
+        // installation.
         let job = try_command()?;
-        let names = FOR_DOWNLOADS.split(' ').flat_map(|name| [name.to_owned(), name.to_lowercase()]);
-        let for_downloads = names.filter_map(|name| job.variable(&name).map(|value| (name, value))).collect();
+        let names = DOWNLOAD_VARIABLES.split(' ').flat_map(|name| [name.to_owned(), name.to_lowercase()]);
+        let download_variables = names.filter_map(|name| job.variable(&name).map(|value| (name, value))).collect();
         drop(job);
-        // If this attempt has relied on an installation that has changed since, the next one fetches the bundle.
+        // The bundle is missing if this attempt relied on an installation that has since changed. The next attempt
+        // fetches it.
         let bundle = environment.bundle.get().ok_or_else(|| Failure::broken("the job lacks its conda packages"))?;
-        self.install(lease, Arc::clone(bundle), for_downloads, &environment.method, context).inspect_err(blame_setup)
+        self.install(lease, Arc::clone(bundle), download_variables, &environment.method, context)
+            .inspect_err(blame_setup)
     }
 
     fn install(
         &self,
-        lease: Lease,
-        bundle: Arc<dyn Dataset>,
-        for_downloads: Vec<(String, OsString)>,
+        lease: SetupLease,
+        bundle: Arc<dyn LocalDataset>,
+        download_variables: Vec<(String, OsString)>,
         method: &str,
         context: &Context,
-    ) -> Result<Option<Lease>, Failure> {
+    ) -> Result<Option<SetupLease>, Failure> {
         let mut command = command_of("bash", &["-c", super::CONDA_INSTALLER]);
         for (name, _) in env::vars_os().filter(|(name, _)| name != "PATH" && name != "USER") {
             command.env_remove(name);
         }
-        let stay = self.terms(method).map(|terms| Stay::apart(terms, method, &mut command, context));
-        let start = Start::new(command, stay.transpose().map_err(not_installed)?);
-        let rules = Rules { memory: start.cell().map(|cell| cell.memory), ..rules_for(start.cell(), context) };
-        let wanted = Arc::new(Wanted);
-        let time_limit = time_limit(context.0.run.timeout);
-        let installation = Installation {
-            start,
-            for_downloads,
-            setups: Arc::clone(&lease.setups),
-            begun: Instant::now(),
-            lacks_room: false,
-            rules,
-            time_limit,
-            wanted: Arc::downgrade(&wanted),
+        let sandbox_dirs =
+            self.policy_for(method).map(|policy| SandboxDirs::detached(policy, method, &mut command, context));
+        let prepared = PreparedCommand::new(command, sandbox_dirs.transpose().map_err(install_failure)?);
+        let options = Rules {
+            memory: prepared.sandbox().map(|sandbox| sandbox.memory),
+            ..tree_options(prepared.sandbox(), context)
         };
-        let (tell, ended) = mpsc::channel();
-        let install = move || drop(tell.send(installation.complete(lease, bundle)));
-        thread::Builder::new().name("conda".into()).spawn(install).map_err(not_installed)?;
+        let token = Arc::new(InstallToken);
+        let time_limit = time_limit(context.0.run.timeout);
+        let installation = CondaInstaller {
+            prepared,
+            download_variables,
+            setups: Arc::clone(&lease.setups),
+            started_at: Instant::now(),
+            is_disk_full: false,
+            options,
+            time_limit,
+            token: Arc::downgrade(&token),
+        };
+        let (sender, ended) = mpsc::channel();
+        let install = move || drop(sender.send(installation.complete(lease, bundle)));
+        thread::Builder::new().name("conda".into()).spawn(install).map_err(install_failure)?;
         while !context.is_stopped() {
-            match ended.recv_timeout(LOOK_AGAIN) {
+            match ended.recv_timeout(POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
-                outcome => return outcome.map_err(not_installed)?,
+                outcome => return outcome.map_err(install_failure)?,
             }
         }
-        self.unattended.keep_if_there_is_room(wanted);
+        self.background_installs.keep_if_below_limit(token);
         Ok(None)
     }
 }
 
-struct Installation {
-    start: Start,
-    for_downloads: Vec<(String, OsString)>,
-    setups: Arc<Setups>,
-    begun: Instant,
+struct CondaInstaller {
+    prepared: PreparedCommand,
+    download_variables: Vec<(String, OsString)>,
+    setups: Arc<SetupCache>,
+    started_at: Instant,
     /// Whether the disk was full at some time during the last step. Programs may hide that a write has failed.
-    lacks_room: bool,
-    rules: Rules,
+    is_disk_full: bool,
+    options: Rules,
     time_limit: Duration,
-    wanted: Weak<Wanted>,
+    token: Weak<InstallToken>,
 }
 
-impl Installation {
-    /// Installs, unless that was done before a restart. `None` if it is not wanted any more.
-    fn complete(mut self, mut lease: Lease, bundle: Arc<dyn Dataset>) -> Result<Option<Lease>, Failure> {
+impl CondaInstaller {
+    /// Installs the environment, unless that was done before a restart. Returns `None` if the installation was
+    /// cancelled.
+    fn complete(mut self, mut lease: SetupLease, bundle: Arc<dyn LocalDataset>) -> Result<Option<SetupLease>, Failure> {
         let is_done = lease.is_current() || lease.is_untouched() && self.attempt(&lease, &bundle, true).is_ok();
         let mut outcome = if is_done { Ok(()) } else { self.attempt(&lease, &bundle, false) };
-        if self.lacks_room && self.setups.clear_caches() {
+        if self.is_disk_full && self.setups.clear_caches() {
             outcome = self.attempt(&lease, &bundle, false);
         }
-        if outcome.is_err() && self.wanted.strong_count() == 0 {
+        if outcome.is_err() && self.token.strong_count() == 0 {
             return Ok(None);
         }
-        let outcome = outcome.and_then(|()| lease.keep_doubts(&self.start.doubts).map_err(unusable));
-        lease.conclude(outcome, &Given::default(), unusable).map(|()| Some(lease))
+        let outcome = outcome.and_then(|()| lease.store_violations(&self.prepared.violations).map_err(unusable_dir));
+        lease.finish(outcome, &SetupJobFiles::default(), unusable_dir).map(|()| Some(lease))
     }
 
-    /// Installs everything, or after an edit only the editable wheels. A failure leaves the directory empty.
-    fn attempt(&mut self, lease: &Lease, bundle: &Arc<dyn Dataset>, is_edit: bool) -> Result<(), Failure> {
-        lease.update(None, &Given::default(), is_edit).map_err(unusable)?;
-        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
+    /// Installs all packages or, with `is_edit`, only the editable wheels. A failure leaves the directory empty.
+    fn attempt(&mut self, lease: &SetupLease, bundle: &Arc<dyn LocalDataset>, is_edit: bool) -> Result<(), Failure> {
+        lease.update(None, &SetupJobFiles::default(), is_edit).map_err(unusable_dir)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
         if dir.join(PREFIX).as_os_str().len() > MAX_PREFIX_BYTES {
-            return Err(not_installed(format!(
+            return Err(install_failure(format!(
                 "its path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter --data-dir"
             )));
         }
         log::info!("{} a conda environment in {}", if is_edit { "updating" } else { "installing" }, dir.display());
         let mut work = || self.run_in(&dir, is_edit).map(|()| Value::Null);
-        let outcome = datasets::shown_in(&dir, std::slice::from_ref(bundle), &mut work).map(drop);
+        let outcome = datasets::with_datasets_in(&dir, std::slice::from_ref(bundle), &mut work).map(drop);
         if outcome.is_err() {
-            // What stays is evicted like any unused directory.
-            let _: io::Result<()> = lease.update(None, &Given::default(), false);
+            // Any leftovers are evicted like an unused directory.
+            let _: io::Result<()> = lease.update(None, &SetupJobFiles::default(), false);
         }
         outcome
     }
 
     fn run_in(&mut self, dir: &Path, is_edit: bool) -> Result<(), Failure> {
-        self.start.move_to(dir);
+        self.prepared.set_dir(dir);
         if is_edit {
             return self.step(dir, "update", None);
         }
         self.step(dir, "link", None)?;
-        // Each script is a command of its own, so that the sandbox tells which one it has denied something.
-        for archive in activation::read_record(&dir.join("post-link")).map_err(unusable)?.lines() {
+        // Run each script as a separate command, so that a sandbox denial can be attributed to it.
+        for archive in activation::read_record(&dir.join("post-link")).map_err(unusable_dir)?.lines() {
             self.step(dir, "post_link", Some(archive))?;
         }
         self.step(dir, "finish", None)?;
-        activation::read(dir).map(drop).map_err(|error| not_installed(format!("its activation has failed: {error}")))
+        activation::read(dir).map(drop).map_err(|error| install_failure(format!("its activation has failed: {error}")))
     }
 
     /// Runs one step of `install.sh`. `archive` names the package of a post-link script.
     fn step(&mut self, dir: &Path, step: &str, archive: Option<&str>) -> Result<(), Failure> {
-        self.start.stay.iter_mut().try_for_each(|stay| stay.renew(dir)).map_err(not_installed)?;
-        let command = self.start.command.env("STEP", step).env("ARCHIVE", archive.unwrap_or_default());
-        for (name, value) in &self.for_downloads {
+        self.prepared
+            .sandbox_dirs
+            .iter_mut()
+            .try_for_each(|sandbox_dirs| sandbox_dirs.renew(dir))
+            .map_err(install_failure)?;
+        let command = self.prepared.command.env("STEP", step).env("ARCHIVE", archive.unwrap_or_default());
+        for (name, value) in &self.download_variables {
             match archive {
                 Some(_) => command.env(name, value),
                 None => command.env_remove(name),
             };
         }
-        let mut printed = Tail::new(SHOWN_BYTES);
-        let end = self.execute(&mut printed).map_err(|error| not_installed(format!("cannot start bash: {error}")))?;
-        let breach = guest_limit_passed(&end, self.start.cell()).or_else(|| oom_reason(&end, self.start.cell()));
-        self.lacks_room |= self.setups.is_disk_full();
-        // The installers probe many files, and report what they miss. A script may go on without it.
+        let mut printed = OutputTail::new(SHOWN_BYTES);
+        let end = self.execute(&mut printed).map_err(|error| install_failure(format!("cannot start bash: {error}")))?;
+        let exceeded =
+            exceeded_guest_limit(&end, self.prepared.sandbox()).or_else(|| oom_reason(&end, self.prepared.sandbox()));
+        self.is_disk_full |= self.setups.is_disk_full();
+        // Only the violations of post-link scripts count. The installers probe many files but report real failures,
+        // whereas a script may ignore one.
         if archive.is_some() {
-            self.start.doubts.extend_from_slice(&end.doubts);
+            self.prepared.violations.extend_from_slice(&end.doubts);
         }
-        let denial = match end.doubts.iter().find(|doubt| matches!(doubt, Doubt::Network(_))) {
-            Some(doubt) if archive.is_some() => Some(format!("it needs the network, and the sandbox {doubt}")),
+        let denial = match end.doubts.iter().find(|violation| matches!(violation, Doubt::Network(_))) {
+            Some(violation) if archive.is_some() => Some(format!("it needs the network, and the sandbox {violation}")),
             _ => denial::explain(end.denied.as_deref(), &end.doubts, false),
         };
-        let why = match (breach.or(denial), end.status) {
-            _ if self.lacks_room => "the disk of the worker has no room for it".to_owned(),
+        let why = match (exceeded.or(denial), end.status) {
+            _ if self.is_disk_full => "the disk of the worker has no room for it".to_owned(),
             (Some(why), _) => why,
             _ if end.stopped => format!("it has not ended within {}", spoken(self.time_limit)),
             (None, Some(status)) if status.success() => return Ok(()),
-            (None, status) => status.map_or_else(|| "it was killed".to_owned(), said),
+            (None, status) => status.map_or_else(|| "it was killed".to_owned(), describe_exit),
         };
         let culprit = archive.and_then(|archive| archive.rsplitn(3, '-').last());
         let culprit = culprit.map(|name| format!("the post-link script of {} has failed: ", quote(name, 100)));
-        Err(not_installed(culprit.unwrap_or_default() + &why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
+        Err(install_failure(culprit.unwrap_or_default() + &why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
     }
 
-    fn execute(&mut self, printed: &mut Tail) -> io::Result<End> {
+    fn execute(&mut self, printed: &mut OutputTail) -> io::Result<End> {
         let (stdout, stdout_writer) = tree::pipe()?;
         let (stderr, stderr_writer) = tree::pipe()?;
         let streams = [None, Some(stdout_writer.into()), Some(stderr_writer.into())];
         #[cfg(unix)]
-        let (tree, ending) = Tree::spawn_in(self.start.cell(), &self.start.command, streams, self.rules)?;
+        let (tree, waiter) = Tree::spawn_in(self.prepared.sandbox(), &self.prepared.command, streams, self.options)?;
         #[cfg(windows)]
-        let (tree, ending) = Tree::spawn(&self.start.command, streams, self.rules)?;
-        self.lacks_room = false;
-        ending.follow(None, [stdout, stderr], |output| {
+        let (tree, waiter) = Tree::spawn(&self.prepared.command, streams, self.options)?;
+        self.is_disk_full = false;
+        waiter.follow(None, [stdout, stderr], |output| {
             if let Some((_, bytes)) = output {
                 printed.push(bytes);
             }
-            self.lacks_room |= self.setups.is_disk_full();
-            if self.lacks_room || self.wanted.strong_count() == 0 || self.begun.elapsed() > self.time_limit {
+            self.is_disk_full |= self.setups.is_disk_full();
+            if self.is_disk_full || self.token.strong_count() == 0 || self.started_at.elapsed() > self.time_limit {
                 tree.stop(Duration::ZERO);
             }
-            Some(Instant::now() + LOOK_AGAIN)
+            Some(Instant::now() + POLL_INTERVAL)
         })
     }
 }

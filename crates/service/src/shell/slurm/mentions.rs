@@ -1,4 +1,5 @@
-//! Finds what a command expects of Slurm, by searching it and the scripts that it names. Unreadable files count as empty.
+//! Scans a command and the scripts that it refers to for Slurm variables and commands. Unreadable files are treated as
+//! empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,7 +9,7 @@ use mutirao_wire::shell::{self, is_in_name};
 
 pub(super) const ID_VARIABLES: [&str; 2] = ["SLURM_JOB_ID", "SLURM_JOBID"];
 
-/// These commands fail with any other id than that of the allocation.
+/// The Slurm commands that work only with the allocation's real job id.
 const SLURM_COMMANDS: [&str; 8] = ["srun", "sbcast", "sgather", "scontrol", "squeue", "sacct", "sstat", "seff"];
 
 /// The limits of one search. Each lookup may cost a round trip to a file server.
@@ -16,20 +17,20 @@ const MAX_SCRIPTS: usize = 16;
 const MAX_LOOKUPS: usize = 300;
 
 /// Returns the value that an environment variable has for the command.
-type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Default)]
-pub(super) struct Mentions {
+pub(super) struct SlurmMentions {
     /// The command and its scripts, without their comment lines.
     texts: Vec<String>,
-    /// Whether it names an existing directory after the job id, as on clusters whose prolog creates one.
-    uses_directory_of_slurm: bool,
+    /// Whether the command uses an existing directory named after the job id, which some clusters' prologs create.
+    uses_job_directory: bool,
 }
 
-impl Mentions {
+impl SlurmMentions {
     /// Searches a command that starts in `dir`.
-    pub(super) fn of(line: String, dir: &Path, variable: Lookup<'_>) -> Mentions {
-        let mut found = Mentions { texts: vec![line], ..Mentions::default() };
+    pub(super) fn of(line: String, dir: &Path, variable: VariableLookup<'_>) -> SlurmMentions {
+        let mut found = SlurmMentions { texts: vec![line], ..SlurmMentions::default() };
         let mut assigned = BTreeMap::new();
         let mut dirs = vec![dir.to_owned()];
         let mut seen = BTreeSet::new();
@@ -43,28 +44,28 @@ impl Mentions {
                 if let Some(at) = ID_VARIABLES.iter().find_map(|id| typed.find(id)) {
                     let end = typed[at..].find('/').map_or(typed.len(), |length| at + length);
                     let path = shell::expanded(&typed[..end], &lookup);
-                    found.uses_directory_of_slurm |= path.starts_with('/') && Path::new(&path).is_dir();
+                    found.uses_job_directory |= path.starts_with('/') && Path::new(&path).is_dir();
                 }
                 if previous == "cd" {
                     dirs.push(dir.join(&value));
                 }
-                let mut places = Vec::new();
+                let mut candidates = Vec::new();
                 if value.contains(['/', '.']) || index == 0 {
-                    places.extend(dirs.iter().map(|dir| dir.join(&value)));
+                    candidates.extend(dirs.iter().map(|dir| dir.join(&value)));
                 }
                 if (index == 0 || value.contains('.'))
                     && value.starts_with(char::is_alphabetic)
                     && seen.len() < MAX_LOOKUPS
                 {
                     let on_path = directory_of_program(&value, variable("PATH").unwrap_or_default().as_ref());
-                    places.extend(on_path.map(|dir| dir.join(&value)));
+                    candidates.extend(on_path.map(|dir| dir.join(&value)));
                 }
                 // Opening a device or a stream of the worker could block or consume its data.
-                places
+                candidates
                     .retain(|path| !path.starts_with("/dev") && seen.len() < MAX_LOOKUPS && seen.insert(path.clone()));
-                // The scripts of the system, such as GNU parallel, may mention Slurm without using it.
+                // Skip system scripts such as GNU parallel, which may mention Slurm without using it.
                 for script in
-                    places.iter().filter(|path| !path.starts_with("/usr/bin")).filter_map(|it| read_script(it))
+                    candidates.iter().filter(|path| !path.starts_with("/usr/bin")).filter_map(|it| read_script(it))
                 {
                     let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
                     found.texts.push(Vec::from_iter(lines).join("\n"));
@@ -86,7 +87,7 @@ impl Mentions {
     }
 
     pub(super) fn needs_real_id(&self) -> bool {
-        self.uses_directory_of_slurm || SLURM_COMMANDS.iter().any(|name| self.has(name))
+        self.uses_job_directory || SLURM_COMMANDS.iter().any(|name| self.has(name))
     }
 }
 
@@ -113,7 +114,7 @@ mod tests {
             ("mkdir ~/scratch/${SLURM_JOB_ID:-$$}", (true, false)),
             ("base=~/local; cd \"$base/${SLURM_JOB_ID}/x\"", (true, true)),
         ] {
-            let found = Mentions::of(line.to_owned(), dir.path(), &variable);
+            let found = SlurmMentions::of(line.to_owned(), dir.path(), &variable);
             assert_eq!((found.has_job_id(), found.needs_real_id()), expected, "{line}");
         }
     }

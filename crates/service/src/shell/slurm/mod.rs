@@ -1,6 +1,7 @@
-//! Lets a command in an allocation see a Slurm job of its own size. `docs/reference/slurm.md` lists the variables.
+//! Sets a command's Slurm variables so that, inside an allocation, it sees a Slurm job of its own size.
+//! `docs/reference/slurm.md` lists them.
 //!
-//! What the job or the worker has set with `--env` stays. An error means that the command has not started.
+//! Variables that the job or the worker has set with `--env` are kept. An error means that the command has not started.
 
 mod mentions;
 
@@ -12,46 +13,50 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell;
 use mutirao_wire::terminal::checksum;
 
-use self::mentions::{ID_VARIABLES, Mentions};
-use super::Start;
-use crate::allotment::{DEVICES, devices_in};
-use crate::{Allocation, Context, locale};
+use self::mentions::{ID_VARIABLES, SlurmMentions};
+use super::PreparedCommand;
+use crate::resources::{DEVICES, parse_devices};
+use crate::{Context, SlurmAllocation, locale};
 
 pub(super) const SUBMIT_DIR: &str = "SLURM_SUBMIT_DIR";
 
-/// What is the same for all jobs. Each is the first task on its only node. The worker shares out the cores, so `srun`
-/// must not wait for them. Launchers must not bind tasks either, because all would choose the same cores.
-const FIXED: &str = "SLURM_JOB_NUM_NODES=1 SLURM_NNODES=1 SLURM_NODEID=0 SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_GTIDS=0 \
+/// The variables that are the same for all jobs, each of which is the first task on its only node. The worker allocates
+/// the cores, so `srun` must not wait for them. Launchers must not bind tasks either, because all would choose the same
+/// cores.
+const FIXED_VARIABLES: &str = "SLURM_JOB_NUM_NODES=1 SLURM_NNODES=1 SLURM_NODEID=0 SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_GTIDS=0 \
     SLURM_OVERLAP=1 SLURM_OVERCOMMIT=1 HYDRA_BOOTSTRAP=fork I_MPI_HYDRA_BOOTSTRAP=fork I_MPI_PIN=0 \
     OMPI_MCA_hwloc_base_binding_policy=none PRTE_MCA_hwloc_default_binding_policy=none PRTE_MCA_bindto=none";
 
-/// Slurm gives the tasks of `srun` the values of the whole allocation for these, so a task prolog restores the job's.
-const RESTORED: [&str; 5] =
+/// Variables that Slurm resets to the whole allocation's values in `srun` tasks. A task prolog restores the job's
+/// values.
+const RESTORED_VARIABLES: [&str; 5] =
     ["SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE", "SLURM_GPUS_ON_NODE", SUBMIT_DIR, DEVICES];
 
-/// Private ids lie above the highest id of Slurm outside a federation, and still fit a signed 32-bit seed.
+/// The range of synthetic Slurm job ids. They are above any real id outside a federation, and still fit in a signed
+/// 32-bit seed.
 const PRIVATE_IDS: std::ops::Range<u64> = 100_000_000..1 << 31;
 
-/// The shell for a line that is meant for `sh`. Dash cannot import the function `module`, and would carry on without it.
+/// Chooses the shell for an `sh` command line. Dash cannot import the `module` function and would carry on without it,
+/// so lines that use it get bash.
 pub(super) fn shell_for(line: &str) -> &'static str {
     let loads_modules = || ["module", "ml"].iter().any(|name| shell::names_program(line, name));
-    if Allocation::current().is_some() && env::var_os("MODULESHOME").is_some() && loads_modules() {
+    if SlurmAllocation::current().is_some() && env::var_os("MODULESHOME").is_some() && loads_modules() {
         "bash"
     } else {
         "sh"
     }
 }
 
-/// Jobs with consecutive ids get consecutive numbers, so those of one batch never collide.
+/// Derives a synthetic Slurm job id. Consecutive jobs get consecutive ids, so those in one batch never collide.
 fn private_id(job: &str) -> u64 {
     let (stem, count) =
         job.rsplit_once('-').and_then(|(stem, count)| Some((stem, count.parse().ok()?))).unwrap_or((job, 0));
     PRIVATE_IDS.start + u64::from(checksum(stem)).wrapping_add(count) % (PRIVATE_IDS.end - PRIVATE_IDS.start)
 }
 
-/// The variables for a job with these slots, which may have stated how many `tasks` share them.
-fn of_size(slots: u32, tasks: Option<u32>) -> BTreeMap<&'static str, String> {
-    let fixed = FIXED.split(' ').filter_map(|entry| entry.split_once('='));
+/// The Slurm variables for a job with this many slots, divided among `tasks` if the job specifies that.
+fn size_variables(slots: u32, tasks: Option<u32>) -> BTreeMap<&'static str, String> {
+    let fixed = FIXED_VARIABLES.split(' ').filter_map(|entry| entry.split_once('='));
     let mut variables = BTreeMap::from_iter(fixed.map(|(name, value)| (name, value.to_owned())));
     let mut set =
         |names: &'static str, value: u32| variables.extend(names.split(' ').map(|it| (it, value.to_string())));
@@ -82,24 +87,31 @@ fn task_prolog() -> Option<PathBuf> {
     Some(path)
 }
 
-impl Start {
-    /// Call it when the command has its directory and its other variables.
-    pub(super) fn enter(&mut self, allocation: &Allocation, spec: &CommandSpec, context: &Context) -> io::Result<()> {
-        let is_given = |name: &str| spec.env.contains_key(name) || locale::is_named(name);
+impl PreparedCommand {
+    /// Sets the job's Slurm variables. Call it after the command's directory and other variables are set.
+    pub(super) fn set_slurm_variables(
+        &mut self,
+        allocation: &SlurmAllocation,
+        spec: &CommandSpec,
+        context: &Context,
+    ) -> io::Result<()> {
+        let is_given = |name: &str| spec.env.contains_key(name) || locale::is_set_by_owner(name);
         let dir = PathBuf::from(self.variable("PWD").unwrap_or_default());
         if !is_given(SUBMIT_DIR) {
             self.command.env(SUBMIT_DIR, &dir);
         }
-        // A confined job must not learn what the files of the owner contain.
-        let mentions = if self.cell().is_some() || spec.resident.is_some() {
-            Mentions::default()
+        // A sandboxed job must not learn what the files of the owner contain.
+        let mentions = if self.sandbox().is_some() || spec.resident.is_some() {
+            SlurmMentions::default()
         } else {
             let words = [self.command.get_program()].into_iter().chain(self.command.get_args());
-            Mentions::of(Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" "), &dir, &|it| self.text(it))
+            SlurmMentions::of(Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" "), &dir, &|it| {
+                self.variable_text(it)
+            })
         };
         let slots = context.slots();
-        let tasks = self.text("SLURM_NTASKS").and_then(|count| count.parse().ok()).filter(|count| *count > 0);
-        let mut variables = of_size(slots, tasks);
+        let tasks = self.variable_text("SLURM_NTASKS").and_then(|count| count.parse().ok()).filter(|count| *count > 0);
+        let mut variables = size_variables(slots, tasks);
         if let Ok(node) = env::var("SLURMD_NODENAME") {
             variables.extend(["SLURM_JOB_NODELIST", "SLURM_NODELIST"].map(|name| (name, node.clone())));
         }
@@ -110,10 +122,11 @@ impl Start {
             variables.insert("SLURM_NTASKS_PER_NODE", tasks.unwrap_or(1).to_string());
         }
         if !allocation.gpus.is_empty() {
-            let count = devices_in(&self.text(DEVICES).unwrap_or_default()).len();
+            let count = parse_devices(&self.variable_text(DEVICES).unwrap_or_default()).len();
             variables.insert("SLURM_GPUS_ON_NODE", count.to_string());
         }
-        // `srun` enforces these and rejects both together, so a job gets one only if it has a limit or asks.
+        // `srun` enforces the two memory variables and rejects both together, so a job gets one only if it has a limit
+        // or mentions it.
         let share = allocation.memory / u64::from(allocation.cores) * u64::from(slots.min(allocation.cores));
         let mebibytes = context.memory_limit().unwrap_or(share) >> 20;
         if mentions.has("SLURM_MEM_PER_CPU") && !mentions.has("SLURM_MEM_PER_NODE") {
@@ -124,27 +137,29 @@ impl Start {
         if mentions.has_job_id() && mentions.needs_real_id() {
             self.differences.shares_slurm_id = true;
         } else if let Some(attempt) = context.attempt()
-            && (mentions.has_job_id() || self.cell().is_some())
+            && (mentions.has_job_id() || self.sandbox().is_some())
         {
             variables.extend(ID_VARIABLES.map(|name| (name, private_id(attempt.job_id.as_str()).to_string())));
         }
         self.command.envs(variables.into_iter().filter(|(name, _)| !is_given(name)));
         self.command.envs(spec.env.get_key_value("SLURM_CPUS_PER_TASK"));
-        if self.cell().is_none() && !is_given("SLURM_TASK_PROLOG") {
+        if self.sandbox().is_none() && !is_given("SLURM_TASK_PROLOG") {
             self.command.envs(task_prolog().map(|path| ("SLURM_TASK_PROLOG", path)));
             self.export_to_tasks();
         }
-        self.divide_scratch(&|name| mentions.has(name) && !is_given(name))
+        self.create_private_scratch(&|name| mentions.has(name) && !is_given(name))
     }
 
     pub(super) fn export_to_tasks(&mut self) {
-        let lines = RESTORED.iter().filter_map(|name| Some(format!("export {name}={}\n", self.text(name)?)));
+        let lines =
+            RESTORED_VARIABLES.iter().filter_map(|name| Some(format!("export {name}={}\n", self.variable_text(name)?)));
         let lines = String::from_iter(lines);
         self.command.env("MUTIRAO_TASK_EXPORTS", lines);
     }
 
-    /// Under `sbatch`, each job has the scratch directories of its allocation to itself. Here it gets subdirectories.
-    fn divide_scratch(&mut self, is_used: &dyn Fn(&str) -> bool) -> io::Result<()> {
+    /// Gives the job private subdirectories in the allocation's scratch directories, which it would have to itself
+    /// under `sbatch`.
+    fn create_private_scratch(&mut self, is_used: &dyn Fn(&str) -> bool) -> io::Result<()> {
         let id = env::var(ID_VARIABLES[0]).unwrap_or_default();
         let variables = env::vars_os().filter_map(|(name, dir)| name.into_string().ok().zip(dir.into_string().ok()));
         for (name, dir) in variables.filter(|(name, _)| name.contains("TMP") || name.contains("SCRATCH")) {
@@ -160,7 +175,7 @@ impl Start {
         Ok(())
     }
 
-    fn text(&self, name: &str) -> Option<String> {
+    fn variable_text(&self, name: &str) -> Option<String> {
         self.variable(name)?.into_string().ok()
     }
 }
@@ -172,7 +187,7 @@ mod tests {
     #[test]
     fn tasks_divide_the_slots_of_their_job() {
         let sizes =
-            |tasks| ["NTASKS", "CPUS_PER_TASK"].map(|name| of_size(6, tasks)[&*format!("SLURM_{name}")].clone());
+            |tasks| ["NTASKS", "CPUS_PER_TASK"].map(|name| size_variables(6, tasks)[&*format!("SLURM_{name}")].clone());
         assert_eq!([None, Some(3), Some(9)].map(sizes), [["1", "6"], ["3", "2"], ["9", "1"]]);
     }
 

@@ -1,6 +1,6 @@
-//! How Redis is reached: its URL, TLS, and the connection to one server or to a cluster.
+//! Connects to a single Redis server or a Redis Cluster, optionally over TLS.
 //!
-//! The server at the URL says whether it belongs to a cluster, so no option is needed for that.
+//! Cluster mode is detected by querying the server in the URL, so it needs no option.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use redis::{
     TlsCertificates, Value, cmd,
 };
 
-/// Time limit for a request, and for the wait of a lookup in the queue.
+/// The timeout for a request, and for a lookup waiting in the queue.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most servers of a cluster that are remembered.
+/// The maximum number of cluster servers to remember.
 const MAX_SERVERS: usize = 16;
 
 /// The address and credentials of a Redis server, version 6.2 or later. It may be any server of a Redis Cluster.
@@ -51,8 +51,8 @@ impl Redis {
         Ok(Redis { client, certificates: None })
     }
 
-    /// Reads the PEM files for `rediss://`, once. `authority` replaces the certificate authorities of the system.
-    /// `identity`: the certificate and the key that this node shows, which Redis demands by default.
+    /// Loads the PEM files for `rediss://` once. `authority` replaces the system's CAs. `identity` is this node's
+    /// client certificate and key, which Redis requires by default.
     ///
     /// # Errors
     /// The URL does not begin with `rediss://`, or a file cannot be read or used.
@@ -74,9 +74,9 @@ impl Redis {
         Ok(Redis { client, certificates: Some(certificates) })
     }
 
-    /// Connects. `servers`: those of the cluster that the last call has found, which this call brings up to date.
-    pub(super) fn connect(&self, servers: &mut Vec<ConnectionAddr>) -> RedisResult<Link> {
-        match self.ask_first_server() {
+    /// Connects to Redis. `servers` lists the cluster's servers as of the last connection, and is updated.
+    pub(super) fn connect(&self, servers: &mut Vec<ConnectionAddr>) -> RedisResult<RedisConnection> {
+        match self.connect_to_first_server() {
             Ok(Some(single)) => {
                 servers.clear();
                 Ok(single)
@@ -87,7 +87,7 @@ impl Redis {
     }
 
     /// Connects to the server in the URL. `None` if it belongs to a cluster.
-    fn ask_first_server(&self) -> RedisResult<Option<Link>> {
+    fn connect_to_first_server(&self) -> RedisResult<Option<RedisConnection>> {
         let mut connection = self.client.get_connection_with_timeout(TIMEOUT)?;
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
@@ -95,23 +95,24 @@ impl Redis {
         let run_id = info.get("run_id").ok_or_else(|| io::Error::other("its INFO has no run_id"))?;
         // Valkey has renamed the field.
         let mode: Option<String> = info.get("redis_mode").or_else(|| info.get("server_mode"));
-        Ok((mode.as_deref() != Some("cluster")).then(|| Link::Single(Box::new(connection), run_id)))
+        Ok((mode.as_deref() != Some("cluster")).then(|| RedisConnection::Single(Box::new(connection), run_id)))
     }
 
-    fn connect_to_cluster(&self, servers: &mut Vec<ConnectionAddr>) -> RedisResult<Link> {
+    fn connect_to_cluster(&self, servers: &mut Vec<ConnectionAddr>) -> RedisResult<RedisConnection> {
         let first = self.client.get_connection_info();
         let others = servers.iter().map(|address| first.clone().set_addr(address.clone()));
         let mut builder = ClusterClient::builder([first.clone()].into_iter().chain(others));
         if let Some(certificates) = self.certificates.clone() {
             builder = builder.certs(certificates);
         }
-        // One more try follows a slot that has moved. Calls must not wait for anything longer, such as a failover.
+        // Retry once, to follow a moved slot. Calls must not wait for anything slower, such as a failover.
         let builder = builder.retries(1).min_retry_wait(1).max_retry_wait(10);
         let mut cluster = builder.connection_timeout(TIMEOUT).response_timeout(TIMEOUT).build()?.get_connection()?;
         cluster.set_write_timeout(Some(TIMEOUT))?;
         let listing: String = cmd("CLUSTER").arg("NODES").query(&mut cluster)?;
-        *servers = listing.lines().filter_map(|line| address_in(line, first.addr())).take(MAX_SERVERS).collect();
-        let mut link = Link::Cluster(Box::new(cluster));
+        *servers =
+            listing.lines().filter_map(|line| parse_node_address(line, first.addr())).take(MAX_SERVERS).collect();
+        let mut link = RedisConnection::Cluster(Box::new(cluster));
         link.ping().map(|()| link)
     }
 }
@@ -126,7 +127,8 @@ fn invalid(detail: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, detail)
 }
 
-/// Reads a file that must have a section of this kind. The library would take any other file for an empty list.
+/// Reads a PEM file and checks that it has a section of this kind. The library would treat any other file as an empty
+/// list.
 fn read_pem(path: &Path, kind: &str) -> io::Result<Vec<u8>> {
     let name = path.display();
     let bytes = fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("cannot read {name}: {error}")))?;
@@ -136,37 +138,39 @@ fn read_pem(path: &Path, kind: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The server in a line of `CLUSTER NODES`, with the TLS settings of `like`. The line is `ID IP:PORT@BUS[,HOST] ...`.
-fn address_in(line: &str, like: &ConnectionAddr) -> Option<ConnectionAddr> {
+/// Parses the address in a line of `CLUSTER NODES` (`ID IP:PORT@BUS[,HOST] ...`), using the TLS settings of `template`.
+fn parse_node_address(line: &str, template: &ConnectionAddr) -> Option<ConnectionAddr> {
     let (socket, rest) = line.split(' ').nth(1)?.split_once('@')?;
-    let (ip, its_port) = socket.rsplit_once(':')?;
-    let its_host = rest.split(',').nth(1).into_iter().chain([ip]).find(|host| !host.is_empty())?;
-    let mut address = like.clone();
+    let (ip, node_port) = socket.rsplit_once(':')?;
+    let node_host = rest.split(',').nth(1).into_iter().chain([ip]).find(|host| !host.is_empty())?;
+    let mut address = template.clone();
     if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = &mut address {
-        its_host.clone_into(host);
-        *port = its_port.parse().ok()?;
+        node_host.clone_into(host);
+        *port = node_port.parse().ok()?;
     }
     Some(address)
 }
 
 /// An open connection.
-pub(super) enum Link {
-    /// To one server, which has this `run_id`.
+pub(super) enum RedisConnection {
+    /// A connection to a single server, with its `run_id`.
     Single(Box<Connection>, String),
     Cluster(Box<ClusterConnection>),
 }
 
-impl Link {
-    /// Checks that the server answers, or each primary of a cluster.
+impl RedisConnection {
+    /// Pings the server, or every primary of a cluster.
     pub(super) fn ping(&mut self) -> RedisResult<()> {
         self.execute(redis::pipe().cmd("PING"))
     }
 
-    /// Carries out commands in their order, up to the first error.
+    /// Executes commands in order, stopping at the first error.
     pub(super) fn execute(&mut self, commands: &Pipeline) -> RedisResult<()> {
         match self {
-            Link::Single(connection, _) => exchange(connection, commands).map(drop),
-            Link::Cluster(cluster) => commands.cmd_iter().try_for_each(|command| command.exec(&mut **cluster)),
+            RedisConnection::Single(connection, _) => exchange(connection, commands).map(drop),
+            RedisConnection::Cluster(cluster) => {
+                commands.cmd_iter().try_for_each(|command| command.exec(&mut **cluster))
+            }
         }
     }
 }
@@ -194,9 +198,9 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_a_cluster_is_called_by_its_name_if_it_has_one() {
-        let like = ConnectionAddr::Tcp("first".to_owned(), 1);
-        let address = |line| address_in(line, &like).map(|address| address.to_string());
+    fn a_cluster_server_is_addressed_by_hostname_if_it_has_one() {
+        let template = ConnectionAddr::Tcp("first".to_owned(), 1);
+        let address = |line| parse_node_address(line, &template).map(|address| address.to_string());
         assert_eq!(address("07c3 10.0.0.1:7000@17000 master").unwrap(), "10.0.0.1:7000");
         assert_eq!(address("07c3 10.0.0.1:7000@17000,cache,shard-id=1 master").unwrap(), "cache:7000");
         assert_eq!(address("07c3 :0@0 master,noaddr"), None);

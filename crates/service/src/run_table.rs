@@ -1,6 +1,6 @@
 //! Table of all runs that have not ended, and the thread that monitors their deadlines.
 //!
-//! Whoever removes a run from the table reports its end. Each end is therefore reported exactly once.
+//! The thread that removes a run from the table reports its outcome, so each outcome is reported exactly once.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
@@ -12,83 +12,90 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::needs::Allotment;
 
-use super::cache::Cache;
-use super::pool::Pool;
-use super::running::{Counts, Running, Why};
-use super::{Report, STOP_GRACE, within_limits};
+use super::active_run::{ActiveRun, ExecutorStats, RunStopReason};
+use super::cache::ResultCache;
+use super::pool::ServicePool;
+use super::{Report, STOP_GRACE, enforce_result_limit};
 
-/// Time for ending a process tree by force, which normally takes some milliseconds. After it, the run is given up.
-const FORCE_TAKES: Duration = Duration::from_secs(1);
+/// The time allowed for killing a process tree, which normally takes a few milliseconds. The run is abandoned after
+/// that.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Table of runs.
-pub(super) struct Runs {
+/// The active runs of an executor, with their deadlines.
+pub(super) struct RunTable {
     pub(super) report: Arc<dyn Report>,
-    pub(super) counts: Arc<Counts>,
+    pub(super) counts: Arc<ExecutorStats>,
     /// Threads for the runs of Rust services.
-    pub(super) pool: Pool,
-    /// What the runs that are about to begin have got. The core drops an allotment when its run has ended.
-    allotments: Mutex<Vec<(RunId, Weak<Allotment>)>>,
-    state: Mutex<State>,
+    pub(super) pool: ServicePool,
+    /// The resource grants of runs that are about to start. The core drops a grant when its run has ended.
+    grants: Mutex<Vec<(RunId, Weak<Allotment>)>>,
+    state: Mutex<RunTableState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    runs: SortedMap<RunId, Entry>,
+struct RunTableState {
+    runs: SortedMap<RunId, RunTableEntry>,
     alarms: SortedSet<(Instant, RunId)>,
-    /// When the monitoring thread wakes by itself. `None`: only when it is notified.
+    /// When the deadline thread will next wake up. `None` if it sleeps until notified.
     wakes_at: Option<Instant>,
     ended: bool,
 }
 
-struct Entry {
-    running: Arc<Running>,
+struct RunTableEntry {
+    running: Arc<ActiveRun>,
     alarm: Instant,
-    /// Whether the run was told to stop. If so, the next alarm gives it up.
-    is_told: bool,
+    /// Whether the run was asked to stop. If so, it is abandoned when its next alarm fires.
+    is_stopping: bool,
 }
 
-impl Runs {
+impl RunTable {
     /// Creates an empty table, and a pool with at most this many working threads.
-    pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<Cache>) -> Runs {
-        let since = Instant::now();
-        let counts =
-            Arc::new(Counts { since, begun: 0.into(), ok: 0.into(), failed: 0.into(), open_calls: 0.into(), cache });
-        Runs {
+    pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<ResultCache>) -> RunTable {
+        let started_at = Instant::now();
+        let counts = Arc::new(ExecutorStats {
+            started_at,
+            started: 0.into(),
+            ok: 0.into(),
+            failed: 0.into(),
+            open_calls: 0.into(),
+            cache,
+        });
+        RunTable {
             report,
             counts,
-            pool: Pool::new(threads),
-            allotments: Mutex::default(),
+            pool: ServicePool::new(threads),
+            grants: Mutex::default(),
             state: Mutex::default(),
             changed: Condvar::new(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RunTableState> {
         self.state.lock().expect("no holder of this lock panics")
     }
 
-    /// The runs that have begun and meet a condition.
-    pub(super) fn matching(&self, fits: impl Fn(&mutirao_state_machine::Run) -> bool) -> Vec<RunId> {
-        self.state().runs.iter().filter(|(_, entry)| fits(&entry.running.run)).map(|(id, _)| *id).collect()
+    /// The ids of the active runs that match a predicate.
+    pub(super) fn matching(&self, predicate: impl Fn(&mutirao_state_machine::Run) -> bool) -> Vec<RunId> {
+        self.state().runs.iter().filter(|(_, entry)| predicate(&entry.running.run)).map(|(id, _)| *id).collect()
     }
 
-    /// Notes what a run has got, which may begin later or never.
-    pub(super) fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
-        let mut allotments = self.allotments.lock().expect("no holder of this lock panics");
-        allotments.retain(|(_, allotment)| allotment.strong_count() > 0);
-        allotments.push((run, Arc::downgrade(allotment)));
+    /// Records the resource grant of a run, which may start later or never.
+    pub(super) fn set_grant(&self, run: RunId, grant: &Arc<Allotment>) {
+        let mut grants = self.grants.lock().expect("no holder of this lock panics");
+        grants.retain(|(_, grant)| grant.strong_count() > 0);
+        grants.push((run, Arc::downgrade(grant)));
     }
 
-    /// What a run that begins now has got.
-    pub(super) fn take_allotment(&self, run: RunId) -> Option<Arc<Allotment>> {
-        let mut allotments = self.allotments.lock().expect("no holder of this lock panics");
-        let at = allotments.iter().position(|(it, _)| *it == run)?;
-        allotments.swap_remove(at).1.upgrade()
+    /// Takes the resource grant of a run that is starting.
+    pub(super) fn take_grant(&self, run: RunId) -> Option<Arc<Allotment>> {
+        let mut grants = self.grants.lock().expect("no holder of this lock panics");
+        let at = grants.iter().position(|(it, _)| *it == run)?;
+        grants.swap_remove(at).1.upgrade()
     }
 
-    /// Starts the thread that monitors deadlines until [`Runs::end`].
-    pub(super) fn watch(self: &Arc<Runs>) -> io::Result<JoinHandle<()>> {
+    /// Starts the thread that monitors deadlines until [`RunTable::shut_down`].
+    pub(super) fn spawn_watcher(self: &Arc<RunTable>) -> io::Result<JoinHandle<()>> {
         let runs = Arc::clone(self);
         let thread = thread::Builder::new().name("run-watch".into()).stack_size(256 * 1024);
         thread.spawn(move || runs.watch_deadlines())
@@ -96,15 +103,16 @@ impl Runs {
 
     /// Adds a run. Returns false if its id is in use. Nothing is reported in this case, since the other run will report
     /// its own end.
-    pub(super) fn add(&self, running: Arc<Running>) -> bool {
+    pub(super) fn add(&self, running: Arc<ActiveRun>) -> bool {
         let mut state = self.state();
         let id = running.run.run;
         let alarm = running.deadline();
         if state.runs.contains_key(&id) {
             return false;
         }
-        state.runs.insert(id, Entry { running, alarm, is_told: false });
-        // The thread may still wait for the alarm of a run that has ended, so a series of short runs rarely wakes it.
+        state.runs.insert(id, RunTableEntry { running, alarm, is_stopping: false });
+        // The deadline thread may still be waiting for a finished run's earlier alarm, so a series of short runs rarely
+        // wakes it.
         let is_first = state.wakes_at.is_none_or(|wakes_at| alarm < wakes_at);
         state.alarms.insert((alarm, id));
         drop(state);
@@ -122,39 +130,43 @@ impl Runs {
         drop(state);
         entry.running.end();
         entry.running.fill_cache(&outcome);
-        // A long result of a job with files becomes one of them.
-        if entry.running.files().is_some() { self.count_and_report(run, outcome) } else { self.tell(run, outcome) }
+        // Skip the size limit for a job with files, whose long result becomes an output file.
+        if entry.running.files().is_some() {
+            self.count_and_report(run, outcome)
+        } else {
+            self.report_outcome(run, outcome)
+        }
     }
 
     /// Reports the end of a run that is not in the table.
-    pub(super) fn tell(&self, run: RunId, outcome: Outcome) {
-        self.count_and_report(run, within_limits(outcome));
+    pub(super) fn report_outcome(&self, run: RunId, outcome: Outcome) {
+        self.count_and_report(run, enforce_result_limit(outcome));
     }
 
     fn count_and_report(&self, run: RunId, outcome: Outcome) {
-        self.report.finished(run, self.counted(outcome));
+        self.report.finished(run, self.count_outcome(outcome));
     }
 
     /// Counts a run that has ended with this outcome.
-    pub(super) fn counted(&self, outcome: Outcome) -> Outcome {
+    pub(super) fn count_outcome(&self, outcome: Outcome) -> Outcome {
         let ended = if matches!(outcome, Outcome::Ok(_)) { &self.counts.ok } else { &self.counts.failed };
         ended.fetch_add(1, Ordering::Relaxed);
         outcome
     }
 
     /// Acknowledges the output of a run up to this byte.
-    pub(super) fn taken(&self, run: RunId, through: u64) {
+    pub(super) fn acknowledge(&self, run: RunId, through: u64) {
         let running = self.state().runs.get(&run).map(|entry| Arc::clone(&entry.running));
         if let Some(running) = running {
-            running.taken(through);
+            running.acknowledge(through);
         }
     }
 
-    /// Raises the limits of a run that has begun.
-    pub(super) fn raise(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
+    /// Raises the limits of an active run.
+    pub(super) fn raise_limits(&self, run: RunId, timeout: Duration, memory: Option<u64>) {
         let running = self.state().runs.get(&run).map(|entry| Arc::clone(&entry.running));
         if let Some(running) = running {
-            running.raise(timeout, memory);
+            running.raise_limits(timeout, memory);
         }
     }
 
@@ -163,11 +175,11 @@ impl Runs {
         self.state().runs.get(&run)?.running.tree()
     }
 
-    /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.
-    pub(super) fn end(&self, grace: Duration, until: Instant) {
+    /// Stops all runs, kills them after `grace`, and abandons any that remain at `until`. Then shuts down the threads.
+    pub(super) fn shut_down(&self, grace: Duration, until: Instant) {
         let all: Vec<RunId> = self.state().runs.keys().copied().collect();
         for run in all {
-            self.stop(run, Why::Stopped, grace);
+            self.stop(run, RunStopReason::Stopped, grace);
         }
         let mut state = self.state();
         while !state.runs.is_empty()
@@ -178,13 +190,13 @@ impl Runs {
             state = self.changed.wait_timeout(state, step).expect("no holder of this lock panics").0;
         }
         state.ended = true;
-        let left: Vec<Arc<Running>> = state.runs.values().map(|entry| Arc::clone(&entry.running)).collect();
+        let left: Vec<Arc<ActiveRun>> = state.runs.values().map(|entry| Arc::clone(&entry.running)).collect();
         drop(state);
         self.changed.notify_all();
         for running in left.iter() {
-            self.give_up(running);
+            self.abandon(running);
         }
-        self.pool.end();
+        self.pool.shut_down();
     }
 
     /// How long a run may take to stop.
@@ -193,15 +205,15 @@ impl Runs {
         state.runs.get(&run).and_then(|entry| entry.running.workspace.as_ref()).map_or(STOP_GRACE, |it| it.time_to_stop)
     }
 
-    /// Asks a run to stop, and forces it after `grace`.
-    pub(super) fn stop(&self, run: RunId, why: Why, grace: Duration) {
+    /// Asks a run to stop, and kills it after `grace`.
+    pub(super) fn stop(&self, run: RunId, why: RunStopReason, grace: Duration) {
         let now = Instant::now();
         let mut state = self.state();
         let Some(entry) = state.runs.get_mut(&run) else { return };
         let running = Arc::clone(&entry.running);
-        // Repeated requests do not postpone the forced end.
-        let alarm = now + grace + FORCE_TAKES;
-        let alarm = if mem::replace(&mut entry.is_told, true) { alarm.min(entry.alarm) } else { alarm };
+        // Repeated stop requests do not postpone the kill.
+        let alarm = now + grace + KILL_TIMEOUT;
+        let alarm = if mem::replace(&mut entry.is_stopping, true) { alarm.min(entry.alarm) } else { alarm };
         let old = mem::replace(&mut entry.alarm, alarm);
         state.alarms.remove(&(old, run));
         state.alarms.insert((alarm, run));
@@ -209,19 +221,22 @@ impl Runs {
         // The monitoring thread may be waiting for a later alarm.
         self.changed.notify_all();
         running.stop(why, now + grace);
-        if !running.is_kept() {
-            self.finish(run, running.stopped(why).into());
+        if !running.is_executing() {
+            self.finish(run, running.stop_failure(why).into());
         }
     }
 
-    /// Gives up a run that did not stop when told to.
-    fn give_up(&self, running: &Running) {
+    /// Abandons a run that did not stop in time.
+    fn abandon(&self, running: &ActiveRun) {
         if running.abandon() {
             let run = &running.run;
             log::warn!("{}.{} did not stop when told to; giving up its thread", run.service, run.method);
             self.pool.abandon();
         }
-        self.finish(running.run.run, running.stopped(running.why().unwrap_or(Why::Stopped)).into());
+        self.finish(
+            running.run.run,
+            running.stop_failure(running.stop_reason().unwrap_or(RunStopReason::Stopped)).into(),
+        );
     }
 
     fn watch_deadlines(&self) {
@@ -239,7 +254,7 @@ impl Runs {
             }
             // A setup or a raised limit has moved the deadline.
             if let Some(entry) =
-                state.runs.get_mut(&run).filter(|entry| !entry.is_told && entry.running.deadline() > now)
+                state.runs.get_mut(&run).filter(|entry| !entry.is_stopping && entry.running.deadline() > now)
             {
                 let later = entry.running.deadline();
                 entry.alarm = later;
@@ -247,11 +262,11 @@ impl Runs {
                 state.alarms.insert((later, run));
                 continue;
             }
-            let entry = state.runs.get(&run).map(|entry| (Arc::clone(&entry.running), entry.is_told));
+            let entry = state.runs.get(&run).map(|entry| (Arc::clone(&entry.running), entry.is_stopping));
             drop(state);
             match entry {
-                Some((running, true)) => self.give_up(&running),
-                Some((_, false)) => self.stop(run, Why::TimedOut, self.time_to_stop(run)),
+                Some((running, true)) => self.abandon(&running),
+                Some((_, false)) => self.stop(run, RunStopReason::TimedOut, self.time_to_stop(run)),
                 None => {}
             }
             state = self.state();

@@ -1,0 +1,237 @@
+//! Runs a job that has a setup: first the setup, unless another job of the same run has already done it, and then the
+//! command.
+
+use std::cell::Cell;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mutirao_wire::cause::Cause;
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::setup::{SETUP_FAILED, Setup, time_limit};
+use mutirao_wire::time::spoken;
+use serde_json::Value;
+
+use super::{
+    OutputCollector, PreparedCommand, ShellService, build_command, build_run_command, describe_exit, execute, run,
+};
+use crate::active_run::RunStopReason;
+use crate::setup::{SetupAccess, SetupLease};
+use crate::{Context, Failure, pythons, set_unless_given};
+
+/// The variable that names the directory of the setup.
+const SETUP_DIR: &str = "SETUP_DIR";
+
+pub(super) fn setup_failure(why: impl std::fmt::Display) -> Failure {
+    Failure::refused(format!("{SETUP_FAILED}: {why}"))
+}
+
+pub(super) fn unusable_dir(error: io::Error) -> Failure {
+    setup_failure(format!("cannot use its directory: {error}"))
+}
+
+impl ShellService {
+    pub(super) fn run_with_setup(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
+        let setup = spec.check_preparation().map_err(Failure::refused)?;
+        let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
+            return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
+        };
+        // Report an invalid command before spending time on the setup.
+        let command = build_run_command(spec, context)?;
+        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
+        let prepare = || self.prepare(access, setup, method, spec, context);
+        let lease = context.0.charge_to_setup(prepare).inspect_err(blame_setup)?;
+        let lease =
+            lease.ok_or_else(|| context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)))?;
+        if let Some(resident) = &spec.resident {
+            context.0.check_start()?;
+            let start = || self.start_resident(build_run_command(spec, context)?, method, spec, &lease, context);
+            let mut work = || self.residents.serve(resident, spec, &lease, context, start);
+            return super::datasets::with_job_datasets(context, &mut work);
+        }
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir).inspect_err(blame_setup)?;
+        let mut command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
+        let explicit_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
+        set_unless_given(&mut command, SETUP_DIR, explicit_dir.as_ref().unwrap_or(&dir));
+        let mut start = self.prepare_command(command, method, spec, context)?;
+        start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.let_read(&dir));
+        start.violations.extend(lease.violations());
+        let (Some(products), None) = (&lease.products, explicit_dir) else {
+            return run(&start, spec.stdin.as_deref(), context);
+        };
+        let scratch;
+        let work_dir = match (context.files(), start.sandbox()) {
+            (Some(files), _) => files.dir.clone(),
+            (None, Some(sandbox)) => sandbox.home.clone(),
+            (None, None) => {
+                scratch =
+                    tempfile::tempdir_in(dir.with_file_name("")).map_err(unusable_dir).inspect_err(blame_setup)?;
+                scratch.path().to_owned()
+            }
+        };
+        start.set_dir(&work_dir);
+        let _provided =
+            products.provide(&work_dir, access.job_files()).map_err(unusable_dir).inspect_err(blame_setup)?;
+        let outcome = run(&start, spec.stdin.as_deref(), context);
+        if lease.is_modified(start.sandbox_dirs.is_some()) && lease.stop_sharing() {
+            return Err(Failure::broken(format!(
+                "a job has changed an environment or a large file of the setup while several jobs used it{}; make that \
+                 change in --setup, or on a copy",
+                lease.describe_change()
+            )));
+        }
+        outcome
+    }
+
+    /// Leases a directory in which the setup has succeeded, running it if needed. Returns `None` if the job is stopped
+    /// first.
+    fn prepare(
+        &self,
+        access: &SetupAccess,
+        setup: &Setup,
+        method: &str,
+        spec: &CommandSpec,
+        context: &Context,
+    ) -> Result<Option<SetupLease>, Failure> {
+        let is_resident = spec.resident.is_some();
+        let mut lease = loop {
+            match access.acquire(setup, spec.python.as_deref(), is_resident, || context.is_stopped())? {
+                Some(lease) if lease.products.is_none() => break lease,
+                Some(lease) if !is_resident && lease.is_modified(self.policy_for(method).is_some()) => {}
+                ready => return Ok(ready),
+            }
+        };
+        self.residents.evict_users_of(&lease.dir());
+        if setup.afresh == Some(true) {
+            lease.supersede().map_err(unusable_dir)?;
+        }
+        let hit_oom = Cell::new(false);
+        let run_line = |is_reused| {
+            lease
+                .update(context.files().map(|files| &*files.dir), access.job_files(), is_reused)
+                .map_err(unusable_dir)?;
+            let mut work = || self.run_setup(setup, method, spec, &lease, &hit_oom, context).map(|()| Value::Null);
+            super::datasets::with_datasets_in(&lease.dir(), &access.job_files().datasets, &mut work)?;
+            let is_sandboxed = self.policy_for(method).is_some();
+            if access.installed().is_some_and(|installed| !installed.products.is_intact(is_sandboxed)) {
+                return Err(setup_failure(
+                    "it has changed the conda environment, which other runs use too; install into $SETUP_DIR, or add \
+                     the package to the file of the environment",
+                ));
+            }
+            self.check_datasets_in_place(method, spec)
+        };
+        let is_reused = spec.dir.as_deref().is_none_or(|dir| dir == ".") && lease.is_current();
+        let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
+        let was_disk_full = outcome.is_err() && lease.setups.is_disk_full() && lease.setups.clear_caches();
+        // Retry in a clean directory: a setup such as `mkdir build` works only once, and more memory may be free after
+        // an OOM kill.
+        if outcome.is_err() && (is_reused || hit_oom.get() || was_disk_full) && !context.is_stopped() {
+            outcome = run_line(false);
+        }
+        if outcome.is_err() && context.0.stop_reason() == Some(RunStopReason::Stopped) {
+            return Ok(None);
+        }
+        lease.finish(outcome, access.job_files(), unusable_dir).map(|()| Some(lease))
+    }
+
+    /// Runs the setup with the variables of the job. If the job names a directory, the setup runs there too. Sets
+    /// `hit_oom` if the OOM killer may have hit it.
+    fn run_setup(
+        &self,
+        setup: &Setup,
+        method: &str,
+        spec: &CommandSpec,
+        lease: &SetupLease,
+        hit_oom: &Cell<bool>,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
+        let explicit_dir = spec.dir.as_deref().filter(|dir| *dir != ".");
+        let command = build_command(&spec.for_setup(setup, explicit_dir))
+            .map_err(|why| setup_failure(format!("in `setup`, {why}")))?;
+        let mut command = self.with_python(command, spec.python.as_deref(), method)?;
+        set_unless_given(&mut command, SETUP_DIR, explicit_dir.map_or(&*dir, Path::new));
+        let mut prepared =
+            self.prepare_command(command, method, spec, context).map_err(|failure| setup_failure(failure.detail))?;
+        // These variables are specific to one job, so the setup does not get them.
+        for name in ["FILES", "INPUT", "OUTPUT"].into_iter().filter(|name| !spec.env.contains_key(*name)) {
+            prepared.command.env_remove(name);
+        }
+        if explicit_dir.is_none() {
+            prepared.set_dir(&dir);
+        }
+        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.write_only_in(&dir));
+        let mut outputs = OutputCollector::for_setup(context);
+        let end = execute(&prepared.command, None, None, prepared.sandbox(), &mut outputs);
+        let end = end.map_err(|error| {
+            setup_failure(format!("{:?} cannot be started: {error}", prepared.command.get_program()))
+        })?;
+        let status = end.status.filter(|_| !end.stopped);
+        let oom = super::overuse::oom_reason(&end, prepared.sandbox());
+        hit_oom.set(oom.is_some());
+        let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom), status) {
+            (Some(why), _) => why,
+            (None, Some(status)) if status.success() => {
+                match super::denial::explain(end.denied.as_deref(), &end.doubts, outputs.denial_scanner.has_found) {
+                    Some(why) => why,
+                    None => return lease.store_violations(&end.doubts).map_err(unusable_dir),
+                }
+            }
+            (None, Some(status)) => describe_exit(status),
+            (None, None) if context.0.stop_reason() == Some(RunStopReason::TimedOut) => {
+                format!(
+                    "it has not ended within {}; raise --job-timeout above that",
+                    spoken(time_limit(context.0.run.timeout))
+                )
+            }
+            (None, None) => context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)).detail,
+        };
+        let mut result = outputs.result(status.filter(|status| !status.success()), &end);
+        // The truncated part of a setup's output is not saved, so clients must not try to download it.
+        result.as_object_mut().into_iter().for_each(|members| members.retain(|name, _| !name.ends_with("_LEFT_OUT")));
+        Err(setup_failure(why).with(result))
+    }
+
+    /// Prepares a resident command. It starts in its setup's directory, and may write to a job's directory only with
+    /// `has_outputs`.
+    fn start_resident(
+        &self,
+        command: Command,
+        method: &str,
+        spec: &CommandSpec,
+        lease: &SetupLease,
+        context: &Context,
+    ) -> Result<PreparedCommand, Failure> {
+        let blame_setup = |_: &Failure| context.0.report_cause(Cause::SetupFailed);
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir).inspect_err(blame_setup)?;
+        let command = self.with_python(command, spec.python.as_deref(), method).inspect_err(blame_setup)?;
+        let mut prepared = self.prepare_command(command, method, spec, context)?;
+        prepared.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
+        prepared.set_dir(&dir);
+        if let Some(sandbox_dirs) = &mut prepared.sandbox_dirs {
+            if !spec.resident.as_ref().is_some_and(|resident| resident.has_outputs) {
+                sandbox_dirs.spec.write_only_at_home();
+            }
+            sandbox_dirs.spec.let_read(&dir);
+        }
+        Ok(prepared)
+    }
+
+    /// Replaces the command's program with an accessible Python interpreter of this `version`.
+    fn with_python(&self, command: Command, version: Option<&str>, method: &str) -> Result<Command, Failure> {
+        let Some(version) = version else { return Ok(command) };
+        let all = pythons::interpreters_for(version, command.get_program().as_ref());
+        let is_usable = |path: &&PathBuf| self.policy_for(method).is_none_or(|policy| policy.lets_run(path));
+        let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
+            true => setup_failure(format!("the worker has no Python {version}")),
+            false => setup_failure(format!(
+                "confined commands cannot read the worker's Python {version}; its owner can --share it"
+            )),
+        })?;
+        let mut new = crate::child_command(python);
+        new.args(command.get_args()).envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.get_current_dir().into_iter().for_each(|dir| _ = new.current_dir(dir));
+        Ok(new)
+    }
+}
