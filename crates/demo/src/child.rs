@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use mutirao_process::tree::{self, Rules, Tree};
+use mutirao_process::tree::{self, ProcessTree, TreeOptions};
 
 use crate::plan::NodeIndex;
 use crate::runner::{RunnerEvent, STOP_TIMEOUT};
@@ -20,7 +20,7 @@ const LAST_LINES: usize = 12;
 
 /// A handle to a node's process. Dropping it kills the process.
 pub(super) struct NodeProcess {
-    tree: Tree,
+    tree: ProcessTree,
     /// Receives the exit status before [`RunnerEvent::Exited`] is sent.
     status: Receiver<Option<ExitStatus>>,
     /// The most recent lines of the node's log.
@@ -45,7 +45,8 @@ impl NodeProcess {
         command.args(options);
         remove_node_variables(&mut command);
         let (errors, writer) = tree::pipe()?;
-        let (tree, ending) = Tree::spawn(&command, [None, None, Some(writer.into())], Rules::with_grace(STOP_TIMEOUT))?;
+        let (tree, ending) =
+            ProcessTree::spawn(&command, [None, None, Some(writer.into())], TreeOptions::with_grace(STOP_TIMEOUT))?;
         let (status_sender, status) = bounded(1);
         thread::Builder::new().name("log".to_owned()).spawn(move || {
             let mut errors = BufReader::new(errors);

@@ -8,7 +8,7 @@ use std::{env, io, thread};
 
 use crossbeam_channel::bounded;
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
-use mutirao_process::tree::{self, End, Lease, Rules, Tree};
+use mutirao_process::tree::{self, KillSchedule, ProcessTree, TreeExit, TreeOptions};
 use mutirao_runtime::instances::{ProcessEventFn, WatchedProcess};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -22,7 +22,7 @@ const HINT: &str = "; --input sends files to the workers";
 /// An argument with one of these extensions is assumed to be a script.
 const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".js", ".mjs", ".sh", ".rb", ".pl", ".php", ".jar"];
 
-struct InstanceTree(Tree);
+struct InstanceTree(ProcessTree);
 
 impl WatchedProcess for InstanceTree {
     fn extend(&mut self, limits: Limits) {
@@ -42,8 +42,8 @@ impl WatchedProcess for InstanceTree {
     }
 }
 
-fn lease_of(Limits { term_at, kill_at }: Limits) -> Lease {
-    Lease { term_at, kill_at }
+fn lease_of(Limits { term_at, kill_at }: Limits) -> KillSchedule {
+    KillSchedule { term_at, kill_at }
 }
 
 /// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. Unless it fails, it
@@ -91,15 +91,15 @@ pub fn launch(
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
     let lease = (launch.limits != Limits::NONE).then(|| lease_of(launch.limits));
     let memory = spec.needs.memory();
-    let tree_options = Rules {
+    let tree_options = TreeOptions {
         lease,
         is_measured: memory.is_some(),
         is_detached: true,
         memory,
-        ..Rules::with_grace(spec.stop_within.unwrap_or(GRACE))
+        ..TreeOptions::with_grace(spec.stop_within.unwrap_or(GRACE))
     };
     let output = os::Pipe::new(output)?;
-    let (tree, mut waiter) = Tree::spawn(&command, streams, tree_options)?;
+    let (tree, mut waiter) = ProcessTree::spawn(&command, streams, tree_options)?;
     let print = Arc::clone(&notify);
     let (reading, read) = bounded::<()>(0);
     thread::Builder::new().name("instance-output".to_owned()).spawn(move || {
@@ -120,8 +120,8 @@ pub fn launch(
 }
 
 /// Describes how an instance ended. `missing` is a note about a script that its arguments name but that does not exist.
-fn explain(end: &End, missing: &str) -> (Cause, String) {
-    if let Some(used) = end.excess {
+fn explain(end: &TreeExit, missing: &str) -> (Cause, String) {
+    if let Some(used) = end.excess_memory {
         return (
             Cause::OutOfMemory,
             format!("killed at {} MiB of memory, which is more than its --memory", used >> 20),

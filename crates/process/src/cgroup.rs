@@ -10,32 +10,32 @@ use std::sync::{LazyLock, Mutex};
 const LIMIT_FILES: [&str; 2] = ["memory.limit_in_bytes", "memory.max"];
 const EVENT_FILES: [&str; 2] = ["memory.oom_control", "memory.events"];
 
-/// The lowest memory limit of this process's group and its ancestors, in bytes.
+/// The lowest memory limit of this process's cgroup and its ancestors, in bytes.
 pub fn memory_limit() -> Option<u64> {
-    lowest_limit(own_files(LIMIT_FILES))
+    lowest_limit(own_cgroup_files(LIMIT_FILES))
 }
 
-/// How many processes the OOM killer has killed in this process's group, or on the machine if there is no group. A
-/// group counts its victims even when it was the whole machine that ran out of memory.
+/// The number of OOM kills in this process's cgroup, or on the whole machine if there is no cgroup. The cgroup's count
+/// includes kills caused by the whole machine running out of memory.
 pub fn oom_kills() -> Option<u64> {
     // The file stays open, because it is read twice for every command.
     static COUNTER: LazyLock<Option<Mutex<File>>> =
-        LazyLock::new(|| open_counter(own_files(EVENT_FILES)).map(Mutex::new));
+        LazyLock::new(|| open_counter(own_cgroup_files(EVENT_FILES)).map(Mutex::new));
     read_counter(&*COUNTER.as_ref()?.lock().ok()?)
 }
 
-fn own_files(names: [&str; 2]) -> Vec<PathBuf> {
-    files(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), Path::new("/sys/fs/cgroup"), names)
+fn own_cgroup_files(names: [&str; 2]) -> Vec<PathBuf> {
+    cgroup_files(&fs::read_to_string("/proc/self/cgroup").unwrap_or_default(), Path::new("/sys/fs/cgroup"), names)
 }
 
-/// The paths of a file in these groups and their ancestors, innermost first. Not all of them exist.
-fn files(groups: &str, root: &Path, [v1_name, v2_name]: [&str; 2]) -> Vec<PathBuf> {
-    let places = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
+/// The candidate paths of a control file in these cgroups and their ancestors, innermost first. Some may not exist.
+fn cgroup_files(groups: &str, root: &Path, [v1_name, v2_name]: [&str; 2]) -> Vec<PathBuf> {
+    let hierarchies = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
         ("", group) => Some((root.to_owned(), group, v2_name)),
         ("memory", group) => Some((root.join("memory"), group, v1_name)),
         _ => None,
     });
-    let files = places.flat_map(|(root, group, name)| {
+    let files = hierarchies.flat_map(|(root, group, name)| {
         Path::new(group.trim_start_matches('/')).ancestors().map(move |group| root.join(group).join(name))
     });
     files.collect()
@@ -70,8 +70,8 @@ mod tests {
                 fs::write(dir.join(LIMIT_FILES[version]), limit).unwrap();
                 fs::write(dir.join(EVENT_FILES[version]), format!("oom_kill_disable 0\noom_kill {kills}\n")).unwrap();
             }
-            assert_eq!(lowest_limit(files(groups, root.path(), LIMIT_FILES)), Some(4096));
-            assert_eq!(read_counter(&open_counter(files(groups, root.path(), EVENT_FILES)).unwrap()), Some(2));
+            assert_eq!(lowest_limit(cgroup_files(groups, root.path(), LIMIT_FILES)), Some(4096));
+            assert_eq!(read_counter(&open_counter(cgroup_files(groups, root.path(), EVENT_FILES)).unwrap()), Some(2));
         }
     }
 }

@@ -1,24 +1,24 @@
-//! Starts the processes of other programs, keeps them within limits, and ends them with all their descendants.
+//! Starts child processes, enforces their resource limits, and kills them with all their descendants.
 //!
-//! It may use `os`. It knows nothing of jobs and services: its callers decide what runs, and on which terms.
+//! This crate may use `os`. It knows nothing of jobs and services: its callers decide what runs, and with which limits.
 //!
 //! ```text
-//!   tree          a process with its descendants, and the guard that ends them
-//!   confine       keeps a tree from what belongs to the owner of the machine
+//!   tree          a process with its descendants, and the watchdog that kills them
+//!   sandbox       isolates a process tree from the machine owner's files and processes
 //!   cgroup        the memory limit of this program, and the number of OOM kills
 //!   start_error   explains why a program does not start
-//!   arenas        keeps this program within its address space;  loader: starts this program again
+//!   arenas        limits malloc arenas under `ulimit -v`;  loader: re-executes this program
 //! ```
 
 pub mod arenas;
 pub mod cgroup;
-pub mod confine;
 #[cfg(unix)]
 mod loader;
+pub mod sandbox;
 pub mod start_error;
 pub mod tree;
 
-/// The variables from which numeric libraries take their number of threads.
+/// The environment variables that set the thread count of numeric libraries.
 pub const THREAD_VARIABLES: [&str; 9] = [
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",

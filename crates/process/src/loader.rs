@@ -1,7 +1,7 @@
-//! Starts this program again in the way in which it was started.
+//! Re-executes this program the same way that it was started, which may be through the dynamic loader.
 //!
-//! After `ld.so PROGRAM`, the system takes the dynamic loader for the running program. The loader hides its own
-//! arguments from the program, but not from `/proc`.
+//! After `ld.so PROGRAM`, the system reports the loader as the running executable. The loader hides its own arguments
+//! from the program, but not from `/proc`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +9,8 @@ use std::path::{self, Path};
 use std::process::Command;
 use std::{env, fs};
 
-/// The command for this program, still without arguments of its own. `running`: what the system says is running.
+/// Builds the command that starts this program, without the program's own arguments. `running` is the executable that
+/// the system reports.
 pub(super) fn command(running: &Path) -> Command {
     let line = fs::read("/proc/self/cmdline").unwrap_or_default();
     let words = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);

@@ -7,9 +7,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// How much of a script is read to find its first line. Operating systems read no more than this either.
-const FIRST_LINE: u64 = 256;
+const MAX_SHEBANG_BYTES: u64 = 256;
 
-/// One sentence with the program, the cause, and a solution if known.
+/// A message that names the program, the cause, and a solution if one is known.
 pub fn explain_start_error(program: &Path, error: &io::Error) -> String {
     let shown = program.display().to_string();
     match cause(program) {
@@ -25,7 +25,7 @@ pub fn cause(program: &Path) -> Option<String> {
         let from = "its name ends in a carriage return (\\r), because the file that names it has Windows line endings";
         return Some(format!("{from} (CRLF); save that file with LF"));
     }
-    let start = start_of(&find(program)?)?;
+    let start = read_head(&find(program)?)?;
     if start.starts_with(b"\xef\xbb\xbf#!") {
         return Some("the script begins with a byte order mark; save it as UTF-8 without BOM".to_owned());
     }
@@ -42,25 +42,25 @@ pub fn cause(program: &Path) -> Option<String> {
 }
 
 /// The interpreter that a script looks for in PATH, as in `#!/usr/bin/env python3`.
-pub fn named_by_env(script: &Path) -> Option<String> {
-    let start = String::from_utf8_lossy(&start_of(script)?).into_owned();
+pub fn env_interpreter(script: &Path) -> Option<String> {
+    let start = String::from_utf8_lossy(&read_head(script)?).into_owned();
     let mut words = start.strip_prefix("#!")?.lines().next()?.split_whitespace();
     words.next().filter(|first| first.ends_with("/env"))?;
     words.next().filter(|name| !name.starts_with('-') && !name.contains(['=', '/'])).map(str::to_owned)
 }
 
-fn start_of(file: &Path) -> Option<Vec<u8>> {
+fn read_head(file: &Path) -> Option<Vec<u8>> {
     let mut start = Vec::new();
-    File::open(file).ok()?.take(FIRST_LINE).read_to_end(&mut start).ok().map(|_| start)
+    File::open(file).ok()?.take(MAX_SHEBANG_BYTES).read_to_end(&mut start).ok().map(|_| start)
 }
 
-/// Finds the file of a program: in PATH, unless its name contains a `/`.
+/// Locates a program, searching `PATH` unless its name contains a `/`.
 fn find(program: &Path) -> Option<PathBuf> {
     if program.components().count() > 1 || program.has_root() {
         return Some(program.to_owned());
     }
-    let places = env::var_os("PATH")?;
-    env::split_paths(&places).map(|place| place.join(program)).find(|file| file.is_file())
+    let search_path = env::var_os("PATH")?;
+    env::split_paths(&search_path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
 #[cfg(test)]
@@ -70,19 +70,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_is_named_and_not_the_file_that_is_there() {
-        let place = tempfile::tempdir().unwrap();
-        let told = |text: &str| {
-            let file = place.path().join("run.sh");
+    fn the_error_names_the_real_cause_instead_of_a_missing_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let message = |text: &str| {
+            let file = dir.path().join("run.sh");
             fs::write(&file, text).unwrap();
             explain_start_error(&file, &io::ErrorKind::NotFound.into())
         };
-        let crlf = told("#!/bin/sh\r\necho\r\n");
+        let crlf = message("#!/bin/sh\r\necho\r\n");
         assert!(crlf.contains("Windows line endings (CRLF)") && crlf.contains("`#!/bin/sh`"), "{crlf}");
         assert!(crlf.contains("sed -i") && !crlf.contains('\r'), "{crlf}");
-        assert!(told("#!/no/such/python -u\n").contains("`/no/such/python`, which does not exist"));
-        assert!(told("\u{feff}#!/bin/sh\n").contains("without BOM"));
-        assert!(told("#!/bin/sh\n").ends_with("cannot be started: entity not found"));
+        assert!(message("#!/no/such/python -u\n").contains("`/no/such/python`, which does not exist"));
+        assert!(message("\u{feff}#!/bin/sh\n").contains("without BOM"));
+        assert!(message("#!/bin/sh\n").ends_with("cannot be started: entity not found"));
         let named = explain_start_error(Path::new("ls\r"), &io::ErrorKind::NotFound.into());
         assert!(named.starts_with("ls\\r cannot be started: its name ends in a carriage return"), "{named}");
     }

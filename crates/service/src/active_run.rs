@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use mutirao_process::tree::Tree;
+use mutirao_process::tree::ProcessTree;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::spoken;
@@ -97,7 +97,7 @@ pub(super) struct ActiveRun {
     /// The threads of Rust services.
     pool: ServicePool,
     /// The processes of the run's command, once they have started.
-    tree: Mutex<Option<Weak<Tree>>>,
+    tree: Mutex<Option<Weak<ProcessTree>>>,
     /// Set if the result is to be cached.
     ticket: OnceLock<Box<CacheTicket>>,
     pub(super) report: Arc<dyn Report>,
@@ -116,7 +116,7 @@ struct RaisedLimits {
     /// The most memory that the worker allows a sandboxed command, in bytes.
     max_memory: Option<u64>,
     /// The process tree, if it serves only this run. A resident process would carry a raised limit over to later jobs.
-    tree: Weak<Tree>,
+    tree: Weak<ProcessTree>,
 }
 
 /// How long a run has worked on its setups, or waited for them.
@@ -228,7 +228,7 @@ impl ActiveRun {
     }
 
     /// Lets [`ActiveRun::raise_limits`] change the memory limit of these processes.
-    pub(super) fn allow_raise(&self, tree: &Arc<Tree>) {
+    pub(super) fn allow_raise(&self, tree: &Arc<ProcessTree>) {
         self.raised().tree = Arc::downgrade(tree);
     }
 
@@ -303,11 +303,11 @@ impl ActiveRun {
     }
 
     /// Records the process tree that is now executing the run.
-    pub(super) fn set_tree(&self, tree: &Arc<Tree>) {
+    pub(super) fn set_tree(&self, tree: &Arc<ProcessTree>) {
         *self.tree.lock().expect("no holder of this lock panics") = Some(Arc::downgrade(tree));
     }
 
-    pub(super) fn tree(&self) -> Option<Weak<Tree>> {
+    pub(super) fn tree(&self) -> Option<Weak<ProcessTree>> {
         self.tree.lock().expect("no holder of this lock panics").clone()
     }
 

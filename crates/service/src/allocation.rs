@@ -126,16 +126,16 @@ impl SlurmAllocation {
     /// cannot start.
     #[cfg(unix)]
     pub fn enforce_memory_limit(&self) -> std::io::Result<()> {
-        use mutirao_process::tree::budget::{Accounting, enforce};
+        use mutirao_process::tree::budget::{MemoryAccounting, enforce};
 
         enforce(self.memory, || {
             let config = slurm_config()?;
             let has = |word: &str| config.split([' ', ',', '\n']).any(|found| found == word);
             if has("overmemorykill") && !has("usepss") && !has("noshared") {
-                return Some(Accounting::Resident);
+                return Some(MemoryAccounting::Resident);
             }
             let kills_step = env::var("SLURM_OOMKILLSTEP").map_or(has("oomkillstep"), |value| value != "0");
-            (kills_step || has("overmemorykill")).then_some(Accounting::Proportional)
+            (kills_step || has("overmemorykill")).then_some(MemoryAccounting::Proportional)
         })
     }
 

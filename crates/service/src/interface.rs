@@ -62,7 +62,7 @@ pub trait Services: Send {
     fn taken(&self, _run: RunId, _through: u64) {}
     /// The processes of a run, if it is a command that has started. Never blocks.
     #[doc(hidden)]
-    fn tree(&self, _run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
+    fn tree(&self, _run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::ProcessTree>> {
         None
     }
     /// The statistics of the cache. Never blocks.
@@ -131,7 +131,7 @@ impl Services for Executor {
         Executor::stop(self, run);
     }
 
-    fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
+    fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::ProcessTree>> {
         self.runs.tree(run)
     }
 

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use mutirao_process::confine::Confinement;
+use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::setup::PYTHON;
 use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON};
@@ -42,15 +42,15 @@ pub fn names() -> Vec<String> {
 /// The capability names for the default `python3` of local commands, guests and circle members, each under its own
 /// sandbox policy.
 pub(super) fn default_python_names(
-    own: Option<&Confinement>,
-    guests: Option<&Confinement>,
-    circles: Option<&Confinement>,
+    own: Option<&SandboxPolicy>,
+    guests: Option<&SandboxPolicy>,
+    circles: Option<&SandboxPolicy>,
 ) -> Vec<String> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let first = |policy: Option<&Confinement>| {
+    let first = |policy: Option<&SandboxPolicy>| {
         let dirs = env::split_paths(&path).chain(policy.map(|_| "/usr/bin".into()));
         let mut programs = dirs.map(|dir| default_python_in(&dir));
-        programs.find(|program| program.is_file() && policy.is_none_or(|policy| policy.lets_run(program)))
+        programs.find(|program| program.is_file() && policy.is_none_or(|policy| policy.allows_run(program)))
     };
     let name = |start: &str, program: PathBuf| {
         let (number, kind) = version_by_name(&program).or_else(|| Some(probe(&program)?.0))?;

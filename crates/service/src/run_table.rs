@@ -171,7 +171,7 @@ impl RunTable {
     }
 
     /// The processes of a run, if it is a command that has started.
-    pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
+    pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::ProcessTree>> {
         self.state().runs.get(&run)?.running.tree()
     }
 

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use mutirao_client::ask::AskError;
 use mutirao_dashboard::Attendance;
 use mutirao_os::PROGRAM;
-use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
+use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
@@ -55,11 +55,11 @@ pub(crate) fn warning(detail: impl Display, solution: &'static str) -> DoctorFin
 }
 
 /// Reports this machine's sandbox support for guest jobs. A system without any sandbox is not treated as faulty.
-pub(super) fn sandbox(sandbox: &Sandbox) -> DoctorFinding {
+pub(super) fn sandbox(sandbox: &SandboxSupport) -> DoctorFinding {
     match sandbox {
-        Sandbox::Complete | Sandbox::Unsupported(_) => ok(sandbox),
-        Sandbox::WithoutNamespaces(_) => warning(sandbox, ALLOW_NAMESPACES),
-        Sandbox::Broken(_) => warning(
+        SandboxSupport::Complete | SandboxSupport::Unsupported(_) => ok(sandbox),
+        SandboxSupport::WithoutNamespaces(_) => warning(sandbox, NAMESPACES_HINT),
+        SandboxSupport::Broken(_) => warning(
             sandbox,
             "check that TMPDIR or /var/tmp is writable and that no security policy blocks Landlock, then restart the worker",
         ),

@@ -7,7 +7,7 @@ use mutirao_lab::invitation::IssuedInvitations;
 use mutirao_lab::roster::LabRoster;
 use mutirao_lab::{LabResult, now};
 use mutirao_os::PROGRAM;
-use mutirao_process::confine::Sandbox;
+use mutirao_process::sandbox::SandboxSupport;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::NeighbourView;
 
@@ -33,9 +33,11 @@ pub(super) fn join_message(circle: &CircleView) -> String {
     let CircleView { name, founder, own_name, .. } = circle;
     let program = ProgramName::invocation();
     let sandbox_note = match super::health::sandbox() {
-        Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Their commands run here only confined.".to_owned(),
-        Sandbox::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
-        Sandbox::Unsupported(_) => {
+        SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => {
+            "Their commands run here only confined.".to_owned()
+        }
+        SandboxSupport::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
+        SandboxSupport::Unsupported(_) => {
             format!("This system cannot confine their commands, so they need --lend-unconfined --trust-circle {name}.")
         }
     };

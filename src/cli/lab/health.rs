@@ -3,15 +3,15 @@
 use mutirao_lab::circles::{former_circles, overview};
 use mutirao_lab::home::LabHome;
 use mutirao_lab::roster::MemberRole;
-use mutirao_process::confine::Sandbox;
+use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::{SUPERVISOR, lifetime, slurm, waiting};
 
 use crate::cli::doctor::findings::{DoctorFinding, ok, problem, warning};
 
 /// Probes how well a worker of this account can sandbox commands.
-pub(crate) fn sandbox() -> Sandbox {
-    Sandbox::probe(LabHome::find().ok().map(|home| home.0).as_slice())
+pub(crate) fn sandbox() -> SandboxSupport {
+    SandboxSupport::probe(LabHome::find().ok().map(|home| home.0).as_slice())
 }
 
 /// The findings about this machine. Empty unless it should be running nodes.

@@ -17,7 +17,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{Inviter, LabRoster, MemberRole, RosterMember};
 use mutirao_lab::{CredentialError, LabResult, circles, neighbours, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_process::confine::Sandbox;
+use mutirao_process::sandbox::SandboxSupport;
 use mutirao_supervisor::clones;
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::Address;
@@ -155,7 +155,7 @@ fn join_as_member(
         message += &move_aside(&change.home)?;
     }
     if role >= MemberRole::Worker {
-        let unless = if sandbox().obstacle().is_none() { ", unless you add --confine" } else { "" };
+        let unless = if sandbox().unavailable_reason().is_none() { ", unless you add --confine" } else { "" };
         message += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
     if role == MemberRole::Worker && change.machine.worker.get("forward").is_some_and(|values| *values == ["true"]) {
@@ -233,9 +233,9 @@ fn join_as_neighbour(
     let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
     let name = known.unwrap_or_else(|| roster.unused_name(&answer.lab));
     let sandbox_note = match sandbox() {
-        Sandbox::Complete | Sandbox::WithoutNamespaces(_) => "Its commands run here only confined.",
-        Sandbox::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
-        Sandbox::Unsupported(_) => {
+        SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => "Its commands run here only confined.",
+        SandboxSupport::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
+        SandboxSupport::Unsupported(_) => {
             "Its commands run here only with --lend-unconfined, because this system cannot confine them."
         }
     };

@@ -17,7 +17,7 @@ use mutirao_lab::hosts::HOST_VARIABLE;
 use mutirao_lab::roster::MemberRole;
 use mutirao_lab::{CredentialError, LabResult, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_process::confine::{ALLOW_NAMESPACES, Sandbox};
+use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
@@ -372,8 +372,8 @@ impl MachineChange {
         }
         match super::health::sandbox() {
             _ if in_allocations.is_some() => text += "guests     each allocation tests its sandbox when it starts\n",
-            sandbox @ Sandbox::WithoutNamespaces(_) => {
-                eprintln!("note: {sandbox}. To change that, {ALLOW_NAMESPACES}");
+            sandbox @ SandboxSupport::WithoutNamespaces(_) => {
+                eprintln!("note: {sandbox}. To change that, {NAMESPACES_HINT}");
                 text += "guests     this machine can run neighbours' commands confined, without namespaces\n";
             }
             sandbox => text += &format!("guests     {sandbox}\n"),

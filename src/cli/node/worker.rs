@@ -9,7 +9,7 @@ use mutirao_cli_support::option_types::{
     self, BindHost, ByteSizeArg, DiscoveryArg, DurationArg, NameArg, PeerArg, PeerListArg,
 };
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_process::confine::Confinement;
+use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_service::{Query, Service, SlowQuery, SlurmAllocation, SumRange, check_devices, sandboxing_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
@@ -325,11 +325,11 @@ impl WorkerArgs {
         let memory = options.setup.protocols.resources.memory;
         options.setup.protocols.resources.lend_slots = self.lend_slots;
         options.setup.protocols.resources.trusted_circles = trusted_circles(&self.trust_circle.unwrap_or_default())?;
-        let sandbox_policy = Confinement {
-            is_for_all: self.confine == Some(true),
+        let sandbox_policy = SandboxPolicy {
+            applies_to_all: self.confine == Some(true),
             shared: self.share.unwrap_or_default(),
             has_network: self.guest_network == Some(true),
-            lends_unconfined: self.lend_unconfined == Some(true),
+            lends_unsandboxed: self.lend_unconfined == Some(true),
             limits: super::guest_limits::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
             default_limits: super::guest_limits::limits(&[], memory, slots)?,
         };

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
-use mutirao_process::tree::{self, Rules, Tree};
+use mutirao_process::tree::{self, ProcessTree, TreeOptions};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
 use mutirao_transport::blocking::{Stream, http, is_timeout};
@@ -44,7 +44,7 @@ pub(super) struct WebMember<'a> {
 
 /// A running process and its descendants. Dropping it kills them all.
 struct MemberProcess {
-    tree: Tree,
+    tree: ProcessTree,
     /// Receives how the process exited, and whether it had to be killed.
     ended: Receiver<(String, bool)>,
     checks: Receiver<io::Result<()>>,
@@ -165,7 +165,8 @@ impl<'a> WebMember<'a> {
         Listener::bind((Ipv4Addr::LOCALHOST, self.port).into()).map_err(io::Error::other)?;
         let (lines, writer) = tree::pipe()?;
         let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
-        let (tree, mut ending) = Tree::spawn(&self.command, streams, Rules::with_grace(self.options.grace.0))?;
+        let (tree, mut ending) =
+            ProcessTree::spawn(&self.command, streams, TreeOptions::with_grace(self.options.grace.0))?;
         if let Some(id) = ending.started() {
             output.print(Some(self.label.clone()), format!("started as process {id}"));
         }

@@ -61,7 +61,7 @@ pub(crate) fn check_in(
         Ok(_) if !is_executable(&path) => {
             (NOT_EXECUTABLE, format!("not executable; {}", os::why_not_executable(&path)))
         }
-        Ok(_) => match (start_error::cause(&path), start_error::named_by_env(&path)) {
+        Ok(_) => match (start_error::cause(&path), start_error::env_interpreter(&path)) {
             (Some(cause), _) => (NOT_FOUND, cause),
             (None, Some(name)) if find(name.as_ref()).is_none() => {
                 (NOT_FOUND, format!("its first line names the interpreter `{name}`, which is not found; {searched}"))

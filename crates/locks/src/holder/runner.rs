@@ -13,7 +13,7 @@ use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::{ProgramName, credentials, exit};
 use mutirao_client::ask::{encode_line, refusal};
 use mutirao_client::connection::{Connection, ConnectionError};
-use mutirao_process::tree::{self, Lease, Rules, Tree};
+use mutirao_process::tree::{self, KillSchedule, ProcessTree, TreeOptions};
 use mutirao_wire as wire;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, Message};
@@ -114,7 +114,7 @@ fn holder_name() -> String {
 /// A running command.
 struct LeasedCommand {
     run: u64,
-    tree: Tree,
+    tree: ProcessTree,
     /// The processes that are known to have changed their user.
     unstoppable: Vec<String>,
     /// Whether this process killed the watchdog.
@@ -236,7 +236,9 @@ impl<'a> CandidateRunner<'a> {
                 }
                 self.report_unstoppable(false);
             }
-            CandidateOutput::Forward(signal) => self.running.iter().for_each(|running| running.tree.pass(signal)),
+            CandidateOutput::Forward(signal) => {
+                self.running.iter().for_each(|running| running.tree.forward_signal(signal))
+            }
             CandidateOutput::Stop { kill_at } => self.running.iter().for_each(|running| running.tree.stop_by(kill_at)),
             CandidateOutput::Kill => {
                 // Only the watchdog can see when such processes end. Without it, they would count as stopped.
@@ -244,7 +246,7 @@ impl<'a> CandidateRunner<'a> {
                     && let Some(running) = &mut self.running
                 {
                     running.killed = true;
-                    running.tree.abandon_guard();
+                    running.tree.abandon_watchdog();
                 }
             }
             CandidateOutput::Print(text) => print_message(&text),
@@ -298,8 +300,9 @@ impl<'a> CandidateRunner<'a> {
             Some(tick) => command.env("MUTIRAO_TICK", tick.to_string()),
             None => command.env_remove("MUTIRAO_TICK"),
         };
-        let tree_options = Rules { lease: Some(lease_of(limits)), group: self.group, ..Rules::with_grace(self.grace) };
-        let (tree, waiter) = Tree::spawn(&command, os::own_streams()?, tree_options)?;
+        let tree_options =
+            TreeOptions { lease: Some(lease_of(limits)), group: self.group, ..TreeOptions::with_grace(self.grace) };
+        let (tree, waiter) = ProcessTree::spawn(&command, os::own_streams()?, tree_options)?;
         let events = self.events.clone();
         let wait = move || drop(events.send(CandidateInput::Ended { run, end: end_of(waiter.wait()) }));
         thread::Builder::new().name("guard".to_owned()).spawn(wait)?;
@@ -320,14 +323,14 @@ impl<'a> CandidateRunner<'a> {
     }
 }
 
-fn lease_of(limits: StopDeadlines) -> Lease {
-    Lease { term_at: limits.term_at, kill_at: limits.kill_at }
+fn lease_of(limits: StopDeadlines) -> KillSchedule {
+    KillSchedule { term_at: limits.term_at, kill_at: limits.kill_at }
 }
 
-fn end_of(end: io::Result<tree::End>) -> CommandEnd {
+fn end_of(end: io::Result<tree::TreeExit>) -> CommandEnd {
     match end {
-        Ok(tree::End { stopped: true, .. }) => CommandEnd::Stopped,
-        Ok(tree::End { status: Some(status), .. }) => CommandEnd::Exited(os::exit_of(status)),
+        Ok(tree::TreeExit { stopped: true, .. }) => CommandEnd::Stopped,
+        Ok(tree::TreeExit { status: Some(status), .. }) => CommandEnd::Exited(os::exit_of(status)),
         Ok(_) => CommandEnd::WatchdogLost,
         Err(error) => CommandEnd::NotStarted(error.to_string()),
     }

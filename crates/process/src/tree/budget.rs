@@ -1,7 +1,7 @@
-//! Keeps all measured trees of this process below one memory limit, by killing the largest.
+//! Keeps the combined memory of all measured process trees below a limit, by killing the largest tree.
 //!
-//! It takes the place of the OOM killer where a batch system would kill everything instead. The victim ends with
-//! [`End::is_over_budget`](super::End::is_over_budget). It needs Linux.
+//! This replaces the OOM killer under batch systems that would kill everything instead. The killed tree reports
+//! [`TreeExit::is_over_budget`](super::TreeExit::is_over_budget). Linux only.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -10,24 +10,24 @@ use std::{io, thread};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::members::memory_of;
-use super::meter::{FILL_RATE, SOON};
-use super::unix::Shared;
+use super::meter::{FILL_RATE, MIN_INTERVAL};
+use super::unix::SharedTree;
 
-/// The trees that may still be running. It is set only in a process that has a budget.
-static TREES: OnceLock<Mutex<Vec<Weak<Shared>>>> = OnceLock::new();
+/// The trees that may still be running. Initialised only if this process has a memory budget.
+static TREES: OnceLock<Mutex<Vec<Weak<SharedTree>>>> = OnceLock::new();
 
 /// How a batch system adds up the memory of processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Accounting {
-    /// A shared page counts for every process that has it.
+pub enum MemoryAccounting {
+    /// A shared page is counted in full for every process that maps it.
     Resident,
     /// A shared page counts once.
     Proportional,
 }
 
-/// Starts a thread that keeps the trees below `limit` bytes. It calls `accounting` when they first use half of that, and
-/// enforces nothing if the answer is `None`. Fails if the thread cannot start.
-pub fn enforce(limit: u64, accounting: fn() -> Option<Accounting>) -> io::Result<()> {
+/// Starts a thread that keeps the trees below `limit` bytes. It calls `accounting` when usage first exceeds half the
+/// limit, and enforces nothing if that returns `None`. Fails if the thread cannot start.
+pub fn enforce(limit: u64, accounting: fn() -> Option<MemoryAccounting>) -> io::Result<()> {
     let trees = TREES.get_or_init(Mutex::default);
     let watch = move || {
         let mut known = None;
@@ -37,9 +37,9 @@ pub fn enforce(limit: u64, accounting: fn() -> Option<Accounting>) -> io::Result
             listed.retain(|tree| tree.strong_count() > 0);
             let running = Vec::from_iter(listed.iter().filter_map(Weak::upgrade));
             drop(listed);
-            let used = if known == Some(None) { 0 } else { measure(&running, Accounting::Resident, u64::MAX) };
+            let used = if known == Some(None) { 0 } else { measure(&running, MemoryAccounting::Resident, u64::MAX) };
             let cost = began.elapsed();
-            // The batch system must never see the limit exceeded, and it counts its own daemon too.
+            // Leave a margin: the batch system must never see the limit exceeded, and it also counts its own daemon.
             let allowed = limit - (64 << 20).clamp(limit / 20, limit / 8);
             if used > limit / 2
                 && let Some(accounting) = *known.get_or_insert_with(accounting)
@@ -48,28 +48,29 @@ pub fn enforce(limit: u64, accounting: fn() -> Option<Accounting>) -> io::Result
                 measure(&running, accounting, allowed);
             }
             let until_full = Duration::from_millis(allowed.saturating_sub(used) / (FILL_RATE / 1000));
-            thread::sleep(until_full.max(cost * 10).clamp(SOON, Duration::from_secs(1)));
+            thread::sleep(until_full.max(cost * 10).clamp(MIN_INTERVAL, Duration::from_secs(1)));
         }
     };
     thread::Builder::new().name("memory".into()).spawn(watch).map(drop)
 }
 
-pub(super) fn register(tree: &Arc<Shared>) {
+pub(super) fn register(tree: &Arc<SharedTree>) {
     if let Some(trees) = TREES.get() {
         trees.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(tree));
     }
 }
 
-/// Returns the bytes in use, with those of this process and the guards. Above `allowed`, it kills the largest tree.
-fn measure(trees: &[Arc<Shared>], accounting: Accounting, allowed: u64) -> u64 {
-    let memory = |id: &i32| memory_of(*id, accounting == Accounting::Proportional);
+/// Returns the bytes in use, including this process and the watchdogs. If they exceed `allowed`, kills the largest
+/// tree.
+fn measure(trees: &[Arc<SharedTree>], accounting: MemoryAccounting, allowed: u64) -> u64 {
+    let memory = |id: &i32| memory_of(*id, accounting == MemoryAccounting::Proportional);
     let mut total = memory(&std::process::id().cast_signed());
     let mut sizes = Vec::new();
     for tree in trees {
         let state = tree.state();
-        if state.socket.is_some() && state.evicted_at.is_none() {
+        if state.socket.is_some() && state.evicted_bytes.is_none() {
             let bytes: u64 = state.members.ids_with_tasks().iter().map(memory).sum();
-            total += bytes + state.members.guard.as_ref().map_or(0, memory);
+            total += bytes + state.members.watchdog.as_ref().map_or(0, memory);
             sizes.push((bytes, tree));
         }
     }
@@ -77,11 +78,11 @@ fn measure(trees: &[Arc<Shared>], accounting: Accounting, allowed: u64) -> u64 {
         && let Some((bytes, largest)) = sizes.into_iter().max_by_key(|(bytes, _)| *bytes)
     {
         let mut state = largest.state();
-        // After the end of a tree, its guard may have another one.
+        // Check again that the tree is running, because its watchdog may have moved on to another one.
         if state.socket.is_some() {
-            state.evicted_at = Some(bytes);
+            state.evicted_bytes = Some(bytes);
             for id in state.members.ids_with_tasks().into_iter().filter_map(Pid::from_raw) {
-                // This fails if the process has just ended.
+                // This fails if the process has just exited.
                 let _ = kill_process(id, Signal::KILL);
             }
         }

@@ -2,12 +2,11 @@
 //!
 //! A node raises its limit of open files for its connections. Its children must not inherit this limit: programs that
 //! use `select` fail with more than 1024 descriptors, and others close every possible descriptor when they start. A
-//! guard process therefore lowers its own limit before it starts anything. Without one, the node lowers its limit while
-//! it starts a child.
+//! watchdog process therefore lowers its own limit before it starts anything. Without one, the node lowers its limit
+//! while it starts a child.
 //!
-//! When the parent of a process ends, the process becomes a child of process 1, or of a process that has asked to adopt
-//! orphans. In a container, process 1 may be this node. Ended orphans stay zombies until they are reaped, and a system
-//! can only hold a limited number of processes.
+//! An orphaned process is reparented to PID 1, or to a subreaper. In a container, PID 1 may be this node. Orphans that
+//! exit remain zombies until they are reaped, and the process table has a limited size.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -18,19 +17,19 @@ use mutirao_sorted::SortedSet;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Soft limit of open files at the start of this process. Set when the limit is raised.
-static ORIGINAL: OnceLock<Option<u64>> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
 
 /// Number of descriptors below the original limit that must be free before the limit is lowered temporarily, since
 /// others may be opened in the meantime.
-const ROOM: u64 = 256;
+const FD_HEADROOM: u64 = 256;
 
-/// A read lock is held from before a child is started until it is in `awaited`. A holder of the write lock therefore
-/// knows all children.
-static STARTS: RwLock<()> = RwLock::new(());
+/// Read-locked from before a child is spawned until it is in `awaited`, so a holder of the write lock sees all
+/// children.
+static SPAWN_LOCK: RwLock<()> = RwLock::new(());
 
-static CHILDREN: Mutex<Children> = Mutex::new(Children { awaited: SortedSet::new(), starting: 0, raised: None });
+static CHILDREN: Mutex<ChildTable> = Mutex::new(ChildTable { awaited: SortedSet::new(), starting: 0, raised: None });
 
-struct Children {
+struct ChildTable {
     /// Children whose exit status this process will read.
     awaited: SortedSet<u32>,
     /// Number of children that are being started.
@@ -39,7 +38,7 @@ struct Children {
     raised: Option<Rlimit>,
 }
 
-fn children() -> MutexGuard<'static, Children> {
+fn children() -> MutexGuard<'static, ChildTable> {
     // The data is consistent even after a panic.
     CHILDREN.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -54,7 +53,7 @@ pub fn raise_descriptor_limit() -> usize {
         for wanted in [limit.maximum, Some(10_240)] {
             let better = wanted.is_none() || limit.current.is_some_and(|current| wanted > Some(current));
             if better && setrlimit(Resource::Nofile, Rlimit { current: wanted, maximum: limit.maximum }).is_ok() {
-                ORIGINAL.get_or_init(|| limit.current);
+                ORIGINAL_LIMIT.get_or_init(|| limit.current);
                 break;
             }
         }
@@ -62,40 +61,40 @@ pub fn raise_descriptor_limit() -> usize {
     usize::try_from(own().current.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
 }
 
-/// The soft limit of open files that children should have. `None` if this process has not raised its own.
+/// The soft limit on open files for child processes. `None` if this process has not raised its own.
 pub(super) fn original_limit() -> Option<u64> {
-    ORIGINAL.get().copied().flatten()
+    ORIGINAL_LIMIT.get().copied().flatten()
 }
 
-/// Sets the soft limit of open files of this process, and so of its future children.
+/// Sets the soft limit on open files for this process, which its future children inherit.
 pub(super) fn set_descriptor_limit(limit: u64) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // This fails only if the hard limit is lower still.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
 }
 
-/// Opens pipes or sockets that no child may inherit. A guard that inherited one would keep it open, and the other end
-/// would never learn that its partner is gone.
-pub(super) fn open_privately<T>(open: impl FnOnce() -> T) -> T {
-    // Linux marks a descriptor as private in the call that opens it. macOS needs a second call.
-    if cfg!(target_os = "linux") { open() } else { between_starts(open) }
+/// Opens pipes or sockets that no child may inherit. A watchdog that inherited one would keep it open, and the other
+/// end would never learn that its partner is gone.
+pub(super) fn open_uninherited<T>(open: impl FnOnce() -> T) -> T {
+    // Linux sets close-on-exec in the call that opens a descriptor. macOS needs a second call.
+    if cfg!(target_os = "linux") { open() } else { with_spawns_blocked(open) }
 }
 
 /// Runs `work` while no child is being started.
-fn between_starts<T>(work: impl FnOnce() -> T) -> T {
-    let _starts = STARTS.write().unwrap_or_else(PoisonError::into_inner);
+fn with_spawns_blocked<T>(work: impl FnOnce() -> T) -> T {
+    let _spawn_lock = SPAWN_LOCK.write().unwrap_or_else(PoisonError::into_inner);
     work()
 }
 
 /// Like [`start`], but the child inherits the raised limit of open files.
-pub(super) fn start_guard(command: &mut Command) -> io::Result<Child> {
-    let _starts = STARTS.read().unwrap_or_else(PoisonError::into_inner);
-    command.spawn().inspect(|guard| _ = children().awaited.insert(guard.id()))
+pub(super) fn start_watchdog(command: &mut Command) -> io::Result<Child> {
+    let _spawn_lock = SPAWN_LOCK.read().unwrap_or_else(PoisonError::into_inner);
+    command.spawn().inspect(|watchdog| _ = children().awaited.insert(watchdog.id()))
 }
 
 /// Starts a child and adds it to the awaited children until it is [forgotten](forget).
 pub(super) fn start(command: &mut Command) -> io::Result<Child> {
-    let _starts = STARTS.read().unwrap_or_else(PoisonError::into_inner);
+    let _spawn_lock = SPAWN_LOCK.read().unwrap_or_else(PoisonError::into_inner);
     children().lower();
     let started = command.spawn();
     let mut children = children();
@@ -105,7 +104,7 @@ pub(super) fn start(command: &mut Command) -> io::Result<Child> {
     drop(children);
     // If the limit of this process could not be lowered, correct the limit of the child.
     #[cfg(target_os = "linux")]
-    if let Some(original) = ORIGINAL.get() {
+    if let Some(original) = ORIGINAL_LIMIT.get() {
         let child = rustix::process::Pid::from_child(&child);
         let limit = Rlimit { current: *original, maximum: getrlimit(Resource::Nofile).maximum };
         // This fails if the child has changed its user or has ended.
@@ -119,23 +118,23 @@ pub(super) fn forget(child: u32) {
     children().awaited.remove(&child);
 }
 
-impl Children {
+impl ChildTable {
     /// Lowers the limit of this process while children are started, if enough descriptors are free below the original
     /// limit.
     fn lower(&mut self) {
         self.starting += 1;
-        let Some(original) = ORIGINAL.get() else { return };
+        let Some(original) = ORIGINAL_LIMIT.get() else { return };
         // The lowest free descriptor shows how many are open.
         let next = io::stdin().as_fd().try_clone_to_owned().ok();
         let next = next.and_then(|next| u64::try_from(std::os::fd::AsRawFd::as_raw_fd(&next)).ok());
-        let has_room = next.is_some_and(|next| original.is_none_or(|original| next + ROOM <= original));
+        let has_headroom = next.is_some_and(|next| original.is_none_or(|original| next + FD_HEADROOM <= original));
         match self.raised {
-            None if has_room => {
+            None if has_headroom => {
                 let own = getrlimit(Resource::Nofile);
                 let lowered = Rlimit { current: *original, maximum: own.maximum };
                 self.raised = setrlimit(Resource::Nofile, lowered).is_ok().then_some(own);
             }
-            Some(own) if !has_room => self.raise(own),
+            Some(own) if !has_headroom => self.raise(own),
             _ => {}
         }
     }
@@ -156,13 +155,13 @@ impl Children {
     }
 }
 
-/// Reaps ended children of this process that nobody waits for. Only use this in programs that start all processes with
-/// [`super::Tree`]; others would lose the exit status of their children.
+/// Reaps exited children that nothing is waiting for. Use this only in programs that start all processes with
+/// [`super::ProcessTree`]; others would lose their children's exit status.
 #[cfg(target_os = "linux")]
 fn reap_orphans() {
     use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
     let all = super::members::children_of(std::process::id().cast_signed());
-    let _starts = STARTS.write().unwrap_or_else(PoisonError::into_inner);
+    let _spawn_lock = SPAWN_LOCK.write().unwrap_or_else(PoisonError::into_inner);
     let children = children();
     for id in all.into_iter().filter(|id| !children.awaited.contains(&id.unsigned_abs())) {
         if let Some(pid) = Pid::from_raw(id) {
@@ -172,7 +171,7 @@ fn reap_orphans() {
     }
 }
 
-/// If this is process 1, reaps orphans of jobs and services from now on. Does nothing in other processes.
+/// Starts reaping the orphans of jobs and services if this process is PID 1. Otherwise does nothing.
 #[cfg(target_os = "linux")]
 pub fn adopt_orphans() {
     if std::process::id() != 1 {
@@ -186,7 +185,7 @@ pub fn adopt_orphans() {
         }
     };
     let signals = signal_hook::iterator::Signals::new([signal_hook::consts::SIGCHLD]);
-    let started = signals.and_then(|signals| super::small_thread("orphans", move || reap(signals)));
+    let started = signals.and_then(|signals| super::spawn_small_thread("orphans", move || reap(signals)));
     if let Err(error) = started {
         log::warn!("cannot reap processes that jobs leave behind: {error}");
     }
@@ -203,13 +202,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_child_inherits_a_socket_that_becomes_private_in_a_second_step() {
+    fn no_child_inherits_a_socket_before_close_on_exec_is_set() {
         let (started, has_started) = crossbeam_channel::bounded(1);
-        let (socket, starting) = between_starts(|| {
+        let (socket, starting) = with_spawns_blocked(|| {
             let (socket, _) = UnixStream::pair().unwrap();
             fcntl_setfd(&socket, FdFlags::empty()).unwrap();
             let starting = std::thread::spawn(move || {
-                let child = start_guard(Command::new("ls").args(["-l", "/proc/self/fd"]).stdout(Stdio::piped()));
+                let child = start_watchdog(Command::new("ls").args(["-l", "/proc/self/fd"]).stdout(Stdio::piped()));
                 started.send(()).unwrap();
                 child.unwrap()
             });
@@ -231,14 +230,14 @@ mod tests {
         setrlimit(Resource::Nofile, Rlimit { current: Some(600), maximum: limit.maximum }).unwrap();
         let raised = raise_descriptor_limit();
         assert_eq!(u64::try_from(raised).ok(), limit.maximum.or(Some(u64::MAX)));
-        let original = ORIGINAL.get().unwrap().unwrap().to_string();
+        let original = ORIGINAL_LIMIT.get().unwrap().unwrap().to_string();
         let start = || {
             let mut command = Command::new("sh");
             let child = start(command.args(["-c", "ulimit -Sn"]).stdout(Stdio::piped())).unwrap();
             let id = child.id();
-            let said = child.wait_with_output().unwrap();
+            let printed = child.wait_with_output().unwrap();
             forget(id);
-            assert_eq!(String::from_utf8(said.stdout).unwrap().trim(), original);
+            assert_eq!(String::from_utf8(printed.stdout).unwrap().trim(), original);
         };
         std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(|| (0..5).for_each(|_| start())))));
         assert_eq!(raise_descriptor_limit(), raised, "this process keeps its own");

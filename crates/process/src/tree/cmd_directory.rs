@@ -1,16 +1,16 @@
 //! The working directory of a command on Windows.
 //!
-//! `cmd.exe` takes every directory that begins with two backslashes for one on the network. It leaves such a directory
-//! with a warning, and runs its line in `C:\Windows`.
+//! `cmd.exe` treats any path that starts with two backslashes as a network path. Given such a working directory, it
+//! prints a warning and runs the command in `C:\Windows`.
 
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-/// `dir` in a form in which `program` stays there.
+/// Returns `dir` in a form that `program` accepts as its working directory.
 ///
 /// # Errors
-/// The program is `cmd.exe` or a script for it, and the directory has no drive letter.
+/// Fails if the program is `cmd.exe` or a batch script, and the directory has no drive letter.
 pub(super) fn usable<'a>(program: &OsStr, dir: &'a Path) -> io::Result<&'a Path> {
     let text = dir.to_string_lossy();
     if !matches!(text.as_bytes(), [b'\\' | b'/', b'\\' | b'/', ..]) || !is_run_by_cmd(program) {
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_on_a_drive_loses_the_prefix_that_cmd_takes_for_the_network() {
+    fn the_verbatim_prefix_is_stripped_from_a_drive_path_for_cmd() {
         for dir in [r"\\?\C:\jobs\1", r"C:\jobs\1"] {
             assert_eq!(directory("cmd", dir).unwrap(), r"C:\jobs\1");
         }

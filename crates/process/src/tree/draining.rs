@@ -1,8 +1,8 @@
 //! Decides how long a job's tree may outlive its first process because it still reads a pipe, as `xz` does in
 //! `tee >(xz > out.xz)`. Shells do not wait for such a reader, and stopping it would truncate its file.
 //!
-//! A server that was left behind can look the same. So unless the command itself has `>(`, a reader is waited for only
-//! while the tree mostly computes, and for [`PATIENCE`] otherwise. Only Linux shows the pipes of other processes.
+//! A leftover server can look like such a reader. So unless the command contains `>(`, a reader is waited for only
+//! while the tree is mostly busy, and for [`IDLE_BUDGET`] otherwise. Only Linux shows the pipes of other processes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,54 +10,61 @@ use std::time::Duration;
 
 use mutirao_wire::time::Time;
 
-use super::members::Members;
+use super::members::TreeMembers;
 
-/// How long any process may outlive the first one. A reader that was just started needs a moment to show as one.
+/// How long any process may outlive the first process. A newly started pipe reader needs a moment to become
+/// recognisable.
 pub(super) const LINGER: Duration = Duration::from_millis(100);
 
-/// How much longer the tree may sleep than it has computed.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How much the tree's idle time may exceed its busy time.
+const IDLE_BUDGET: Duration = Duration::from_secs(5);
 
-/// The wait for the readers of one tree.
-pub(super) struct Draining {
+/// Tracks the wait for a process tree's remaining pipe readers.
+pub(super) struct PipeDrain {
     /// The inode of the job's standard input, which all its processes may have inherited.
-    own_input: u64,
-    /// Whether the command has `>(`.
+    stdin_inode: u64,
+    /// Whether the command uses process substitution, `>(`.
     expects_reader: bool,
-    /// When the first process ended.
-    pub(super) began: Time,
-    looked_at: Time,
-    left: Duration,
+    /// When the first process exited.
+    pub(super) started_at: Time,
+    polled_at: Time,
+    idle_budget: Duration,
 }
 
-impl Draining {
-    pub(super) fn new(own_input: u64, expects_reader: bool, now: Time) -> Draining {
-        Draining { own_input, expects_reader, began: now, looked_at: now, left: PATIENCE }
+impl PipeDrain {
+    pub(super) fn new(stdin_inode: u64, expects_reader: bool, now: Time) -> PipeDrain {
+        PipeDrain { stdin_inode, expects_reader, started_at: now, polled_at: now, idle_budget: IDLE_BUDGET }
     }
 
-    /// Whether to keep waiting. Ask again every few hundredths of a second.
-    pub(super) fn goes_on(&mut self, members: &Members, now: Time) -> bool {
-        if has_reader(&members.ids(), self.own_input) {
-            return self.expects_reader || self.has_patience(members.is_busy(), now);
+    /// Whether to keep waiting. Call this every few tens of milliseconds.
+    pub(super) fn should_wait(&mut self, members: &TreeMembers, now: Time) -> bool {
+        if has_reader(&members.ids(), self.stdin_inode) {
+            return self.expects_reader || self.has_budget_left(members.is_busy(), now);
         }
         // On a busy machine, the reader may still be waiting for a core to open its pipe.
-        now < self.began + LINGER || self.expects_reader && now < self.began + PATIENCE && members.is_busy()
+        now < self.started_at + LINGER
+            || self.expects_reader && now < self.started_at + IDLE_BUDGET && members.is_busy()
     }
 
-    /// `is_busy`: a process of the tree runs, or waits for a core or a disk.
-    fn has_patience(&mut self, is_busy: bool, now: Time) -> bool {
-        let passed = now.since(std::mem::replace(&mut self.looked_at, now));
-        self.left = if is_busy { PATIENCE.min(self.left + passed) } else { self.left.saturating_sub(passed) };
-        !self.left.is_zero()
+    /// Updates the idle budget, and returns whether any is left. `is_busy` means that a process is running, or waiting
+    /// for a core or a disk.
+    fn has_budget_left(&mut self, is_busy: bool, now: Time) -> bool {
+        let elapsed = now.since(std::mem::replace(&mut self.polled_at, now));
+        self.idle_budget = if is_busy {
+            IDLE_BUDGET.min(self.idle_budget + elapsed)
+        } else {
+            self.idle_budget.saturating_sub(elapsed)
+        };
+        !self.idle_budget.is_zero()
     }
 }
 
-/// Whether the standard input of one of these processes is a pipe to which none of them writes, so that it has an end.
-fn has_reader(ids: &[i32], own_input: u64) -> bool {
+/// Whether one of these processes has as its stdin a pipe that none of them writes to, so that it will reach EOF.
+fn has_reader(ids: &[i32], stdin_inode: u64) -> bool {
     let input_of = |id: &i32| {
         let target = fs::read_link(format!("/proc/{id}/fd/0")).ok()?;
         let inode: u64 = target.to_str()?.strip_prefix("pipe:[")?.strip_suffix(']')?.parse().ok()?;
-        (inode != own_input).then_some(target)
+        (inode != stdin_inode).then_some(target)
     };
     let mut pipes = Vec::from_iter(ids.iter().filter_map(input_of));
     for descriptor in ids.iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten()) {
@@ -79,11 +86,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_computes_has_no_limit_and_one_that_mostly_sleeps_has() {
+    fn only_a_mostly_idle_reader_runs_out_of_time() {
         let seconds_granted = |is_busy: fn(u64) -> bool| {
             let start = mutirao_os::now();
-            let mut draining = Draining::new(0, false, start);
-            (1..100).take_while(|at| draining.has_patience(is_busy(*at), start + Duration::from_secs(*at))).count()
+            let mut draining = PipeDrain::new(0, false, start);
+            (1..100).take_while(|at| draining.has_budget_left(is_busy(*at), start + Duration::from_secs(*at))).count()
         };
         assert_eq!([|_| true, |_| false, |at| at % 4 == 0].map(seconds_granted), [99, 4, 6]);
     }

@@ -1,5 +1,5 @@
-//! Finds and signals the processes of a tree. It follows the lists of children in `/proc`, and never reads the other
-//! processes of the machine while the guard is a process and lives. Without `/proc`, only the process group is known.
+//! Finds and signals the processes of a tree. It follows the lists of children in `/proc`, and never reads unrelated
+//! processes while a watchdog process is alive. Without `/proc`, only the process group is known.
 //!
 //! A process id may be reused at any time. On Linux, a single process is therefore signalled through a descriptor
 //! (pidfd), which is opened before the start time of the process is checked.
@@ -11,14 +11,14 @@ use mutirao_sorted::SortedMap;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
 
-use super::oom::Vitals;
+use super::oom::ProcessSample;
 
-/// Environment variable that marks the processes of a tree. It contains random words separated by colons, starting with
-/// the outermost tree.
-const MARK: &str = "MUTIRAO_RUN";
+/// The environment variable that identifies the processes of a tree. It holds colon-separated random markers, starting
+/// with that of the outermost tree.
+const MARKER_VAR: &str = "MUTIRAO_RUN";
 
-/// The most processes that a report names.
-const NAMED: usize = 10;
+/// The maximum number of processes listed in a report.
+const MAX_NAMED: usize = 10;
 
 /// The flag `PF_FORKNOEXEC` in `/proc/ID/stat`.
 const FORKED: u64 = 0x40;
@@ -29,30 +29,31 @@ const EXITING: u64 = 0x404;
 /// The bit of SIGKILL among the pending signals.
 const KILL_PENDING: u64 = 1 << 8;
 
-/// The memory of one process in bytes, or 0 if it has ended. `is_exact`: shared pages count only in part.
+/// The memory use of one process in bytes, or 0 if it has exited. With `is_exact`, shared pages are counted
+/// proportionally.
 pub(super) fn memory_of(id: i32, is_exact: bool) -> u64 {
-    let exact = || own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
+    let exact = || parse_pss(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
     let resident = || Some(read(id)?.resident.saturating_mul(rustix::param::page_size() as u64));
-    // A process that has changed its user hides the exact figure.
+    // The exact figure is unreadable for a process that has changed its user.
     is_exact.then(exact).flatten().or_else(resident).unwrap_or(0)
 }
 
-/// A process according to `/proc`.
+/// The fields of `/proc/PID/stat` that this module needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Entry {
+struct ProcStat {
     name: String,
     parent: i32,
     group: i32,
     /// Start time in ticks since boot. Together with the process id, this identifies a process.
     started: u64,
-    /// Whether the process has ended but has not been reaped.
+    /// Whether the process has exited but not been reaped.
     is_zombie: bool,
-    /// The pages that it has in memory, including those of files and those that it shares.
+    /// The number of resident pages, including file-backed and shared ones.
     resident: u64,
-    /// Whether it still runs the program of its parent.
+    /// Whether the process has forked but not yet called `exec`.
     is_forked: bool,
     is_dying: bool,
-    /// Whether its main thread runs or waits for a core.
+    /// Whether the process's main thread is running or waiting for a core.
     is_runnable: bool,
     awaits_disk: bool,
     threads: u32,
@@ -61,23 +62,23 @@ struct Entry {
 
 /// The processes of a tree at one moment.
 #[derive(Default)]
-pub(super) struct Sample(SortedMap<i32, Entry>);
+pub(super) struct TreeSample(SortedMap<i32, ProcStat>);
 
-impl Sample {
+impl TreeSample {
     pub(super) fn ids(&self) -> Vec<i32> {
         self.0.keys().copied().collect()
     }
 
-    pub(super) fn vitals(&self) -> Vec<Vitals> {
+    pub(super) fn process_samples(&self) -> Vec<ProcessSample> {
         self.0
             .iter()
-            .map(|(&id, &Entry { child_faults, is_dying, .. })| Vitals { id, child_faults, is_dying })
+            .map(|(&id, &ProcStat { child_faults, is_dying, .. })| ProcessSample { id, child_faults, is_dying })
             .collect()
     }
 
-    /// How many of their threads run or wait for a core.
+    /// The number of threads in the sample that are running or waiting for a core.
     pub(super) fn runnable_threads(&self) -> usize {
-        let count = |(id, entry): (&i32, &Entry)| {
+        let count = |(id, entry): (&i32, &ProcStat)| {
             if entry.threads <= 1 {
                 return usize::from(entry.is_runnable);
             }
@@ -89,12 +90,13 @@ impl Sample {
     }
 }
 
-/// What identifies the processes of a tree.
+/// The information needed to find the processes of a tree.
 #[derive(Clone, Debug)]
-pub(super) struct Members {
-    /// The guard, if it is a process that adopts the orphans of the tree.
-    pub(super) guard: Option<i32>,
-    /// Whether that process has only made namespaces, and its child is the guard.
+pub(super) struct TreeMembers {
+    /// The watchdog, if it is a process that adopts the orphans of the tree.
+    pub(super) watchdog: Option<i32>,
+    /// Whether the `watchdog` pid is only the outer process that created the namespaces, whose child is the real
+    /// watchdog.
     pub(super) is_nested: bool,
     /// The first process, until it is reaped.
     pub(super) first: Option<Pid>,
@@ -103,13 +105,13 @@ pub(super) struct Members {
     pub(super) mark: String,
 }
 
-impl Members {
+impl TreeMembers {
     /// Signals every process once.
     pub(super) fn signal(&self, signals: &[Signal]) {
-        // Look before the first signal, because processes change their parents when one of them ends.
+        // List the processes before the first signal, because they are reparented when one of them exits.
         let found = self.find();
-        let is_in_group = |entry: &Entry| self.group.is_some_and(|group| number(group) == entry.group);
-        // The id of an empty group may be reused.
+        let is_in_group = |entry: &ProcStat| self.group.is_some_and(|group| raw_pid(group) == entry.group);
+        // Do not signal an empty process group, because its id may have been reused.
         let group = self.group.filter(|_| !has_proc() || found.values().any(is_in_group));
         for signal in signals {
             // This fails if no process is left, or if all have changed their user.
@@ -124,50 +126,50 @@ impl Members {
         }
     }
 
-    /// The id and name of some processes that are running. Empty if there are none.
+    /// The pids and names of some of the running processes. Empty only if none is running.
     pub(super) fn running(&self) -> Vec<String> {
-        self.named(|answer| answer != Err(Errno::SRCH))
+        self.describe_matching(|answer| answer != Err(Errno::SRCH))
     }
 
-    /// Like [`Members::running`], for those that cannot be signalled because they have changed their user.
+    /// Like [`TreeMembers::running`], but lists the processes that cannot be signalled because they have changed their
+    /// user.
     pub(super) fn unstoppable(&self) -> Vec<String> {
-        self.named(|answer| answer == Err(Errno::PERM))
+        self.describe_matching(|answer| answer == Err(Errno::PERM))
     }
 
-    /// The memory of all processes together, in bytes. Pages that they share count once, and those of files not at all.
-    /// That is slow to find out, so the result is only an upper bound if that is at most `known`. The
-    /// processes come with it.
-    pub(super) fn memory_if_above(&self, known: u64) -> (u64, Sample) {
+    /// Returns the total memory of the tree in bytes, and its processes. Shared pages count once, and file-backed pages
+    /// not at all. That is slow to measure, so a cheap upper bound is returned instead if it is at most `known`.
+    pub(super) fn memory_if_above(&self, known: u64) -> (u64, TreeSample) {
         let found = self.find();
-        let resident = |entry: &Entry| entry.resident.saturating_mul(rustix::param::page_size() as u64);
+        let resident = |entry: &ProcStat| entry.resident.saturating_mul(rustix::param::page_size() as u64);
         let bound = found.values().map(resident).sum();
         if bound <= known {
-            return (bound, Sample(found));
+            return (bound, TreeSample(found));
         }
-        let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && uses_memory_of(entry.parent, **id)));
+        let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && shares_address_space(entry.parent, **id)));
         let memory = owners.map(|(id, _)| memory_of(*id, true)).sum();
-        (memory, Sample(found))
+        (memory, TreeSample(found))
     }
 
-    /// `counts` gets the system's answer to the question whether a signal could be sent.
-    fn named(&self, counts: impl Fn(Result<(), Errno>) -> bool) -> Vec<String> {
+    /// The ids and names of some processes, selected by passing the result of `kill(pid, 0)` to `counts`.
+    fn describe_matching(&self, counts: impl Fn(Result<(), Errno>) -> bool) -> Vec<String> {
         if !has_proc() {
             let group = self.group.filter(|group| counts(test_kill_process_group(*group)));
-            return Vec::from_iter(group.map(|group| format!("{} (a process group)", number(group))));
+            return Vec::from_iter(group.map(|group| format!("{} (a process group)", raw_pid(group))));
         }
-        let is_meant = |id: i32| Pid::from_raw(id).is_some_and(|pid| counts(test_kill_process(pid)));
-        let meant = self.find().into_iter().filter(|(id, entry)| !entry.is_zombie && is_meant(*id));
-        meant.take(NAMED).map(|(id, entry)| format!("{id} {}", entry.name)).collect()
+        let is_selected = |id: i32| Pid::from_raw(id).is_some_and(|pid| counts(test_kill_process(pid)));
+        let selected = self.find().into_iter().filter(|(id, entry)| !entry.is_zombie && is_selected(*id));
+        selected.take(MAX_NAMED).map(|(id, entry)| format!("{id} {}", entry.name)).collect()
     }
 
-    /// Its processes, and the tasks that it has started with `srun`. Those are children of Slurm, but inherit the mark.
+    /// The tree's pids, including tasks started with `srun`, which are children of Slurm but inherit the marker.
     pub(super) fn ids_with_tasks(&self) -> Vec<i32> {
         let found = self.find();
         let mut ids = Vec::from_iter(found.keys().copied());
         if found.values().any(|entry| entry.name == "srun") {
             let all = fs::read_dir("/proc").into_iter().flatten().flatten();
             let all = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            ids.extend(all.filter(|id| !found.contains_key(id) && bears(*id, &self.mark)));
+            ids.extend(all.filter(|id| !found.contains_key(id) && has_mark(*id, &self.mark)));
         }
         ids
     }
@@ -176,20 +178,20 @@ impl Members {
         self.find().into_keys().collect()
     }
 
-    /// Whether any of its threads runs, or a process waits for a disk.
+    /// Whether any thread of the tree is runnable, or any process is waiting for a disk.
     pub(super) fn is_busy(&self) -> bool {
-        let sample = Sample(self.find());
+        let sample = TreeSample(self.find());
         sample.runnable_threads() > 0 || sample.0.values().any(|entry| entry.awaits_disk)
     }
 
-    fn find(&self) -> SortedMap<i32, Entry> {
+    fn find(&self) -> SortedMap<i32, ProcStat> {
         let mut found = SortedMap::new();
-        // A process whose parent ends during the first search has become a root by the second one.
+        // Search twice: a process whose parent exits during the first pass is found as a root in the second.
         for _ in 0..2 {
-            let mut next = match self.guard {
+            let mut next = match self.watchdog {
                 Some(outer) if self.is_nested => children_of(outer).into_iter().flat_map(children_of).collect(),
-                Some(guard) => children_of(guard),
-                None => self.roots_without_guard(),
+                Some(watchdog) => children_of(watchdog),
+                None => self.roots_without_watchdog(),
             };
             while let Some(id) = next.pop() {
                 if !found.contains_key(&id)
@@ -207,28 +209,28 @@ impl Members {
     }
 
     /// The first process and the orphans of the tree. Only this process or one of its ancestors can have adopted them.
-    fn roots_without_guard(&self) -> Vec<i32> {
+    fn roots_without_watchdog(&self) -> Vec<i32> {
         let own = std::process::id().cast_signed();
         let parent = |id: &i32| read(*id).map(|entry| entry.parent).filter(|parent| *parent > 0);
         let mut adopters: Vec<i32> = std::iter::successors(Some(own), parent).take(64).collect();
         if !adopters.contains(&1) {
             adopters.push(1);
         }
-        let is_in_group = |id: i32| self.group.zip(read(id)).is_some_and(|(group, it)| number(group) == it.group);
+        let is_in_group = |id: i32| self.group.zip(read(id)).is_some_and(|(group, it)| raw_pid(group) == it.group);
         let orphans =
-            adopters.into_iter().flat_map(children_of).filter(|id| is_in_group(*id) || bears(*id, &self.mark));
-        orphans.chain(self.first.map(number)).collect()
+            adopters.into_iter().flat_map(children_of).filter(|id| is_in_group(*id) || has_mark(*id, &self.mark));
+        orphans.chain(self.first.map(raw_pid)).collect()
     }
 }
 
-/// Adds a mark to the environment of `command`, after the marks of this process.
+/// Adds a marker to the environment of `command`, after any that this process inherited.
 pub(super) fn mark(command: &mut Command, word: &str) {
     // This limit is only reached by many nested nodes.
-    let outer = std::env::var(MARK).ok().filter(|outer| (1..1024).contains(&outer.len()));
-    command.env(MARK, outer.map_or_else(|| word.to_owned(), |outer| format!("{outer}:{word}")));
+    let outer = std::env::var(MARKER_VAR).ok().filter(|outer| (1..1024).contains(&outer.len()));
+    command.env(MARKER_VAR, outer.map_or_else(|| word.to_owned(), |outer| format!("{outer}:{word}")));
 }
 
-fn number(pid: Pid) -> i32 {
+fn raw_pid(pid: Pid) -> i32 {
     pid.as_raw_nonzero().get()
 }
 
@@ -257,7 +259,7 @@ fn signal_one(id: i32, started: u64, signal: Signal) {
 pub(super) fn children_of(id: i32) -> Vec<i32> {
     let list = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
     if !fs::exists("/proc/thread-self/children").unwrap_or(false) {
-        // A few kernels are built without these lists.
+        // Some kernels are built without the `children` files, so scan all processes.
         let all = list("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         return all.filter(|other| read(*other).is_some_and(|entry| entry.parent == id)).collect();
     }
@@ -266,20 +268,20 @@ pub(super) fn children_of(id: i32) -> Vec<i32> {
     text.split_ascii_whitespace().filter_map(|child| child.parse().ok()).collect()
 }
 
-/// Reads one process; `None` if it has ended.
-fn read(id: i32) -> Option<Entry> {
+/// Reads the `stat` file of a process. Returns `None` if the process no longer exists.
+fn read(id: i32) -> Option<ProcStat> {
     parse(&fs::read(format!("/proc/{id}/stat")).ok()?)
 }
 
 /// Parses the content of `/proc/ID/stat`. The process name may contain any characters, including parentheses and
 /// spaces.
-fn parse(stat: &[u8]) -> Option<Entry> {
+fn parse(stat: &[u8]) -> Option<ProcStat> {
     let text = String::from_utf8_lossy(stat);
     let (name, fields) = text.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
     let flags: u64 = fields.get(6)?.parse().ok()?;
     let pending: u64 = fields.get(28).and_then(|signals| signals.parse().ok()).unwrap_or(0);
-    Some(Entry {
+    Some(ProcStat {
         name: name.replace(char::is_control, "?"),
         is_zombie: matches!(*fields.first()?, "Z" | "X"),
         parent: fields.get(1)?.parse().ok()?,
@@ -295,16 +297,17 @@ fn parse(stat: &[u8]) -> Option<Entry> {
     })
 }
 
-/// Whether a child runs in the very memory of its parent, as it does between `vfork` and the start of its program. The
-/// system then shows all of that memory for both. A copy made by `fork` has another number of pages.
-fn uses_memory_of(parent: i32, child: i32) -> bool {
-    // Other threads of the parent may change the number meanwhile.
+/// Whether a child shares its parent's address space, as it does between `vfork` and `exec`. The system then reports
+/// the same memory for both, whereas a child created by `fork` has a different page count.
+fn shares_address_space(parent: i32, child: i32) -> bool {
+    // Read the parent twice, because its other threads may change the page count in between.
     let [before, own, after] = [parent, child, parent].map(|id| read(id).map(|entry| entry.resident));
     (before.min(after)..=before.max(after)).contains(&own)
 }
 
-/// Reads the share of a process in memory that belongs to no file from `/proc/ID/smaps_rollup`, in bytes.
-fn own_share(rollup: &str) -> Option<u64> {
+/// Parses a process's proportional share of anonymous, shared and swapped memory from `/proc/ID/smaps_rollup`, in
+/// bytes.
+fn parse_pss(rollup: &str) -> Option<u64> {
     let kib = |name: &str| {
         let text = rollup.lines().find_map(|line| line.strip_prefix(name))?;
         text.trim_end_matches("kB").trim().parse::<u64>().ok()
@@ -312,10 +315,10 @@ fn own_share(rollup: &str) -> Option<u64> {
     Some((kib("Pss_Anon:")? + kib("Pss_Shmem:")? + kib("SwapPss:").unwrap_or(0)) * 1024)
 }
 
-/// Whether the initial environment of a process contains the mark.
-fn bears(id: i32, mark: &str) -> bool {
+/// Whether the initial environment of a process contains the marker.
+fn has_mark(id: i32, mark: &str) -> bool {
     let Ok(environment) = fs::read(format!("/proc/{id}/environ")) else { return false };
-    let value = |variable: &[u8]| variable.strip_prefix(MARK.as_bytes())?.strip_prefix(b"=").map(<[u8]>::to_vec);
+    let value = |variable: &[u8]| variable.strip_prefix(MARKER_VAR.as_bytes())?.strip_prefix(b"=").map(<[u8]>::to_vec);
     let marks = environment.split(|byte| *byte == 0).find_map(value);
     marks.is_some_and(|marks| marks.split(|byte| *byte == b':').any(|word| word == mark.as_bytes()))
 }
@@ -327,7 +330,7 @@ mod tests {
     #[test]
     fn a_process_is_read_whatever_its_name_is() {
         let tail = "S 7 8 9 0 -1 4194304 1 2 3 4 5 6 7 8 20 0 1 0 12345 1000 20";
-        let expected = |name: &str| Entry {
+        let expected = |name: &str| ProcStat {
             name: name.into(),
             parent: 7,
             group: 8,
@@ -351,11 +354,11 @@ mod tests {
     }
 
     #[test]
-    fn a_child_is_found_and_a_number_that_was_used_again_is_not_hit() {
+    fn a_child_is_found_and_a_reused_pid_is_not_signalled() {
         let mut child = Command::new("sleep").arg("1000").spawn().unwrap();
         let id = child.id().cast_signed();
         assert!(children_of(std::process::id().cast_signed()).contains(&id));
-        assert!(!bears(id, "a word that nobody bears"));
+        assert!(!has_mark(id, "a word that nobody bears"));
         let started = read(id).unwrap().started;
         signal_one(id, started + 1, Signal::KILL);
         signal_one(id, started, Signal::TERM);

@@ -1,8 +1,8 @@
-//! Measures the CPU time and the memory of a tree, and tells when it has more memory than it may.
+//! Measures the CPU time and memory of a process tree, and detects when it exceeds its memory limit.
 //!
-//! The system counts the CPU time of all processes that the guard has collected, and the peak memory of the largest
-//! one. The memory of several processes together is known only from looks at `/proc`, so only Linux enforces a limit. A
-//! control group would need rights that ordinary users lack.
+//! The OS reports the CPU time of all processes that the watchdog has reaped, and the peak memory of the largest one.
+//! The combined memory of several processes is known only from sampling `/proc`, so only Linux enforces a limit. A
+//! control group would need privileges that ordinary users lack.
 
 use std::time::Duration;
 
@@ -12,175 +12,180 @@ use mutirao_wire::usage::Usage;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
-use super::members::{Members, Sample};
+use super::idle::IdleDetector;
+use super::members::{TreeMembers, TreeSample};
 use super::oom::OomWatch;
-use super::rest::Rest;
 use crate::cgroup::oom_kills;
 
-/// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
-pub(super) const SOON: Duration = Duration::from_millis(20);
+/// The delay before the first sample, and the minimum interval between samples. A shorter command is never sampled.
+pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often processes that are far from their memory limit are measured, unless measuring is slow.
-const USUALLY: Duration = Duration::from_millis(250);
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest time between two looks.
-const SELDOM: Duration = Duration::from_secs(5);
+/// The maximum interval between samples.
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How fast a process can fill memory, in bytes a second. The next look comes before the limit can be passed at this
-/// rate.
+/// How fast a process can fill memory, in bytes per second. The next sample is taken before the limit can be reached at
+/// this rate.
 pub(super) const FILL_RATE: u64 = 2 << 30;
 
-/// Looks take at most this part of the time. Those at many processes, or at much memory, are slow.
+/// The interval is at least this multiple of a sample's cost, which is high with many processes or much memory.
 const COST_DIVISOR: u32 = 20;
 
-/// The same for a tree that is far from its limit.
-const USUAL_COST_DIVISOR: u32 = 100;
+/// The ratio of interval to sampling cost for a tree that is far from its limit.
+const DEFAULT_COST_DIVISOR: u32 = 100;
 
-/// How many further looks must confirm that a tree is above its limit. Its processes are read one after the other, so
-/// shared pages can count several times while some of them end.
+/// How many further samples must confirm that a tree exceeds its limit. Processes are read one after another, so shared
+/// pages can count several times while some of them exit.
 const CONFIRMATIONS: usize = 2;
 
-/// The system's peak is that of the largest process that a guard has ever started, and each begins as large as the
-/// guard. Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
-const NEGLIGIBLE: u64 = 32 << 20;
+/// Up to this many bytes, the peak from `getrusage` is only an upper bound: it covers every process that the watchdog
+/// has ever started, and each starts out as large as the watchdog. After a larger peak, the watchdog is replaced.
+const NEGLIGIBLE_PEAK: u64 = 32 << 20;
 
-/// A shorter tree has too few samples to tell how many threads it keeps busy.
-const REPRESENTATIVE: Duration = Duration::from_millis(750);
+/// A tree that runs for less than this has too few samples to estimate its number of busy threads.
+const MIN_SAMPLED_TIME: Duration = Duration::from_millis(750);
 
 /// The measurements of one tree.
-pub(super) struct Meter {
-    /// What the guard's earlier trees have used. `None` if the guard is a thread, whose process has other children too.
-    before: Option<Usage>,
+pub(super) struct UsageMeter {
+    /// The usage of the watchdog's earlier trees. `None` if the watchdog is a thread, whose process has other children
+    /// too.
+    baseline: Option<Usage>,
     limit: Option<u64>,
-    begun: Time,
-    /// The most memory that a look has found, in bytes.
+    started_at: Time,
+    /// The highest sampled memory use, in bytes.
     peak: u64,
-    /// What the last look has found.
+    /// The memory use at the last sample, in bytes.
     memory: u64,
-    rest: Rest,
+    idle: IdleDetector,
     pub(super) oom: OomWatch,
     /// The time for which threads ran or waited for a core. Unlike CPU time, it does not shrink on an overloaded machine.
     runnable: Duration,
-    last_look: Time,
-    pub(super) next_look: Time,
+    last_sample: Time,
+    pub(super) next_sample: Time,
 }
 
-impl Meter {
-    /// Begins to measure a tree that may have `limit` bytes of memory.
-    pub(super) fn new(limit: Option<u64>, is_process: bool) -> Meter {
-        let begun = now();
-        Meter {
-            before: used_by(UsageWho::RUSAGE_CHILDREN).filter(|_| is_process),
+impl UsageMeter {
+    /// Starts measuring a tree whose memory limit is `limit` bytes.
+    pub(super) fn new(limit: Option<u64>, is_process: bool) -> UsageMeter {
+        let started_at = now();
+        UsageMeter {
+            baseline: rusage(UsageWho::RUSAGE_CHILDREN).filter(|_| is_process),
             limit,
-            begun,
+            started_at,
             peak: 0,
             memory: 0,
-            rest: Rest::default(),
+            idle: IdleDetector::default(),
             oom: OomWatch::new(oom_kills()),
             runnable: Duration::ZERO,
-            last_look: begun,
-            next_look: begun + SOON,
+            last_sample: started_at,
+            next_sample: started_at + MIN_INTERVAL,
         }
     }
 
-    /// Looks at the memory of the tree, and plans the next look. Returns the processes, unless none has run meanwhile.
-    pub(super) fn look(&mut self, members: &Members) -> Option<Vec<i32>> {
-        let looked_at = now();
+    /// Samples the tree's memory and schedules the next sample. Returns the pids, unless no process has run since the
+    /// last sample.
+    pub(super) fn sample(&mut self, members: &TreeMembers) -> Option<Vec<i32>> {
+        let sampled_at = now();
         let cpu_before = own_cpu();
         let mut ids = None;
         let kills = oom_kills();
-        if !self.rest.lasts(looked_at) || self.oom.has_new_kills(kills) {
-            let mut sample = Sample::default();
-            self.memory = confirmed(self.limit, || {
+        if !self.idle.is_idle(sampled_at) || self.oom.has_new_kills(kills) {
+            let mut sample = TreeSample::default();
+            self.memory = measure_confirmed(self.limit, || {
                 let (memory, found) = members.memory_if_above(self.peak);
                 sample = found;
                 memory
             });
-            self.oom.sample(kills, sample.vitals(), oom_kills());
-            self.runnable += looked_at.since(self.last_look) * sample.runnable_threads() as u32;
-            self.rest.found(sample.ids(), looked_at);
+            self.oom.sample(kills, sample.process_samples(), oom_kills());
+            self.runnable += sampled_at.since(self.last_sample) * sample.runnable_threads() as u32;
+            self.idle.record_sample(sample.ids(), sampled_at);
             ids = Some(sample.ids());
         }
-        self.last_look = looked_at;
-        // On a busy machine most of the time is spent waiting for a core.
-        let cost = now().since(looked_at).min(own_cpu().saturating_sub(cpu_before));
+        self.last_sample = sampled_at;
+        // Cap the cost at the CPU time used, because on a busy machine most of the elapsed time is spent waiting for a
+        // core.
+        let cost = now().since(sampled_at).min(own_cpu().saturating_sub(cpu_before));
         self.peak = self.peak.max(self.memory);
-        let mut pause = (looked_at.since(self.begun) / 2).min((cost * USUAL_COST_DIVISOR).clamp(USUALLY, SELDOM));
+        let mut interval = (sampled_at.since(self.started_at) / 2)
+            .min((cost * DEFAULT_COST_DIVISOR).clamp(DEFAULT_INTERVAL, MAX_INTERVAL));
         if let Some(limit) = self.limit {
-            let room = limit.saturating_sub(self.memory);
-            pause = pause.min(Duration::from_millis(room / (FILL_RATE / 1000)));
+            let headroom = limit.saturating_sub(self.memory);
+            interval = interval.min(Duration::from_millis(headroom / (FILL_RATE / 1000)));
         }
-        self.next_look = looked_at + pause.max(SOON).max((cost * COST_DIVISOR).min(SELDOM));
+        self.next_sample = sampled_at + interval.max(MIN_INTERVAL).max((cost * COST_DIVISOR).min(MAX_INTERVAL));
         ids
     }
 
     /// Raises the limit to this many bytes, unless the tree is already being killed for exceeding it.
-    pub(super) fn raise(&mut self, bytes: u64) {
+    pub(super) fn raise_limit(&mut self, bytes: u64) {
         if self.excess().is_none() {
             self.limit = self.limit.map(|limit| limit.max(bytes));
         }
     }
 
-    /// The memory that the tree was found with, in bytes, if that is more than its limit.
+    /// The peak memory in bytes, if it exceeds the limit.
     pub(super) fn excess(&self) -> Option<u64> {
         self.limit.filter(|limit| self.peak > *limit).map(|_| self.peak)
     }
 
-    /// The value of [`End::oom_suspect`](super::End::oom_suspect), once all processes are collected.
+    /// The value of [`TreeExit::oom_suspect`](super::TreeExit::oom_suspect), once all processes have been reaped.
     pub(super) fn oom_suspect(&self) -> Option<u64> {
         if !self.oom.is_suspect(oom_kills()) {
             return None;
         }
-        let largest = used_by(UsageWho::RUSAGE_CHILDREN).map_or(u64::MAX, |used| used.peak_memory);
-        // Each process begins as large as the guard, so up to about that size the figure says nothing about the tree.
-        let is_inherited = self.before.is_some() && own_peak().is_some_and(|own| largest <= own + own / 8);
+        let largest = rusage(UsageWho::RUSAGE_CHILDREN).map_or(u64::MAX, |used| used.peak_memory);
+        // Each process begins as large as the watchdog, so up to about that size the figure says nothing about the
+        // tree.
+        let is_inherited = self.baseline.is_some() && own_peak().is_some_and(|own| largest <= own + own / 8);
         Some(if is_inherited { self.peak } else { largest.max(self.peak) })
     }
 
-    /// The value of [`End::busy_threads`](super::End::busy_threads).
+    /// The value of [`TreeExit::busy_threads`](super::TreeExit::busy_threads).
     pub(super) fn busy_threads(&self) -> u32 {
-        let sampled = self.last_look.since(self.begun);
-        if sampled < REPRESENTATIVE { 0 } else { self.runnable.div_duration_f32(sampled).round() as u32 }
+        let sampled = self.last_sample.since(self.started_at);
+        if sampled < MIN_SAMPLED_TIME { 0 } else { self.runnable.div_duration_f32(sampled).round() as u32 }
     }
 
-    /// What the tree has used, once all its processes are collected.
+    /// The tree's resource usage, once all its processes are reaped.
     pub(super) fn usage(&self) -> Option<Usage> {
-        let before = self.before?;
-        let after = used_by(UsageWho::RUSAGE_CHILDREN)?;
-        let is_look_better = after.peak_memory <= NEGLIGIBLE && self.peak > 0;
-        let peak_memory = if is_look_better { self.peak } else { after.peak_memory.max(self.peak) };
+        let before = self.baseline?;
+        let after = rusage(UsageWho::RUSAGE_CHILDREN)?;
+        let prefers_sample = after.peak_memory <= NEGLIGIBLE_PEAK && self.peak > 0;
+        let peak_memory = if prefers_sample { self.peak } else { after.peak_memory.max(self.peak) };
         Some(Usage { cpu: after.cpu.saturating_sub(before.cpu), peak_memory })
     }
 }
 
-/// Whether a guard whose tree has used this much can measure another tree.
-pub(super) fn leaves_guard_usable(usage: Usage) -> bool {
-    usage.peak_memory <= NEGLIGIBLE
+/// Whether a watchdog whose tree has used this much can measure another tree.
+pub(super) fn leaves_watchdog_usable(usage: Usage) -> bool {
+    usage.peak_memory <= NEGLIGIBLE_PEAK
 }
 
-/// What `look` finds. It is above the limit only if several looks in a row agree.
-fn confirmed(limit: Option<u64>, mut look: impl FnMut() -> u64) -> u64 {
-    let mut memory = look();
+/// Returns the result of `measure`, which is above the limit only if several samples in a row agree.
+fn measure_confirmed(limit: Option<u64>, mut measure: impl FnMut() -> u64) -> u64 {
+    let mut memory = measure();
     for _ in 0..CONFIRMATIONS {
         if limit.is_some_and(|limit| memory > limit) {
-            memory = look();
+            memory = measure();
         }
     }
     memory
 }
 
-/// The peak memory of this process in bytes. That of `getrusage` would include the size of its parent.
+/// The peak memory of this process in bytes. The figure from `getrusage` would include the size of its parent.
 fn own_peak() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     Some(status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
 fn own_cpu() -> Duration {
-    used_by(UsageWho::RUSAGE_SELF).unwrap_or_default().cpu
+    rusage(UsageWho::RUSAGE_SELF).unwrap_or_default().cpu
 }
 
-/// What this process has used, or all children that it has collected.
-fn used_by(who: UsageWho) -> Option<Usage> {
+/// The resource usage of this process, or of all children that it has reaped.
+fn rusage(who: UsageWho) -> Option<Usage> {
     let counted = getrusage(who).ok()?;
     let micros = u64::try_from((counted.user_time() + counted.system_time()).num_microseconds()).ok()?;
     let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
@@ -193,10 +198,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_excess_is_looked_at_again_and_only_a_lasting_one_counts() {
-        for (looks, expected) in [(&[100][..], 100), (&[180, 90], 90), (&[101, 102, 103], 103)] {
-            let mut looks = looks.iter();
-            assert_eq!(confirmed(Some(100), || *looks.next().unwrap()), expected);
+    fn exceeding_the_limit_counts_only_if_further_samples_confirm_it() {
+        for (samples, expected) in [(&[100][..], 100), (&[180, 90], 90), (&[101, 102, 103], 103)] {
+            let mut samples = samples.iter();
+            assert_eq!(measure_confirmed(Some(100), || *samples.next().unwrap()), expected);
         }
     }
 }

@@ -1,26 +1,26 @@
-//! Starts, watches and stops process trees: those of jobs, service programs, instances, `locks` and `demo`.
+//! Starts, monitors and stops process trees for jobs, service programs, app instances, `locks` and `demo`.
 //!
 //! ```text
-//!   owner ── start, new lease, signal, stop ──> guard ──> first process ──> its descendants
-//!         <── started, ended ──────────────────       └─> orphans, which the guard adopts
+//!   owner ── start, new lease, signal, stop ──> watchdog ──> first process ──> its descendants
+//!         <── started, exited ─────────────────          └─> orphans, which the watchdog adopts
 //! ```
 //!
-//! A tree is stopped when its owner says so, when its lease runs out, when its first process ends, and when its owner
-//! dies. Every process then gets TERM, and those that are left after the grace time get KILL. Only the end of a lease
-//! or the death of the owner shortens that time. The tree has ended when its last process has.
+//! A tree is stopped at the request of its owner (the process that started it), or when its lease expires, its first
+//! process exits or its owner dies. Every process then gets TERM, and those left after the grace period get KILL. Only
+//! lease expiry or the owner's death shortens that period. The tree has ended when its last process has exited.
 //!
-//! The guard is a copy of this program that keeps one tree at a time. It sleeps until a child ends, an order arrives or
-//! a deadline is due. A thread that runs one command after another reuses its guard. Which processes it finds depends
-//! on the system:
+//! The watchdog is a copy of this program that manages one tree at a time. It sleeps until a child exits, a request
+//! arrives or a deadline is due. A thread that runs one command after another reuses its watchdog. Which processes it
+//! finds depends on the system:
 //!
-//! - **Linux**: all, because the guard adopts those that lose their parent. If the guard itself is killed, the owner
-//!   finds them by their process group and by a mark in their environment.
+//! - **Linux**: all descendants, because the watchdog adopts orphans. If the watchdog itself is killed, the owner finds
+//!   them by their process group and by a marker in their environment.
 //! - **Other Unix systems**: the process group. Processes that create their own group escape.
-//! - **Windows**: the members of a job object, which takes the place of the guard. A thread of the owner watches the
-//!   lease. There is no TERM, so they end at the time of TERM.
+//! - **Windows**: the members of a job object, which replaces the watchdog. A thread of the owner watches the lease.
+//!   There is no TERM, so processes are killed when TERM would be due.
 //!
-//! In a program that has not called [`use_guards`], the guard is a thread. It cannot adopt orphans, so it relies on the
-//! group and the mark, and it cannot stop anything after the program was killed.
+//! In a program that has not called [`use_guards`], the watchdog is a thread. It cannot adopt orphans, so it relies on
+//! the process group and the marker, and it cannot stop anything after the program is killed.
 
 #[cfg(unix)]
 pub mod budget;
@@ -33,9 +33,7 @@ mod deadlines;
 #[cfg(unix)]
 mod draining;
 #[cfg(unix)]
-mod guard;
-#[cfg(unix)]
-mod link;
+mod idle;
 #[cfg(unix)]
 mod members;
 #[cfg(unix)]
@@ -43,11 +41,13 @@ mod meter;
 #[cfg(unix)]
 mod oom;
 #[cfg(unix)]
-mod rest;
-#[cfg(unix)]
-pub(crate) mod this_process;
+mod protocol;
 #[cfg(unix)]
 mod unix;
+#[cfg(unix)]
+mod watchdog;
+#[cfg(unix)]
+pub(crate) mod watchdog_main;
 #[cfg(windows)]
 mod windows;
 
@@ -68,24 +68,25 @@ use mutirao_wire::time::Time;
 use mutirao_wire::usage::Usage;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
-pub use unix::{Ending, Tree};
+pub use unix::{ProcessTree, TreeWaiter};
 #[cfg(windows)]
-pub use windows::{Ending, Tree};
+pub use windows::{ProcessTree, TreeWaiter};
 
-/// Lets commands and service programs be ended even if this program is killed. Call it first in `main`.
+/// Enables watchdog processes ("guards"), which stop commands and service programs even if this program is killed. Call
+/// it first in `main`.
 ///
-/// The executor then starts copies of this program as guard processes. In such a copy, this function does the work of
-/// the guard and never returns. It has no effect on Windows, which needs no guards.
+/// The executor then starts copies of this program as watchdogs. In such a copy, this function runs the watchdog and
+/// never returns. It has no effect on Windows, which needs no watchdogs.
 pub fn use_guards() {
     #[cfg(unix)]
-    this_process::use_guards();
+    watchdog_main::use_watchdogs();
 }
 
-/// A pipe for a stream of a tree. No other tree inherits it, even if it starts at the same moment.
+/// Creates a pipe for one of a tree's standard streams. No other tree inherits it, even one that starts concurrently.
 pub fn pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     #[cfg(unix)]
     {
-        children::open_privately(io::pipe)
+        children::open_uninherited(io::pipe)
     }
     #[cfg(not(unix))]
     {
@@ -94,38 +95,38 @@ pub fn pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
 }
 
 /// Standard input, output and error of a new tree. `None` is the null device.
-pub type Streams = [Option<Handle>; 3];
+pub type StdioHandles = [Option<Handle>; 3];
 
-/// How a tree is kept.
+/// The grace periods, lease and limits of a process tree.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Rules {
-    /// Time between TERM and KILL for the processes that are left when the first one has ended.
+pub struct TreeOptions {
+    /// The time between TERM and KILL for processes that outlive the first process.
     pub grace: Duration,
-    /// Time between TERM and KILL when the owner has died.
+    /// The time between TERM and KILL if the process that started the tree dies.
     pub grace_without_owner: Duration,
-    /// The tree is stopped when this lease runs out.
-    pub lease: Option<Lease>,
+    /// The tree is stopped when this lease expires.
+    pub lease: Option<KillSchedule>,
     /// The process group that the first process joins. With `None`, it starts a new group. This works on Linux and
     /// Windows only. Windows ignores the number, and keeps the process in the group of its owner.
     pub group: Option<i32>,
-    /// Whether the tree is kept from the terminal of its owner, so that a question at `/dev/tty` fails instead of
-    /// suspending it. Needs Unix, a guard process, and no `group`.
+    /// Whether the tree is detached from its owner's terminal, so that a prompt on `/dev/tty` fails instead of
+    /// suspending it. Needs Unix, a watchdog process, and no `group`.
     pub is_detached: bool,
     /// The limit for the address space of each process, in bytes. Needs Linux.
     pub address_space: Option<u64>,
-    /// Whether [`End::usage`] is wanted. Needs Unix.
+    /// Whether to collect [`TreeExit::usage`]. Unix only.
     pub is_measured: bool,
-    /// A measured tree is killed when its processes have more memory than this together, in bytes. Needs Linux.
+    /// The limit on the total memory of a measured tree, in bytes. The tree is killed if it exceeds this. Linux only.
     pub memory: Option<u64>,
-    /// Whether the tree gets the lowest priority. On Unix it needs a guard process, and must be measured.
-    #[serde(default)]
-    pub yields: bool,
+    /// Whether the tree runs at the lowest priority. On Unix this needs a watchdog process and `is_measured`.
+    #[serde(rename = "yields", default)]
+    pub is_low_priority: bool,
 }
 
-impl Rules {
-    /// The rules for a tree without a lease and without limits. It outlives its owner by a second at most.
-    pub fn with_grace(grace: Duration) -> Rules {
-        Rules {
+impl TreeOptions {
+    /// Options for a tree with no lease and no limits, which outlives the process that started it by at most a second.
+    pub fn with_grace(grace: Duration) -> TreeOptions {
+        TreeOptions {
             grace,
             grace_without_owner: Duration::from_secs(1),
             lease: None,
@@ -134,48 +135,48 @@ impl Rules {
             address_space: None,
             is_measured: false,
             memory: None,
-            yields: false,
+            is_low_priority: false,
         }
     }
 }
 
-/// When a tree gets TERM and KILL, unless it gets later times. They are absolute times of the system's clock that
-/// includes suspended time, so a delayed order never extends a lease.
+/// The times at which a tree gets TERM and KILL, unless they are extended. They are absolute times on the system clock
+/// that includes suspend, so a delayed message never extends a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
+pub struct KillSchedule {
     #[serde(with = "micros")]
     pub term_at: Time,
     #[serde(with = "micros")]
     pub kill_at: Time,
 }
 
-/// How a tree has ended.
+/// The exit status, resource usage and sandbox violations of a finished process tree.
 #[derive(Clone, Debug, Default)]
-pub struct End {
-    /// The exit status of the first process. `None`: the guard was lost, or the process could not be ended.
+pub struct TreeExit {
+    /// The exit status of the first process. `None` if the watchdog was lost, or the process could not be killed.
     pub status: Option<ExitStatus>,
-    /// Whether the tree was told to stop before its first process had ended.
+    /// Whether a stop was requested before the first process exited.
     pub stopped: bool,
     /// Whether KILL was needed.
     pub killed: bool,
-    /// The id and name of some processes that had to be stopped after the first one had ended by itself.
+    /// The pids and names of some of the processes that had to be stopped after the first process exited on its own.
     pub left_behind: Vec<String>,
-    /// What a measured tree has used. `None` if its guard was a thread.
+    /// The resource usage of a measured tree. `None` if its watchdog was a thread.
     pub usage: Option<Usage>,
-    /// The memory for which the tree was killed, in bytes.
-    pub excess: Option<u64>,
+    /// The tree's memory use in bytes, if it was killed for exceeding its limit.
+    pub excess_memory: Option<u64>,
     /// If the OOM killer may have hit a measured tree, this is an upper bound on its largest process, in bytes.
     pub oom_suspect: Option<u64>,
-    /// Whether its owner has killed it to keep all trees within their memory. It is an OOM suspect then.
+    /// Whether the tree was killed to keep all trees within the memory budget. It then also counts as an OOM suspect.
     pub is_over_budget: bool,
-    /// How many threads of a measured tree ran or waited for a core, on average. 0 if it was too short to tell.
+    /// The average number of runnable threads in a measured tree, or 0 if it did not run long enough to measure.
     pub busy_threads: u32,
-    /// How a confined tree has passed its limit of disk or processes, for which it was killed.
-    pub breach: Option<String>,
-    /// A path with data of the owner that a confined tree has asked for in vain.
+    /// The reason, if a sandboxed tree was killed for exceeding its disk or process limit.
+    pub exceeded_limit: Option<String>,
+    /// A path with the machine owner's data to which the sandbox denied access.
     pub denied: Option<String>,
-    /// The other reasons to doubt the result of a confined tree.
-    pub doubts: Vec<crate::confine::Doubt>,
+    /// The tree's other sandbox violations.
+    pub violations: Vec<crate::sandbox::SandboxViolation>,
 }
 
 mod micros {
@@ -193,7 +194,7 @@ mod micros {
 }
 
 /// Starts a thread with a small stack.
-pub fn small_thread<T: Send + 'static>(
+pub fn spawn_small_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<thread::JoinHandle<T>> {

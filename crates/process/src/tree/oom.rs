@@ -1,23 +1,25 @@
 //! Decides whether the OOM killer may have hit a tree.
 //!
-//! The kernel tells ordinary users how many processes it has killed, but not which, and a shell can hide the exit status.
-//! So a tree is a suspect if one of its processes has ended between two samples between which that number has risen.
+//! The kernel tells unprivileged users how many processes it has killed, but not which, and a shell can hide the exit
+//! status. A tree is therefore suspected if one of its processes exited during a sampling interval in which that count
+//! rose.
 
-/// What a sample records about a process.
+/// The state of one process in a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Vitals {
+pub(super) struct ProcessSample {
     pub(super) id: i32,
-    /// The page faults of the children that it has reaped. They reveal a child that lived only between two samples.
+    /// The page faults of the process's reaped children. They reveal a child that started and exited between two
+    /// samples.
     pub(super) child_faults: u64,
     pub(super) is_dying: bool,
 }
 
-/// Follows one tree. A number of kills is `None` where the system does not count them.
+/// Watches one tree for OOM kills. Kill counts are `None` on systems that do not provide them.
 #[derive(Default)]
 pub(super) struct OomWatch {
-    /// The number of kills just before the last sample.
+    /// The OOM kill count just before the last sample.
     kills: Option<u64>,
-    processes: Vec<Vitals>,
+    processes: Vec<ProcessSample>,
     has_reaped: bool,
     is_suspect: bool,
 }
@@ -31,13 +33,19 @@ impl OomWatch {
         kills != self.kills
     }
 
-    /// Notes that the guard itself has reaped a process.
-    pub(super) fn reaped(&mut self) {
+    /// Notes that the watchdog itself has reaped a process.
+    pub(super) fn on_reap(&mut self) {
         self.has_reaped = true;
     }
 
-    /// Takes a sample, with the numbers of kills before and after it. A kill in between counts for both intervals.
-    pub(super) fn sample(&mut self, kills_before: Option<u64>, processes: Vec<Vitals>, kills_after: Option<u64>) {
+    /// Records a sample, with the OOM kill counts read before and after it. A kill in between counts for both adjacent
+    /// intervals.
+    pub(super) fn sample(
+        &mut self,
+        kills_before: Option<u64>,
+        processes: Vec<ProcessSample>,
+        kills_after: Option<u64>,
+    ) {
         if self.has_new_kills(kills_after) {
             let mut changed = processes.iter().filter(|process| !self.processes.contains(process));
             self.is_suspect |= self.has_reaped
@@ -49,7 +57,7 @@ impl OomWatch {
         self.has_reaped = false;
     }
 
-    /// The verdict, once the last process has ended.
+    /// Whether the OOM killer may have hit the tree. Call it after the last process has exited.
     pub(super) fn is_suspect(&self, kills: Option<u64>) -> bool {
         self.is_suspect || self.has_new_kills(kills)
     }
@@ -61,14 +69,14 @@ mod tests {
 
     #[test]
     fn a_tree_is_a_suspect_only_if_it_loses_a_process_at_the_time_of_a_kill() {
-        let [shell, child, new] = [1, 2, 3].map(|id| Vitals { id, child_faults: 0, is_dying: false });
+        let [shell, child, new] = [1, 2, 3].map(|id| ProcessSample { id, child_faults: 0, is_dying: false });
         for (processes, has_lost_one) in [
             (vec![shell, child], false),
             (vec![shell, child, new], false),
             (vec![shell], true),
-            (vec![shell, Vitals { is_dying: true, ..child }], true),
-            (vec![shell, Vitals { child_faults: 9, ..child }], true),
-            (vec![shell, child, Vitals { child_faults: 9, ..new }], true),
+            (vec![shell, ProcessSample { is_dying: true, ..child }], true),
+            (vec![shell, ProcessSample { child_faults: 9, ..child }], true),
+            (vec![shell, child, ProcessSample { child_faults: 9, ..new }], true),
         ] {
             for kills in [0, 1] {
                 let mut watch = OomWatch::new(Some(0));

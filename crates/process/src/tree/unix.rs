@@ -1,4 +1,5 @@
-//! The owner's side of a tree on Unix: starts a guard, gives it orders, and takes its place if it is lost.
+//! The owner's side of a process tree on Unix: starts a watchdog, sends it requests, and kills the tree itself if the
+//! watchdog is lost.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -19,130 +20,137 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::SendFlags;
 use rustix::process::{Pid, Signal};
 
-use super::link::{Link, Order, Report, Start, line};
-use super::members::Members;
-use super::this_process::{myself, word_for};
-use super::{End, Lease, Rules, Streams, children, guard, meter};
-use crate::confine::Cell;
+use super::members::TreeMembers;
+use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest, encode_line};
+use super::watchdog_main::{mode_for, self_command};
+use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, children, meter, watchdog};
+use crate::sandbox::SandboxSpec;
 
-/// How long a dropped tree is waited for.
-const DROP_TAKES: Duration = Duration::from_secs(1);
+/// How long `drop` waits for a tree to exit.
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How much is read from the outputs of a tree that has ended, in bytes. Its two pipes cannot hold more, so the rest
-/// comes from a process that has escaped.
-const LAST_BYTES: usize = 2 << 20;
+/// The maximum number of bytes read from a tree's outputs after it has exited. Its two pipes cannot hold more, so any
+/// further data comes from an escaped process.
+const MAX_TRAILING_BYTES: usize = 2 << 20;
 
 thread_local! {
-    /// The guards without a tree, by [`Kind`], which this thread uses for its next ones. They end with the thread.
-    static SPARES: RefCell<Vec<(Kind, Guard)>> = const { RefCell::new(Vec::new()) };
+    /// Idle watchdogs by [`WatchdogKind`], which this thread reuses for its next trees. They exit with the thread.
+    static IDLE_WATCHDOGS: RefCell<Vec<(WatchdogKind, WatchdogHandle)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Which trees a guard keeps. It cannot get back the variables, the priority and the network that it gives up for them.
+/// The kind of tree that a watchdog can run. It cannot regain the variables, priority or network access that it has
+/// dropped.
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
-    Free { yields: bool },
-    Confined { is_guest: bool, has_network: bool, yields: bool },
+enum WatchdogKind {
+    Unsandboxed { is_low_priority: bool },
+    Sandboxed { is_guest: bool, has_network: bool, is_low_priority: bool },
 }
 
-/// A guard, as its owner sees it. Dropping it kills it.
-struct Guard {
-    link: Link,
-    /// `None` if it is a thread.
+/// The owner's handle to a watchdog. Dropping it kills the watchdog.
+struct WatchdogHandle {
+    link: WatchdogLink,
+    /// The watchdog process, or `None` if the watchdog is a thread.
     process: Option<Child>,
 }
 
-impl Guard {
-    fn start(rules: Rules, cell: Option<&Cell>) -> io::Result<Guard> {
-        let (ours, theirs) = children::open_privately(UnixStream::pair)?;
-        let link = Link::new(ours);
-        let Some(mut command) = myself(word_for(cell)) else {
-            if cell.is_some() {
+impl WatchdogHandle {
+    fn start(options: TreeOptions, sandbox: Option<&SandboxSpec>) -> io::Result<WatchdogHandle> {
+        let (ours, theirs) = children::open_uninherited(UnixStream::pair)?;
+        let link = WatchdogLink::new(ours);
+        let Some(mut command) = self_command(mode_for(sandbox)) else {
+            if sandbox.is_some() {
                 return Err(io::Error::other("only a guard process can confine it"));
             }
-            thread::Builder::new().name("guard".to_owned()).spawn(move || guard::serve(theirs, None))?;
-            return Ok(Guard { link, process: None });
+            thread::Builder::new().name("guard".to_owned()).spawn(move || watchdog::serve(theirs, None))?;
+            return Ok(WatchdogHandle { link, process: None });
         };
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
-        // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner. If it
-        // gets none here, it begins a whole session. That is avoided where no terminal is to be left, because Linux may
-        // share the CPU among sessions without regard to `nice`. A guard that yields lowers its whole session.
-        if let Some(cell) = cell {
-            cell.clear_variables(&mut command);
-        } else if !rules.yields && (!rules.is_detached || File::open("/dev/tty").is_err()) {
+        // In its own process group, the watchdog gets neither Ctrl-C nor a KILL meant for its owner's group. If it is
+        // given no group here, it starts a new session. That is avoided unless it must detach from a terminal, because
+        // Linux may share the CPU among sessions regardless of `nice`. A low-priority watchdog lowers its whole
+        // session.
+        if let Some(sandbox) = sandbox {
+            sandbox.clear_variables(&mut command);
+        } else if !options.is_low_priority && (!options.is_detached || File::open("/dev/tty").is_err()) {
             command.process_group(0);
         }
-        let started = children::start_guard(&mut command);
+        let started = children::start_watchdog(&mut command);
         let process = started.map_err(|error| io::Error::other(format!("cannot start a guard process: {error}")))?;
-        Ok(Guard { link, process: Some(process) })
+        Ok(WatchdogHandle { link, process: Some(process) })
     }
 }
 
-impl Drop for Guard {
+impl Drop for WatchdogHandle {
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
-            // Both fail only if the process has been reaped.
+            // Both calls fail only if the process has already been reaped.
             let _ = process.kill().and_then(|()| process.wait());
             children::forget(process.id());
         }
     }
 }
 
-/// What the two handles of a tree share.
-pub(super) struct Shared {
-    state: Mutex<State>,
+/// The state shared by a `ProcessTree` and its `TreeWaiter`.
+pub(super) struct SharedTree {
+    state: Mutex<TreeState>,
     ended: Condvar,
 }
 
-pub(super) struct State {
-    /// `None` after the end, when the guard may have another tree.
+pub(super) struct TreeState {
+    /// The socket to the watchdog. `None` once the tree has ended, because the watchdog may then run another tree.
     pub(super) socket: Option<Arc<UnixStream>>,
-    pub(super) members: Members,
-    /// The bytes that it had when it was killed for the common budget.
-    pub(super) evicted_at: Option<u64>,
+    pub(super) members: TreeMembers,
+    /// The tree's memory use in bytes, if it was killed to enforce the memory budget.
+    pub(super) evicted_bytes: Option<u64>,
 }
 
-impl Shared {
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+impl SharedTree {
+    pub(super) fn state(&self) -> MutexGuard<'_, TreeState> {
         // The data is consistent even after a panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Gives orders for a tree. They never wait, and have no effect after its end. Dropping it kills the tree.
-pub struct Tree {
-    shared: Arc<Shared>,
+/// Controls a process and its descendants. Requests never block, and are ignored once the tree has ended. Dropping this
+/// kills the tree.
+pub struct ProcessTree {
+    shared: Arc<SharedTree>,
     /// The pipe on which the lease is extended.
     extensions: Option<PipeWriter>,
 }
 
-impl Tree {
-    /// Has a guard start the program with the arguments, variables and directory of `command`. This does not wait for
-    /// the start, so the [`Ending`] tells if the program cannot be started. Some thread must wait for that.
-    pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
-        Tree::spawn_in(None, command, streams, rules)
+impl ProcessTree {
+    /// Asks a watchdog to start `command` with its arguments, variables and directory. This does not wait, so start
+    /// errors are reported by the [`TreeWaiter`], on which some thread must wait.
+    pub fn spawn(
+        command: &Command,
+        streams: StdioHandles,
+        options: TreeOptions,
+    ) -> io::Result<(ProcessTree, TreeWaiter)> {
+        ProcessTree::spawn_in(None, command, streams, options)
     }
 
-    /// Like [`Tree::spawn`], and confined if there is a cell.
+    /// Like [`ProcessTree::spawn`], but inside `sandbox` if one is given.
     pub fn spawn_in(
-        cell: Option<&Cell>,
+        sandbox: Option<&SandboxSpec>,
         command: &Command,
-        streams: Streams,
-        rules: Rules,
-    ) -> io::Result<(Tree, Ending)> {
-        let yields = rules.yields;
-        let kind = cell.map_or(Kind::Free { yields }, |cell| Kind::Confined {
-            is_guest: cell.is_guest,
-            has_network: cell.has_network,
-            yields,
+        streams: StdioHandles,
+        options: TreeOptions,
+    ) -> io::Result<(ProcessTree, TreeWaiter)> {
+        let is_low_priority = options.is_low_priority;
+        let kind = sandbox.map_or(WatchdogKind::Unsandboxed { is_low_priority }, |sandbox| WatchdogKind::Sandboxed {
+            is_guest: sandbox.is_guest,
+            has_network: sandbox.has_network,
+            is_low_priority,
         });
-        let start = Start::of(command, rules, cell.cloned())?;
+        let start = StartRequest::of(command, options, sandbox.cloned())?;
         let mark = start.mark.clone();
-        let order = Order::Start(Box::new(start));
+        let request = WatchdogRequest::Start(Box::new(start));
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
         let mut streams: Vec<OwnedFd> =
             streams.into_iter().map(|it| it.map_or_else(null, Ok)).collect::<Result<_, _>>()?;
         let mut extensions = None;
-        if rules.lease.is_some() {
+        if options.lease.is_some() {
             let (reader, writer) = super::pipe()?;
             rustix::io::ioctl_fionbio(&reader, true)?;
             rustix::io::ioctl_fionbio(&writer, true)?;
@@ -150,84 +158,88 @@ impl Tree {
             extensions = Some(writer);
         }
         let sent: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
-        let spare = SPARES.with_borrow_mut(|spares| Some(spares.extract_if(.., |spare| spare.0 == kind).last()?.1));
-        let guard = match spare.filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
+        let spare =
+            IDLE_WATCHDOGS.with_borrow_mut(|spares| Some(spares.extract_if(.., |spare| spare.0 == kind).last()?.1));
+        let watchdog = match spare.filter(|spare| options.is_detached && spare.link.send(&request, &sent).is_ok()) {
             Some(spare) => spare,
-            None => Guard::start(rules, cell).and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
+            None => WatchdogHandle::start(options, sandbox)
+                .and_then(|watchdog| watchdog.link.send(&request, &sent).map(|()| watchdog))?,
         };
-        let id = guard.process.as_ref().map(|process| process.id().cast_signed());
-        let is_nested = cell.is_some_and(|cell| cell.has_namespaces);
-        let members = Members { guard: id, is_nested, first: None, group: None, mark };
-        let state = Mutex::new(State { socket: Some(Arc::clone(&guard.link.socket)), members, evicted_at: None });
-        let shared = Arc::new(Shared { state, ended: Condvar::new() });
-        if rules.is_measured {
+        let id = watchdog.process.as_ref().map(|process| process.id().cast_signed());
+        let is_nested = sandbox.is_some_and(|sandbox| sandbox.has_namespaces);
+        let members = TreeMembers { watchdog: id, is_nested, first: None, group: None, mark };
+        let state =
+            Mutex::new(TreeState { socket: Some(Arc::clone(&watchdog.link.socket)), members, evicted_bytes: None });
+        let shared = Arc::new(SharedTree { state, ended: Condvar::new() });
+        if options.is_measured {
             super::budget::register(&shared);
         }
-        // The ids that a guard in namespaces reports mean other processes here.
-        let leads_group = rules.group.is_none() && !is_nested;
-        let ending = Ending {
+        // Pids reported from inside a pid namespace refer to other processes out here.
+        let leads_group = options.group.is_none() && !is_nested;
+        let waiter = TreeWaiter {
             shared: Arc::clone(&shared),
-            guard: Some(guard),
+            watchdog: Some(watchdog),
             kind,
             leads_group,
             id: None,
             has_first: true,
             end: None,
-            _outputs: if rules.is_measured { streams.split_off(1) } else { Vec::new() },
+            _outputs: if options.is_measured { streams.split_off(1) } else { Vec::new() },
         };
-        Ok((Tree { shared, extensions }, ending))
+        Ok((ProcessTree { shared, extensions }, waiter))
     }
 
-    /// Sends TERM to every process, and KILL after `grace`. Without a grace time, only KILL is sent.
+    /// Sends TERM to every process, and KILL after `grace`. If the grace period is zero, only KILL is sent.
     pub fn stop(&self, grace: Duration) {
         self.stop_by(now() + grace);
     }
 
-    /// Like [`Tree::stop`], with the time of KILL. The earliest of several times applies.
+    /// Like [`ProcessTree::stop`], but takes the deadline for KILL. If called several times, the earliest deadline
+    /// applies.
     pub fn stop_by(&self, kill_at: Time) {
-        self.order(&Order::Stop(kill_at));
+        self.send_request(&WatchdogRequest::Stop(kill_at));
     }
 
-    /// Extends the lease, unless it has run out.
-    pub fn extend(&self, lease: Lease) {
+    /// Extends the lease, unless it has expired.
+    pub fn extend(&self, lease: KillSchedule) {
         if let Some(mut pipe) = self.extensions.as_ref() {
-            // This fails if the tree has ended. If the pipe is full, it holds a lease at whose end the guard empties
-            // it.
-            let _: io::Result<usize> = pipe.write(&line(&lease));
+            // This fails if the tree has ended or the pipe is full. The watchdog empties a full pipe when its current
+            // lease expires.
+            let _: io::Result<usize> = pipe.write(&encode_line(&lease));
         }
     }
 
-    /// Passes a signal on: TERM to every process, and any other to the first one. No KILL is planned.
-    pub fn pass(&self, signal: i32) {
-        self.order(&Order::Pass(signal));
+    /// Forwards a signal: TERM to every process, and any other to the first one. No KILL is scheduled.
+    pub fn forward_signal(&self, signal: i32) {
+        self.send_request(&WatchdogRequest::Forward(signal));
     }
 
-    /// Raises its memory limit, if it has one, to this many bytes.
+    /// Raises the tree's memory limit, if it has one, to this many bytes.
     pub fn raise_memory(&self, bytes: u64) {
-        self.order(&Order::RaiseMemory(bytes));
+        self.send_request(&WatchdogRequest::RaiseMemory(bytes));
     }
 
-    /// Gives up a guard that hangs. The thread that waits for the end then kills the tree and the guard.
-    pub fn abandon_guard(&self) {
+    /// Abandons a hung watchdog. The waiting thread then kills both the tree and the watchdog.
+    pub fn abandon_watchdog(&self) {
         if let Some(socket) = &self.shared.state().socket {
-            // This fails if the guard is gone, which has the same effect.
+            // This fails if the watchdog is gone, which has the same effect.
             let _: io::Result<()> = socket.shutdown(Shutdown::Both);
         }
     }
 
-    /// The id and name of processes that cannot be stopped, because they have changed their user.
+    /// The pids and names of processes that cannot be stopped because they have changed their user.
     pub fn unstoppable(&self) -> Vec<String> {
         let state = self.shared.state();
         if state.socket.is_some() { state.members.unstoppable() } else { Vec::new() }
     }
 
-    /// The ids of its processes. Needs Linux.
+    /// The ids of the tree's processes. Needs Linux.
     pub fn members(&self) -> Vec<i32> {
         let state = self.shared.state();
         if state.socket.is_some() { state.members.ids() } else { Vec::new() }
     }
 
-    /// Suspends its processes, or lets them go on. A stop lets them go on too. Needs Linux.
+    /// Suspends or resumes the tree's processes. Stopping the tree also resumes them. Needs Linux.
     pub fn suspend(&self, is_suspended: bool) {
         let state = self.shared.state();
         if state.socket.is_some() {
@@ -235,101 +247,102 @@ impl Tree {
         }
     }
 
-    /// Whether every process has ended.
+    /// Whether every process has exited.
     pub fn has_ended(&self) -> bool {
         self.shared.state().socket.is_none()
     }
 
-    /// Waits until every process has ended, but at most for `time`.
+    /// Waits up to `time` for every process to exit.
     pub fn wait(&self, time: Duration) {
         drop(self.shared.ended.wait_timeout_while(self.shared.state(), time, |state| state.socket.is_some()));
     }
 
-    fn order(&self, order: &Order) {
+    fn send_request(&self, request: &WatchdogRequest) {
         if let Some(socket) = &self.shared.state().socket {
-            // This fails if the guard hangs or is gone. Its lease, or the thread that waits, then ends the tree.
-            let _ = rustix::net::send(socket, &line(order), SendFlags::DONTWAIT);
+            // This fails if the watchdog hangs or is gone. Its lease, or the thread that waits, then ends the tree.
+            let _ = rustix::net::send(socket, &encode_line(request), SendFlags::DONTWAIT);
         }
     }
 }
 
-impl Drop for Tree {
+impl Drop for ProcessTree {
     fn drop(&mut self) {
         if self.shared.state().socket.is_some() {
             self.stop(Duration::ZERO);
-            self.wait(DROP_TAKES);
-            self.abandon_guard();
+            self.wait(DROP_TIMEOUT);
+            self.abandon_watchdog();
         }
     }
 }
 
-/// Waits for the end of a tree. Dropping it kills the tree.
-pub struct Ending {
-    shared: Arc<Shared>,
-    /// `None` if the guard is lost.
-    guard: Option<Guard>,
-    kind: Kind,
+/// Waits for a process tree to exit. Dropping it kills the tree.
+pub struct TreeWaiter {
+    shared: Arc<SharedTree>,
+    /// `None` if the watchdog is lost.
+    watchdog: Option<WatchdogHandle>,
+    kind: WatchdogKind,
     leads_group: bool,
     id: Option<u32>,
-    /// Whether the first process has not ended.
+    /// Whether the first process is still running.
     has_first: bool,
-    end: Option<io::Result<End>>,
-    /// The outputs of a measured tree stay open here. Its end then wakes the owner once, and not for each of them too.
+    end: Option<io::Result<TreeExit>>,
+    /// Keeps a measured tree's output pipes open, so that its exit wakes the owner once instead of also once per pipe.
     _outputs: Vec<OwnedFd>,
 }
 
-impl Ending {
-    /// Waits for the start, and returns the id of the first process. `None`: [`Ending::wait`] tells why there is none.
+impl TreeWaiter {
+    /// Waits for the tree to start, and returns the pid of its first process. If this returns `None`,
+    /// [`TreeWaiter::wait`] gives the reason.
     pub fn started(&mut self) -> Option<u32> {
         while self.id.is_none() && self.end.is_none() {
-            self.listen();
+            self.receive_reports();
         }
         self.id
     }
 
-    /// Waits until the first process has ended. Others may still be using their grace time.
+    /// Waits for the first process to exit. Others may still be in their grace period.
     pub fn wait_for_first(&mut self) {
         while self.has_first && self.end.is_none() {
-            self.listen();
+            self.receive_reports();
         }
     }
 
-    /// Waits until every process has ended. Fails if the program could not be started.
-    pub fn wait(mut self) -> io::Result<End> {
+    /// Waits for every process to exit. Fails if the program could not be started.
+    pub fn wait(mut self) -> io::Result<TreeExit> {
         loop {
             if let Some(end) = self.end.take() {
                 return end;
             }
-            self.listen();
+            self.receive_reports();
         }
     }
 
-    /// Like [`Ending::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
-    /// That returns the time at which it wants to be called without output. The guard is kept for the next tree.
-    pub fn follow(
+    /// Like [`TreeWaiter::wait`], but meanwhile writes `input` and passes data from both `outputs` to `on_output`,
+    /// which returns when it next wants to be called without data. The watchdog is kept for the next tree.
+    pub fn communicate(
         mut self,
         mut input: Option<(PipeWriter, &[u8])>,
         outputs: [PipeReader; 2],
-        mut take: impl FnMut(Option<(Stream, &[u8])>) -> Option<Instant>,
-    ) -> io::Result<End> {
+        mut on_output: impl FnMut(Option<(Stream, &[u8])>) -> Option<Instant>,
+    ) -> io::Result<TreeExit> {
         if let Some((pipe, _)) = &input {
             rustix::io::ioctl_fionbio(pipe, true)?;
         }
         let mut outputs = Vec::from_iter([Stream::Out, Stream::Err].into_iter().zip(outputs));
         let mut bytes = [0; 8 * 1024];
         let mut wake_at: Option<Instant> = None;
-        let mut last_bytes = 0;
-        while self.end.is_none() || (!outputs.is_empty() && last_bytes < LAST_BYTES) {
+        let mut trailing_bytes = 0;
+        while self.end.is_none() || (!outputs.is_empty() && trailing_bytes < MAX_TRAILING_BYTES) {
             let has_ended = self.end.is_some();
-            let guard = self.guard.as_ref().filter(|_| !has_ended);
+            let watchdog = self.watchdog.as_ref().filter(|_| !has_ended);
             let mut sources = Vec::from_iter(outputs.iter().map(|(_, pipe)| PollFd::new(pipe, PollFlags::IN)));
-            sources.extend(guard.map(|guard| PollFd::new(&guard.link.socket, PollFlags::IN)));
+            sources.extend(watchdog.map(|watchdog| PollFd::new(&watchdog.link.socket, PollFlags::IN)));
             sources.extend(input.as_ref().map(|(pipe, _)| PollFd::new(pipe, PollFlags::OUT)));
             let left = wake_at.map(|at| at.saturating_duration_since(Instant::now()));
             let timeout = if has_ended { Some(Duration::ZERO) } else { left };
             match poll(&mut sources, timeout.and_then(|timeout| timeout.try_into().ok()).as_ref()) {
                 Ok(0) if has_ended => break,
-                Ok(0) => wake_at = take(None),
+                Ok(0) => wake_at = on_output(None),
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -340,77 +353,80 @@ impl Ending {
                     return true;
                 }
                 let Ok(count @ 1..) = pipe.read(&mut bytes) else { return false };
-                last_bytes += if has_ended { count } else { 0 };
-                wake_at = take(Some((*stream, &bytes[..count])));
+                trailing_bytes += if has_ended { count } else { 0 };
+                wake_at = on_output(Some((*stream, &bytes[..count])));
                 true
             });
             if !has_ended && ready.next() == Some(true) {
-                self.listen();
+                self.receive_reports();
             }
             input = input.filter(|_| self.end.is_none()).and_then(write_some);
         }
         let usage = self.end.as_ref().and_then(|end| end.as_ref().ok()?.usage);
-        let spare = self.guard.take().filter(|_| usage.is_none_or(meter::leaves_guard_usable));
-        SPARES.with_borrow_mut(|spares| spares.extend(spare.map(|guard| (self.kind, guard))));
+        let spare = self.watchdog.take().filter(|_| usage.is_none_or(meter::leaves_watchdog_usable));
+        IDLE_WATCHDOGS.with_borrow_mut(|spares| spares.extend(spare.map(|watchdog| (self.kind, watchdog))));
         self.wait()
     }
 
-    /// Waits for the next reports of the guard.
-    fn listen(&mut self) {
-        let Some(guard) = self.guard.as_mut().and_then(|guard| guard.link.receive().then_some(guard)) else {
-            return self.kill_with_guard();
+    /// Waits for the next reports of the watchdog.
+    fn receive_reports(&mut self) {
+        let Some(watchdog) = self.watchdog.as_mut().and_then(|watchdog| watchdog.link.receive().then_some(watchdog))
+        else {
+            return self.kill_with_watchdog();
         };
-        for report in Vec::from_iter(std::iter::from_fn(|| guard.link.take())) {
+        for report in Vec::from_iter(std::iter::from_fn(|| watchdog.link.next_message())) {
             match report {
-                Report::Started(id) => {
+                WatchdogReport::Started(id) => {
                     self.id = Some(id.unsigned_abs());
                     self.shared.state().members.group = Pid::from_raw(id).filter(|_| self.leads_group);
                 }
-                Report::FirstEnded => self.has_first = false,
-                Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
-                Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
-                Report::Ended {
+                WatchdogReport::FirstEnded => self.has_first = false,
+                WatchdogReport::Failed { code: Some(code), .. } => self.finish(Err(io::Error::from_raw_os_error(code))),
+                WatchdogReport::Failed { text, .. } => {
+                    self.finish(Err(io::Error::new(io::ErrorKind::InvalidInput, text)))
+                }
+                WatchdogReport::Ended {
                     status,
                     stopped,
                     killed,
                     left_behind,
                     survivors,
                     usage,
-                    excess,
+                    excess: excess_memory,
                     oom_suspect,
                     busy_threads,
-                    breach,
+                    breach: exceeded_limit,
                     denied,
-                    doubts,
+                    doubts: violations,
                 } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
-                    let evicted_at = self.shared.state().evicted_at;
-                    self.conclude(Ok(End {
+                    let evicted_bytes = self.shared.state().evicted_bytes;
+                    self.finish(Ok(TreeExit {
                         status,
                         stopped,
                         killed,
                         left_behind,
                         usage,
-                        excess,
-                        oom_suspect: evicted_at.or(oom_suspect),
-                        is_over_budget: evicted_at.is_some(),
+                        excess_memory,
+                        oom_suspect: evicted_bytes.or(oom_suspect),
+                        is_over_budget: evicted_bytes.is_some(),
                         busy_threads,
-                        breach,
+                        exceeded_limit,
                         denied,
-                        doubts,
+                        violations,
                     }));
                 }
             }
         }
     }
 
-    /// Kills the tree without the help of its guard, and the guard too.
-    fn kill_with_guard(&mut self) {
+    /// Kills the tree without the help of its watchdog, and the watchdog too.
+    fn kill_with_watchdog(&mut self) {
         let mut members = self.shared.state().members.clone();
-        let kill = |members: &Members| {
+        let kill = |members: &TreeMembers| {
             for _ in 0..200 {
                 members.signal(&[Signal::KILL]);
                 if members.running().is_empty() {
@@ -420,24 +436,24 @@ impl Ending {
             }
         };
         kill(&members);
-        self.guard = None;
-        // The children of a dead guard have been adopted by another process.
-        members.guard = None;
+        self.watchdog = None;
+        // The children of a dead watchdog have been adopted by another process.
+        members.watchdog = None;
         kill(&members);
-        self.conclude(Ok(End { killed: true, ..End::default() }));
+        self.finish(Ok(TreeExit { killed: true, ..TreeExit::default() }));
     }
 
-    fn conclude(&mut self, end: io::Result<End>) {
+    fn finish(&mut self, end: io::Result<TreeExit>) {
         self.end = Some(end);
         self.shared.state().socket = None;
         self.shared.ended.notify_all();
     }
 }
 
-impl Drop for Ending {
+impl Drop for TreeWaiter {
     fn drop(&mut self) {
         if self.shared.state().socket.is_some() {
-            self.kill_with_guard();
+            self.kill_with_watchdog();
         }
     }
 }

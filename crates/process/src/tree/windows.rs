@@ -1,5 +1,5 @@
-//! Trees on Windows. Each is a job object, whose processes the system ends when it is closed or its owner dies. There
-//! is no TERM, so a stop ends them at once, and so does a lease at its time for TERM.
+//! Process trees on Windows. Each tree is a job object, whose processes are killed when it is closed or its owner dies.
+//! Windows has no TERM, so a stop kills them immediately, as does a lease that reaches its TERM deadline.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
@@ -18,12 +18,12 @@ use mutirao_wire::time::Time;
 use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 
-use super::{End, Lease, Rules, Streams, cmd_directory, small_thread};
+use super::{KillSchedule, StdioHandles, TreeExit, TreeOptions, cmd_directory, spawn_small_thread};
 
-/// How often to check whether a command that prints nothing has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// How often to check whether a command that prints nothing has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often a lease is checked at least, because a sleep stands still while the machine is suspended.
+/// The maximum interval between lease checks, because a sleep does not advance while the machine is suspended.
 const CHECK_LEASE: Duration = Duration::from_millis(100);
 
 const CREATE_SUSPENDED: u32 = 0x4;
@@ -31,34 +31,34 @@ const IDLE_PRIORITY_CLASS: u32 = 0x40;
 /// A process with this flag does not get the Ctrl-C that is meant for its owner.
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
-struct State {
-    /// `None` when it is closed.
+struct TreeState {
+    /// The job object, or `None` once it is closed.
     job: Option<Job>,
-    /// When the lease runs out.
+    /// When the lease expires.
     until: Time,
 }
 
 #[derive(Clone)]
-struct SharedJob(Arc<Mutex<State>>);
+struct SharedJob(Arc<Mutex<TreeState>>);
 
 impl SharedJob {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TreeState> {
         // The data is consistent even after a panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends all processes. Returns false if that was done before.
+    /// Kills all processes by closing the job object. Returns false if it was already closed.
     fn close(&self) -> bool {
         self.state().job.take().is_some()
     }
 
-    /// The rest of the lease. `None` if it has run out, or if the job is closed.
+    /// The time left on the lease. `None` if it has expired, or if the job object is closed.
     fn time_left(&self) -> Option<Duration> {
         let state = self.state();
         Some(state.until.since(now())).filter(|left| state.job.is_some() && !left.is_zero())
     }
 
-    /// Closes the job when its lease runs out.
+    /// Closes the job object when the lease expires.
     fn watch_lease(self) {
         while let Some(left) = self.time_left() {
             thread::sleep(left.min(CHECK_LEASE));
@@ -73,12 +73,16 @@ impl Drop for SharedJob {
     }
 }
 
-/// Gives orders for a tree. Dropping it kills the tree.
-pub struct Tree(SharedJob);
+/// Controls a process and its descendants. Dropping it kills the tree.
+pub struct ProcessTree(SharedJob);
 
-impl Tree {
+impl ProcessTree {
     /// Starts the program with the arguments, variables and directory of `command`.
-    pub fn spawn(command: &Command, streams: Streams, options: Rules) -> io::Result<(Tree, Ending)> {
+    pub fn spawn(
+        command: &Command,
+        streams: StdioHandles,
+        options: TreeOptions,
+    ) -> io::Result<(ProcessTree, TreeWaiter)> {
         let mut first = Command::new(program_of(command)?);
         for (name, value) in command.get_envs() {
             match value {
@@ -93,8 +97,8 @@ impl Tree {
         let [input, output, errors] = streams.map(|stream| stream.map_or_else(Stdio::null, Stdio::from));
         let job = Job::create_with_limit_info(ExtendedLimitInfo::new().limit_kill_on_job_close());
         let job = job.map_err(io::Error::other)?;
-        // The process runs only when it is in the job, so that none of its children is outside.
-        let priority = if options.yields { IDLE_PRIORITY_CLASS } else { 0 };
+        // Keep the process suspended until it is in the job object, so that none of its children can escape.
+        let priority = if options.is_low_priority { IDLE_PRIORITY_CLASS } else { 0 };
         first.creation_flags(
             CREATE_SUSPENDED | priority | if options.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 },
         );
@@ -104,67 +108,67 @@ impl Tree {
             return Err(io::Error::other(error));
         }
         let until = options.lease.map_or(Time::FAR, |lease| lease.term_at);
-        let job = SharedJob(Arc::new(Mutex::new(State { job: Some(job), until })));
+        let job = SharedJob(Arc::new(Mutex::new(TreeState { job: Some(job), until })));
         if job.time_left().is_some() {
             resume_process(child.as_handle())?;
         }
         if options.lease.is_some() {
             let watched = job.clone();
-            small_thread("lease", move || watched.watch_lease())?;
+            spawn_small_thread("lease", move || watched.watch_lease())?;
         }
-        Ok((Tree(job.clone()), Ending { job, child }))
+        Ok((ProcessTree(job.clone()), TreeWaiter { job, child }))
     }
 
-    /// Ends every process at once.
+    /// Kills every process immediately.
     pub fn stop(&self, _grace: Duration) {
         self.0.close();
     }
 
-    /// Ends every process at once.
+    /// Kills every process immediately.
     pub fn stop_by(&self, _kill_at: Time) {
         self.0.close();
     }
 
     /// Extends the lease, unless the tree has ended.
-    pub fn extend(&self, lease: Lease) {
+    pub fn extend(&self, lease: KillSchedule) {
         let mut state = self.0.state();
         state.until = state.until.max(lease.term_at);
     }
 
-    /// Has no effect, because there are no signals.
-    pub fn pass(&self, _signal: i32) {}
+    /// Does nothing, because Windows has no signals.
+    pub fn forward_signal(&self, _signal: i32) {}
 
-    /// Does nothing, because memory is not limited here.
+    /// Does nothing, because memory is not limited on Windows.
     pub fn raise_memory(&self, _bytes: u64) {}
 
-    /// Ends every process at once.
-    pub fn abandon_guard(&self) {
+    /// Kills every process immediately.
+    pub fn abandon_watchdog(&self) {
         self.0.close();
     }
 
-    /// Is empty, because a job object ends the processes of all users.
+    /// Always empty, because a job object kills the processes of all users.
     pub fn unstoppable(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Returns no process ids, because only code for Linux needs them.
+    /// Always empty, because only Linux-specific code needs the pids.
     pub fn members(&self) -> Vec<i32> {
         Vec::new()
     }
 
-    /// Returns at once, because Windows kills the processes without a grace time.
+    /// Returns immediately, because Windows kills the processes without a grace period.
     pub fn wait(&self, _time: Duration) {}
 
     /// Does nothing on Windows.
     pub fn suspend(&self, _is_suspended: bool) {}
 
-    /// Only the [`Ending`] knows that on Windows.
+    /// Always false on Windows, where only the [`TreeWaiter`] can detect the exit.
     pub fn has_ended(&self) -> bool {
         false
     }
 }
 
-/// A path such as `./train` is meant in the directory of the command. Windows would look in that of this process.
+/// Resolves a path such as `./train` against the command's directory. Windows would use this process's directory.
 fn program_of(command: &Command) -> io::Result<PathBuf> {
     let program = Path::new(command.get_program());
     match command.get_current_dir() {
@@ -173,8 +177,8 @@ fn program_of(command: &Command) -> io::Result<PathBuf> {
     }
 }
 
-/// Gives `to` the arguments of `from`. The line in `cmd ... /C LINE` is passed as it is, because `cmd.exe` does not
-/// know the backslashes with which other programs expect their quotes. It only removes the outer pair.
+/// Copies the arguments of `from` to `to`. The line in `cmd ... /C LINE` is passed verbatim, because `cmd.exe` does not
+/// understand backslash-escaped quotes. It only strips the outer pair.
 fn copy_arguments(from: &Command, to: &mut Command) {
     let program = Path::new(from.get_program()).file_name().unwrap_or_default();
     let is_cmd = ["cmd", "cmd.exe"].iter().any(|name| program.eq_ignore_ascii_case(name));
@@ -187,46 +191,46 @@ fn copy_arguments(from: &Command, to: &mut Command) {
     };
 }
 
-/// Waits for the end of a tree. Dropping it kills the tree.
-pub struct Ending {
+/// Waits for a process tree to exit. Dropping it kills the tree.
+pub struct TreeWaiter {
     job: SharedJob,
     child: Child,
 }
 
-impl Ending {
+impl TreeWaiter {
     /// The id of the first process.
     pub fn started(&mut self) -> Option<u32> {
         Some(self.child.id())
     }
 
-    /// Waits until the first process has ended.
+    /// Waits for the first process to exit.
     pub fn wait_for_first(&mut self) {
-        // An error shows again in `wait`.
+        // Any error is seen again in `wait`.
         let _ = self.child.wait();
     }
 
-    /// Waits until the first process has ended, and ends the others.
-    pub fn wait(mut self) -> io::Result<End> {
+    /// Waits for the first process to exit, and then kills the others.
+    pub fn wait(mut self) -> io::Result<TreeExit> {
         let status = self.child.wait().ok();
-        Ok(End { status, stopped: !self.job.close(), ..End::default() })
+        Ok(TreeExit { status, stopped: !self.job.close(), ..TreeExit::default() })
     }
 
-    /// Like [`Ending::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
-    pub fn follow(
+    /// Like [`TreeWaiter::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
+    pub fn communicate(
         mut self,
         input: Option<(PipeWriter, &[u8])>,
         outputs: [PipeReader; 2],
         mut take: impl FnMut(Option<(Stream, &[u8])>) -> Option<Instant>,
-    ) -> io::Result<End> {
+    ) -> io::Result<TreeExit> {
         if let Some((mut pipe, bytes)) = input {
             let bytes = bytes.to_vec();
             // A write error only means that the command did not read all input.
-            small_thread("command-in", move || drop(pipe.write_all(&bytes)))?;
+            spawn_small_thread("command-in", move || drop(pipe.write_all(&bytes)))?;
         }
         let (sender, chunks) = bounded(1);
         for (stream, mut pipe) in [Stream::Out, Stream::Err].into_iter().zip(outputs) {
             let sender = sender.clone();
-            small_thread("command-out", move || {
+            spawn_small_thread("command-out", move || {
                 let mut bytes = [0; 8 * 1024];
                 while let Ok(count @ 1..) = pipe.read(&mut bytes)
                     && sender.send((stream, bytes[..count].to_vec())).is_ok()
@@ -235,7 +239,7 @@ impl Ending {
         }
         drop(sender);
         while self.child.try_wait()?.is_none() {
-            match chunks.recv_timeout(LOOK_AGAIN) {
+            match chunks.recv_timeout(POLL_INTERVAL) {
                 Ok((stream, bytes)) => take(Some((stream, bytes.as_slice()))),
                 Err(RecvTimeoutError::Timeout) => take(None),
                 Err(RecvTimeoutError::Disconnected) => break,

@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use mutirao_os::Stamp;
-use mutirao_process::confine::Cell;
-use mutirao_process::tree::{End, Tree, small_thread};
+use mutirao_process::sandbox::SandboxSpec;
+use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_sorted::Order;
 use mutirao_wire::checkpoint::Unkept;
 
@@ -123,8 +123,8 @@ pub struct Checkpoint {
 #[derive(Debug, Default)]
 struct CheckpointState {
     /// The command's process tree, while it is running.
-    tree: Weak<Tree>,
-    sandbox: Option<Cell>,
+    tree: Weak<ProcessTree>,
+    sandbox: Option<SandboxSpec>,
     is_stopping: bool,
     /// The checkpoint as it was when the command started.
     initial: CheckpointSnapshot,
@@ -137,7 +137,7 @@ struct CheckpointState {
     has_recent: bool,
     /// Whether the command's processes had SIGTERM handlers at the last check.
     handles_term: bool,
-    end: Option<End>,
+    end: Option<TreeExit>,
     /// Whether the sandbox has denied the command access to something.
     is_denied: bool,
     /// The checkpoint paths that have never been seen to exist.
@@ -177,7 +177,7 @@ impl Checkpoint {
         self.state().initial = first;
     }
 
-    pub(super) fn on_started(&self, tree: &Arc<Tree>, sandbox: Option<&Cell>) {
+    pub(super) fn on_started(&self, tree: &Arc<ProcessTree>, sandbox: Option<&SandboxSpec>) {
         self.state().tree = Arc::downgrade(tree);
         self.state().sandbox = sandbox.cloned();
     }
@@ -185,11 +185,13 @@ impl Checkpoint {
     /// Whether the sandbox may have changed what a guest has computed so far. A rerun must not resume from that.
     pub fn has_violations(&self) -> bool {
         let state = self.state();
-        let violations = |sandbox: &Cell| state.end.as_ref().map_or_else(|| sandbox.doubts(), |end| end.doubts.clone());
-        state.sandbox.as_ref().is_some_and(|sandbox| sandbox.reruns_in_doubt() && !violations(sandbox).is_empty())
+        let violations = |sandbox: &SandboxSpec| {
+            state.end.as_ref().map_or_else(|| sandbox.violations(), |end| end.violations.clone())
+        };
+        state.sandbox.as_ref().is_some_and(|sandbox| sandbox.reruns_on_violation() && !violations(sandbox).is_empty())
     }
 
-    pub(super) fn on_ended(&self, end: &End, is_denied: bool) {
+    pub(super) fn on_ended(&self, end: &TreeExit, is_denied: bool) {
         self.update_unseen();
         let mut state = self.state();
         state.end = Some(end.clone());
@@ -197,7 +199,7 @@ impl Checkpoint {
     }
 
     /// The current snapshot, if no file is open for writing and nothing has changed for `quiet`.
-    fn stable_snapshot(&self, tree: &Tree, quiet: Duration) -> Option<CheckpointSnapshot> {
+    fn stable_snapshot(&self, tree: &ProcessTree, quiet: Duration) -> Option<CheckpointSnapshot> {
         let snapshot = self.snapshot().ok()?;
         let is_quiet = snapshot.is_quiet_for(quiet);
         let mut tops = snapshot.0.iter().filter(|entry| self.paths.contains(&entry.name));
@@ -243,14 +245,14 @@ impl Checkpoint {
 
     /// Sends SIGTERM once nothing is being written, or after half of `limit`. SIGKILL follows after `grace`, and within
     /// `limit`. Does not block.
-    pub(super) fn begin_stop(self: Arc<Self>, tree: Arc<Tree>, grace: Duration, limit: Duration) {
+    pub(super) fn begin_stop(self: Arc<Self>, tree: Arc<ProcessTree>, grace: Duration, limit: Duration) {
         let to_stop = Arc::clone(&tree);
-        if limit.is_zero() || small_thread("stop", move || self.stop(&to_stop, grace, limit)).is_err() {
+        if limit.is_zero() || spawn_small_thread("stop", move || self.stop(&to_stop, grace, limit)).is_err() {
             tree.stop(Duration::ZERO);
         }
     }
 
-    fn stop(&self, tree: &Tree, grace: Duration, limit: Duration) {
+    fn stop(&self, tree: &ProcessTree, grace: Duration, limit: Duration) {
         self.state().is_stopping = true;
         let started_at = Instant::now();
         let suspend_and_check = |quiet| {
@@ -303,7 +305,7 @@ impl Checkpoint {
     pub fn last(&self) -> io::Result<CheckpointSnapshot> {
         let snapshot = self.snapshot()?;
         let state = self.state();
-        let is_complete = |end: &End| {
+        let is_complete = |end: &TreeExit| {
             let has_succeeded = !end.stopped && end.status.is_some_and(|status| status.success());
             snapshot == state.last_complete
                 || (is_clean_exit(end, state.handles_term) && (has_succeeded || snapshot != state.last_open))
@@ -321,7 +323,7 @@ impl Checkpoint {
 }
 
 /// Whether the processes of a command have had the chance to finish what they were writing.
-fn is_clean_exit(end: &End, handles_term: bool) -> bool {
+fn is_clean_exit(end: &TreeExit, handles_term: bool) -> bool {
     let is_killed = end.killed || end.oom_suspect.is_some() || cfg!(windows) && end.stopped;
     let Some(status) = end.status.filter(|_| !is_killed) else { return false };
     // A shell exits with 128 plus the number of the signal that killed its child.

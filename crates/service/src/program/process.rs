@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use mutirao_process::tree::{self, End, Rules, Tree, small_thread};
+use mutirao_process::tree::{self, ProcessTree, TreeExit, TreeOptions, spawn_small_thread};
 use mutirao_wire::Stream;
 
 use super::lines::{ProgramLine, read_lines};
@@ -38,10 +38,10 @@ pub(super) enum ProgramEvent {
 
 /// A running process.
 pub(super) struct ProgramProcess {
-    pub(super) tree: Tree,
+    pub(super) tree: ProcessTree,
     /// The id of the first process.
     pub(super) id: u32,
-    end: Receiver<io::Result<End>>,
+    end: Receiver<io::Result<TreeExit>>,
     /// Dropped to close the standard input of the process.
     requests: Option<Sender<Vec<u8>>>,
     /// Messages from the threads. Dropping the receiver ends them.
@@ -65,23 +65,24 @@ impl ProgramProcess {
         let (stdout, output) = tree::pipe()?;
         let (stderr, errors) = tree::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
-        let options = Rules { address_space: manifest.memory, is_detached: true, ..Rules::with_grace(STOP_GRACE) };
+        let options =
+            TreeOptions { address_space: manifest.memory, is_detached: true, ..TreeOptions::with_grace(STOP_GRACE) };
         let mut command = manifest.command();
         let module = python::provide(manifest, &mut command);
-        let (tree, mut waiter) = Tree::spawn(&command, streams, options)?;
+        let (tree, mut waiter) = ProcessTree::spawn(&command, streams, options)?;
         let Some(id) = waiter.started() else {
             return Err(waiter.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));
         };
         let (sender, events) = bounded(MAX_UNREAD_LINES);
         let (requests, to_write) = unbounded::<Vec<u8>>();
-        small_thread("program-in", move || {
+        spawn_small_thread("program-in", move || {
             // A write error means that the process has stopped reading. Its exit is reported separately.
             to_write.iter().try_for_each(|line| stdin.write_all(&line)).unwrap_or_default();
         })?;
         spawn_reader(stdout, Stream::Out, manifest.output, sender.clone())?;
         spawn_reader(stderr, Stream::Err, MAX_STDERR_LINE, sender.clone())?;
         let (exit_sender, end) = bounded(1);
-        small_thread("program-end", move || {
+        spawn_small_thread("program-end", move || {
             // Sending fails only if the process handle has been dropped.
             waiter.wait_for_first();
             let _ = sender.send(ProgramEvent::FirstEnded);
@@ -148,7 +149,7 @@ fn spawn_reader(
     max: usize,
     sender: Sender<ProgramEvent>,
 ) -> io::Result<()> {
-    small_thread("program-out", move || {
+    spawn_small_thread("program-out", move || {
         read_lines(from, max, |line| sender.send(ProgramEvent::Line(stream, line)).is_ok());
         let _ = sender.send(ProgramEvent::Closed(stream));
     })

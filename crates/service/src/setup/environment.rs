@@ -35,7 +35,7 @@ pub(crate) struct CondaInstallation {
     pub(crate) dir: PathBuf,
     pub(crate) number: u64,
     /// The sandbox violations of the post-link scripts.
-    pub(crate) violations: Vec<mutirao_process::confine::Doubt>,
+    pub(crate) violations: Vec<mutirao_process::sandbox::SandboxViolation>,
     pub(crate) products: Arc<super::SetupProducts>,
 }
 

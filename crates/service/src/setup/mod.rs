@@ -31,7 +31,7 @@ use std::{fs, io};
 pub(crate) use environment::CondaInstallation;
 pub use environment::JobCondaEnv;
 pub use eviction::CacheDisk;
-use mutirao_process::confine::Doubt;
+use mutirao_process::sandbox::SandboxViolation;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::setup::Setup;
 use mutirao_wire::spelling::spelled;
@@ -340,7 +340,7 @@ impl SetupTable {
 
 impl SetupLease {
     /// Stores the setup's sandbox violations. If there are none, those of an earlier run are kept, like its files.
-    pub(crate) fn store_violations(&self, violations: &[Doubt]) -> io::Result<()> {
+    pub(crate) fn store_violations(&self, violations: &[SandboxViolation]) -> io::Result<()> {
         if violations.is_empty() {
             Ok(())
         } else {
@@ -348,7 +348,7 @@ impl SetupLease {
         }
     }
 
-    pub(crate) fn violations(&self) -> Vec<Doubt> {
+    pub(crate) fn violations(&self) -> Vec<SandboxViolation> {
         let stored = fs::read(self.dir().with_file_name(VIOLATIONS_FILE)).unwrap_or_default();
         serde_json::from_slice(&stored).unwrap_or_default()
     }

@@ -97,7 +97,7 @@ impl ShellService {
     /// Finds an in-place dataset that differs from the version the job expects. Returns its path and the reason.
     fn differing_dataset<'p>(&self, method: &str, spec: &'p CommandSpec) -> Option<(&'p String, String)> {
         let policy = self.policy_for(method);
-        let may_see = |real: &Path| policy.is_none_or(|policy| policy.lets_read(real));
+        let may_see = |real: &Path| policy.is_none_or(|policy| policy.allows_read(real));
         spec.datasets_in_place.iter().find_map(|(path, expected)| {
             let why = match version_of(path.as_ref(), &may_see) {
                 Ok(version) if *expected == version => return None,

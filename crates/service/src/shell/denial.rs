@@ -5,7 +5,7 @@
 //! also prints a permission error fails, so that even an older master reruns it.
 
 use memchr::memmem;
-use mutirao_process::confine::{Cell, Doubt};
+use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::Stream;
 
 /// The maximum number of output bytes held back. This amount always fits into a result.
@@ -33,8 +33,8 @@ pub(super) struct DenialScanner {
 
 impl DenialScanner {
     /// A scanner for standard error. It is active only if the job can be rerun without a sandbox.
-    pub(super) fn for_stderr(sandbox: Option<&Cell>) -> DenialScanner {
-        let Some(sandbox) = sandbox.filter(|sandbox| sandbox.may_run_unconfined) else {
+    pub(super) fn for_stderr(sandbox: Option<&SandboxSpec>) -> DenialScanner {
+        let Some(sandbox) = sandbox.filter(|sandbox| sandbox.may_run_unsandboxed) else {
             return DenialScanner::default();
         };
         let phrases = DENIAL_PHRASES.into_iter().chain(sandbox.has_own_loopback().then_some(NO_SERVER)).collect();
@@ -54,7 +54,7 @@ impl DenialScanner {
 /// clients get the rest from the result. The default value holds nothing back.
 #[derive(Default)]
 pub(super) struct HeldOutput {
-    sandbox: Option<Cell>,
+    sandbox: Option<SandboxSpec>,
     /// Whether the command has a violation, once that is known for certain.
     pub(super) has_violation: Option<bool>,
     chunks: Vec<(Stream, Vec<u8>)>,
@@ -62,7 +62,7 @@ pub(super) struct HeldOutput {
 }
 
 impl HeldOutput {
-    pub(super) fn new(sandbox: &Cell, has_violation: bool) -> HeldOutput {
+    pub(super) fn new(sandbox: &SandboxSpec, has_violation: bool) -> HeldOutput {
         HeldOutput {
             sandbox: Some(sandbox.clone()),
             has_violation: has_violation.then_some(true),
@@ -73,7 +73,7 @@ impl HeldOutput {
     /// Holds these bytes, or passes them to `print` after all earlier ones.
     pub(super) fn forward_or_hold(&mut self, stream: Stream, bytes: &[u8], mut print: impl FnMut(Stream, &[u8])) {
         // The watchdog deletes its record when the command ends, which can be before the last output is read.
-        let may_have_violation = |sandbox: &Cell| !sandbox.doubts().is_empty() || !sandbox.home.exists();
+        let may_have_violation = |sandbox: &SandboxSpec| !sandbox.violations().is_empty() || !sandbox.home.exists();
         let holds = self
             .sandbox
             .as_ref()
@@ -92,23 +92,23 @@ impl HeldOutput {
 }
 
 /// A message that explains why the result may be wrong. `None` if there are no violations.
-pub(super) fn describe(violations: &[Doubt]) -> Option<String> {
-    let is_confirmed = |violation: &Doubt| matches!(violation, Doubt::Signal(name) if violations.contains(&Doubt::Interrupted(name.clone())));
+pub(super) fn describe(violations: &[SandboxViolation]) -> Option<String> {
+    let is_confirmed = |violation: &SandboxViolation| matches!(violation, SandboxViolation::Signal(name) if violations.contains(&SandboxViolation::Interrupted(name.clone())));
     let named = Vec::from_iter(
-        violations.iter().filter(|violation| !is_confirmed(violation)).take(MAX_NAMED).map(Doubt::to_string),
+        violations.iter().filter(|violation| !is_confirmed(violation)).take(MAX_NAMED).map(SandboxViolation::to_string),
     );
     (!named.is_empty()).then(|| format!("the sandbox {}, so the result may be wrong", named.join(" and ")))
 }
 
 /// The reason why a job must fail regardless of its exit code, if any. With `is_strict`, any violation is enough.
-pub(super) fn explain(path: Option<&str>, violations: &[Doubt], is_strict: bool) -> Option<String> {
+pub(super) fn explain(path: Option<&str>, violations: &[SandboxViolation], is_strict: bool) -> Option<String> {
     if let Some(path) = path {
         return Some(format!(
             "the command was denied {}, so its result may be wrong",
             mutirao_wire::abridge(path, 200)
         ));
     }
-    if let Some(failed) = violations.iter().find(|violation| matches!(violation, Doubt::Interrupted(_))) {
+    if let Some(failed) = violations.iter().find(|violation| matches!(violation, SandboxViolation::Interrupted(_))) {
         return Some(format!("the sandbox {failed}; install its handler with SA_RESTART, or run the job unconfined"));
     }
     if is_strict { describe(violations) } else { None }
@@ -121,16 +121,17 @@ mod tests {
     #[test]
     fn a_denial_is_found_across_chunks_and_before_long_output() {
         let text = format!("{0}cat: x: Permission denied\n{0}", "progress\n".repeat(5000));
-        for (may_run_unconfined, piece) in [(true, 7), (true, 8192), (false, 7)] {
-            let mut search = DenialScanner::for_stderr(Some(&Cell { may_run_unconfined, ..Cell::default() }));
+        for (may_run_unsandboxed, piece) in [(true, 7), (true, 8192), (false, 7)] {
+            let mut search =
+                DenialScanner::for_stderr(Some(&SandboxSpec { may_run_unsandboxed, ..SandboxSpec::default() }));
             text.as_bytes().chunks(piece).for_each(|bytes| search.push(bytes));
-            assert_eq!(search.has_found, may_run_unconfined);
+            assert_eq!(search.has_found, may_run_unsandboxed);
         }
     }
 
     #[test]
     fn output_after_a_violation_is_held_until_it_no_longer_fits_into_a_result() {
-        let mut held = HeldOutput::new(&Cell::default(), true);
+        let mut held = HeldOutput::new(&SandboxSpec::default(), true);
         let mut printed = Vec::new();
         for (piece, expected) in [(10, 0), (MAX_HELD_BYTES, 10), (MAX_HELD_BYTES + 1, 2 * MAX_HELD_BYTES + 11)] {
             held.forward_or_hold(Stream::Out, &vec![0; piece], |_, bytes| printed.extend_from_slice(bytes));

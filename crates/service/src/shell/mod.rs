@@ -21,9 +21,9 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_process::confine::{Cell, Confinement, Sandbox};
+use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec, SandboxSupport};
 use mutirao_process::start_error::explain_start_error;
-use mutirao_process::tree::{self, End, Handle, Rules, Tree};
+use mutirao_process::tree::{self, Handle, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
@@ -65,9 +65,9 @@ const SHUTDOWN_SIGNAL_DELAY: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct ShellService {
     /// The sandbox policy. With `None`, nothing is sandboxed, and guests that need a sandbox are refused.
-    sandbox_policy: Option<Confinement>,
+    sandbox_policy: Option<SandboxPolicy>,
     /// The policy for members of circles.
-    without_grants: Confinement,
+    without_grants: SandboxPolicy,
     /// The reason why this machine cannot sandbox commands, if any.
     sandbox_error: Option<String>,
     residents: ResidentPool,
@@ -77,9 +77,9 @@ pub(super) struct ShellService {
 impl Service for ShellService {
     fn offer(&self) -> ServiceOffer {
         let takes_guests =
-            self.sandbox_policy.as_ref().is_some_and(|it| self.sandbox_error.is_none() || it.lends_unconfined);
+            self.sandbox_policy.as_ref().is_some_and(|it| self.sandbox_error.is_none() || it.lends_unsandboxed);
         if self.sandbox_error.is_some()
-            && let broken @ Sandbox::Broken(_) = Sandbox::probe(&[])
+            && let broken @ SandboxSupport::Broken(_) = SandboxSupport::probe(&[])
         {
             log::warn!("{broken}");
         } else if let Some(why) = &self.sandbox_error {
@@ -123,8 +123,8 @@ impl Service for ShellService {
 /// worker's state and credentials.
 ///
 /// # Errors
-/// The errors of [`Confinement::prepare`].
-pub fn sandboxing_shell(mut policy: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+/// The errors of [`SandboxPolicy::prepare`].
+pub fn sandboxing_shell(mut policy: SandboxPolicy, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
     let sandbox_error = policy.prepare(private)?;
     Ok(Box::new(ShellService {
         without_grants: policy.without_grants(),
@@ -147,13 +147,13 @@ impl ShellService {
     }
 
     /// The sandbox policy for commands of this method, or `None` if they are not sandboxed.
-    fn policy_for(&self, method: &str) -> Option<&Confinement> {
+    fn policy_for(&self, method: &str) -> Option<&SandboxPolicy> {
         let policy = self.sandbox_policy.as_ref()?;
         match method {
             _ if self.sandbox_error.is_some() => None,
             CIRCLE => Some(&self.without_grants),
             GUEST | ISOLATED => Some(policy),
-            _ => policy.is_for_all.then_some(policy),
+            _ => policy.applies_to_all.then_some(policy),
         }
     }
 }
@@ -189,7 +189,7 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = OutputCollector::new(context);
     outputs.warn(&prepared.warnings);
-    if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.reruns_in_doubt()) {
+    if let Some(sandbox) = sandbox.filter(|sandbox| sandbox.reruns_on_violation()) {
         outputs.held = denial::HeldOutput::new(sandbox, !prepared.violations.is_empty());
     }
     outputs.differences.clone_from(&prepared.differences);
@@ -197,9 +197,9 @@ fn run_to_result(prepared: &PreparedCommand, input: Option<&str>, context: &Cont
     let end =
         end.map_err(|error| start_failure(&command.get_program().to_string_lossy(), &error, sandbox.is_some()))?;
     let denial =
-        outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.doubts].concat());
+        outputs.apply_violations(sandbox, end.denied.as_deref(), &[&prepared.violations[..], &end.violations].concat());
     outputs.finish(&end.left_behind);
-    let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
+    let status = end.status.filter(|_| !end.stopped && end.excess_memory.is_none() && end.exceeded_limit.is_none());
     let result = outputs.result(status, &end);
     let spill_error = outputs.spill_truncated(&result).filter(|_| context.files().is_some());
     if let Some(why) = exceeded_limit(&end, sandbox, context) {
@@ -255,8 +255,8 @@ pub(super) fn is_terminated(status: ExitStatus) -> bool {
 }
 
 /// The error message for a command that was killed for exceeding a limit.
-fn exceeded_limit(end: &End, sandbox: Option<&Cell>, context: &Context) -> Option<String> {
-    if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
+fn exceeded_limit(end: &TreeExit, sandbox: Option<&SandboxSpec>, context: &Context) -> Option<String> {
+    if let Some((used, limit)) = end.excess_memory.zip(context.memory_limit()) {
         let used = bytes_text(used);
         let limit = bytes_text(limit);
         return Some(format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory"));
@@ -264,23 +264,28 @@ fn exceeded_limit(end: &End, sandbox: Option<&Cell>, context: &Context) -> Optio
     exceeded_guest_limit(end, sandbox)
 }
 
-fn exceeded_guest_limit(end: &End, sandbox: Option<&Cell>) -> Option<String> {
-    let excess =
-        end.excess.and(sandbox).map(|sandbox| format!("it has more than {} of memory", bytes_text(sandbox.memory)));
-    excess.as_ref().or(end.breach.as_ref()).map(|why| format!("killed, because {why} (--guest-limit of the worker)"))
+fn exceeded_guest_limit(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Option<String> {
+    let excess = end
+        .excess_memory
+        .and(sandbox)
+        .map(|sandbox| format!("it has more than {} of memory", bytes_text(sandbox.memory)));
+    excess
+        .as_ref()
+        .or(end.exceeded_limit.as_ref())
+        .map(|why| format!("killed, because {why} (--guest-limit of the worker)"))
 }
 
-fn tree_options(sandbox: Option<&Cell>, context: &Context) -> Rules {
+fn tree_options(sandbox: Option<&SandboxSpec>, context: &Context) -> TreeOptions {
     // If the worker dies, kill the command without a grace period, because the next attempt may start immediately.
-    Rules {
+    TreeOptions {
         grace_without_owner: Duration::ZERO,
         is_measured: true,
         is_detached: true,
         // A guest's sandbox sets the priority itself.
-        yields: context.0.grant.as_ref().is_some_and(|grant| grant.yields)
+        is_low_priority: context.0.grant.as_ref().is_some_and(|grant| grant.yields)
             && !sandbox.is_some_and(|sandbox| sandbox.is_guest),
         memory: sandbox.map(|sandbox| sandbox.memory).or(context.memory_limit()),
-        ..Rules::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))
+        ..TreeOptions::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))
     }
 }
 
@@ -289,9 +294,9 @@ fn execute(
     command: &Command,
     file: Option<File>,
     input: Option<&str>,
-    sandbox: Option<&Cell>,
+    sandbox: Option<&SandboxSpec>,
     outputs: &mut OutputCollector<'_>,
-) -> io::Result<End> {
+) -> io::Result<TreeExit> {
     let (stdin, input) = match input {
         Some(text) => {
             tree::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
@@ -307,9 +312,9 @@ fn execute(
     checkpoint.iter().for_each(|checkpoint| checkpoint.record_other_files());
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
     #[cfg(unix)]
-    let (tree, waiter) = Tree::spawn_in(sandbox, command, streams, options)?;
+    let (tree, waiter) = ProcessTree::spawn_in(sandbox, command, streams, options)?;
     #[cfg(windows)]
-    let (tree, waiter) = Tree::spawn(command, streams, options)?;
+    let (tree, waiter) = ProcessTree::spawn(command, streams, options)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     outputs.context.0.set_tree(&tree);
@@ -323,11 +328,11 @@ fn execute(
             None => to_stop.stop(limit),
         }
     });
-    let end = waiter.follow(input, [stdout, stderr], |printed| outputs.on_output(printed))?;
+    let end = waiter.communicate(input, [stdout, stderr], |printed| outputs.on_output(printed))?;
     checkpoint.inspect(|checkpoint| {
         checkpoint.on_ended(
             &end,
-            denial::explain(end.denied.as_deref(), &end.doubts, outputs.denial_scanner.has_found).is_some(),
+            denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found).is_some(),
         )
     });
     Ok(end)

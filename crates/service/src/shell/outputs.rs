@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use mutirao_process::confine::{Cell, Doubt};
-use mutirao_process::tree::End;
+use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
+use mutirao_process::tree::TreeExit;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
 use mutirao_wire::slots::{DOUBT, ISOLATED};
 use mutirao_wire::terminal::{DIFFERENCES, Differences};
@@ -91,7 +91,7 @@ impl<'a> OutputCollector<'a> {
         }
         let now = Instant::now();
         if self.has_unreported && now >= self.next_report {
-            self.context.0.report_progress(&self.result(None, &End::default()));
+            self.context.0.report_progress(&self.result(None, &TreeExit::default()));
             let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
             let next = now + PROGRESS_INTERVAL + PROGRESS_DELAY_PER_BYTE * bytes;
             // Report by the deadline at the latest, because the master waits only briefly beyond it.
@@ -125,9 +125,9 @@ impl<'a> OutputCollector<'a> {
     /// violations.
     pub(super) fn apply_violations(
         &mut self,
-        sandbox: Option<&Cell>,
+        sandbox: Option<&SandboxSpec>,
         denied: Option<&str>,
-        violations: &[Doubt],
+        violations: &[SandboxViolation],
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
         // Be strict with a speculative attempt, whose job also runs elsewhere.
@@ -137,7 +137,7 @@ impl<'a> OutputCollector<'a> {
             && let Some(why) = denial::describe(violations)
         {
             self.warn(&format!("mutirao: warning: {why}\n"));
-            self.rerun_reason = sandbox.is_some_and(Cell::reruns_in_doubt).then_some(why);
+            self.rerun_reason = sandbox.is_some_and(SandboxSpec::reruns_on_violation).then_some(why);
         }
         failure
     }
@@ -154,7 +154,7 @@ impl<'a> OutputCollector<'a> {
         }
     }
 
-    pub(super) fn result(&self, status: Option<ExitStatus>, end: &End) -> Value {
+    pub(super) fn result(&self, status: Option<ExitStatus>, end: &TreeExit) -> Value {
         let [(out, _), (err, _)] = &self.streams;
         truncate_to_fit(self.max_kept, MAX_JSON_BYTES - self.reserved, |max| {
             let mut result = build_result(status, out.tail.last_bytes(max), err.tail.last_bytes(max));

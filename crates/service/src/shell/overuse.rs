@@ -2,8 +2,8 @@
 
 use std::thread::available_parallelism;
 
-use mutirao_process::confine::Cell;
-use mutirao_process::tree::End;
+use mutirao_process::sandbox::SandboxSpec;
+use mutirao_process::tree::TreeExit;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::usage::busy_cores_report;
@@ -15,7 +15,7 @@ use crate::{Context, Failure, usable_memory};
 const SMALLEST_VICTIM: u64 = 32 << 20;
 
 /// Why the result of a command cannot be trusted, if the OOM killer has or may have hit it.
-pub(super) fn oom_reason(end: &End, sandbox: Option<&Cell>) -> Option<String> {
+pub(super) fn oom_reason(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Option<String> {
     let largest = end.oom_suspect?;
     if end.is_over_budget {
         let peak = bytes_text(largest);
@@ -43,7 +43,7 @@ pub(super) fn oom_failure(reason: String, context: &Context) -> Failure {
 }
 
 /// Tells the master if the command of a job has kept more than twice as many threads busy as it has slots.
-pub(super) fn report_cores(end: &End, context: &Context) {
+pub(super) fn report_cores(end: &TreeExit, context: &Context) {
     if end.busy_threads > 2 * context.slots()
         && let Some(attempt) = context.attempt()
     {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::cgroup::oom_kills;
-use mutirao_process::tree::{self, End, Tree, small_thread};
+use mutirao_process::tree::{self, ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CommandSpec, Resident};
 use mutirao_wire::files::OUTPUT_FILE;
@@ -85,9 +85,9 @@ struct ResidentProcess {
     frames: BufReader<PipeReader>,
     /// The end of the process's real standard error, which may explain a crash.
     errors: Arc<Mutex<OutputTail>>,
-    threads: Option<(JoinHandle<io::Result<End>>, JoinHandle<()>)>,
+    threads: Option<(JoinHandle<io::Result<TreeExit>>, JoinHandle<()>)>,
     /// Declared before the directories, so that the process is killed before they are deleted.
-    tree: Arc<Tree>,
+    tree: Arc<ProcessTree>,
     prepared: PreparedCommand,
     /// The working directory of an unsandboxed process, or the directory in which a sandboxed one can read its job's
     /// inputs.
@@ -284,7 +284,7 @@ impl ResidentProcess {
         let parent = context.0.workspace.as_ref().and_then(|it| it.root.parent()).ok_or(ErrorKind::NotFound)?;
         mutirao_os::create_scratch_dir(parent)?;
         let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(crate::real_dir(parent)?)?;
-        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.let_read(scratch.path()));
+        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(scratch.path()));
         let work_dir = prepared.sandbox().map_or(scratch.path(), |sandbox| &sandbox.home).to_owned();
         prepared.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
         prepared.command.env("RESIDENT_FRAMES", FRAME_TYPES);
@@ -297,9 +297,9 @@ impl ResidentProcess {
         let streams = [Some(their_requests.into()), Some(their_frames.into()), Some(their_errors.into())];
         let options = tree_options(prepared.sandbox(), context);
         #[cfg(unix)]
-        let (tree, waiter) = Tree::spawn_in(prepared.sandbox(), &prepared.command, streams, options)?;
+        let (tree, waiter) = ProcessTree::spawn_in(prepared.sandbox(), &prepared.command, streams, options)?;
         #[cfg(windows)]
-        let (tree, waiter) = Tree::spawn(&prepared.command, streams, options)?;
+        let (tree, waiter) = ProcessTree::spawn(&prepared.command, streams, options)?;
         let errors = Arc::new(Mutex::new(OutputTail::new(MAX_KEPT_BYTES)));
         let tail = Arc::clone(&errors);
         let collect = move || {
@@ -308,8 +308,8 @@ impl ResidentProcess {
                 locked(&tail).push(&piece[..count]);
             }
         };
-        let waiting = small_thread("resident", move || waiter.wait())?;
-        let collecting = small_thread("resident", collect)?;
+        let waiting = spawn_small_thread("resident", move || waiter.wait())?;
+        let collecting = spawn_small_thread("resident", collect)?;
         Ok(ResidentProcess {
             key,
             setup_dir: lease.dir(),
@@ -355,7 +355,7 @@ impl ResidentProcess {
         if let Some(sandbox) = self.prepared.sandbox()
             && let Some(dir) = caller_dir
         {
-            sandbox.may_try(dir.as_ref());
+            sandbox.ignore_denial_of(dir.as_ref());
         }
         outputs.denial_scanner = DenialScanner::for_stderr(self.prepared.sandbox());
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
@@ -371,9 +371,10 @@ impl ResidentProcess {
                 let denied = self.prepared.sandbox().and_then(|sandbox| sandbox.denied_path());
                 let sandbox = self.prepared.sandbox();
                 let violations =
-                    [self.prepared.violations.clone(), sandbox.map(|sandbox| sandbox.doubts()).unwrap_or_default()]
+                    [self.prepared.violations.clone(), sandbox.map(|sandbox| sandbox.violations()).unwrap_or_default()]
                         .concat();
-                self.has_violation = !violations.is_empty() && sandbox.is_some_and(|sandbox| sandbox.reruns_in_doubt());
+                self.has_violation =
+                    !violations.is_empty() && sandbox.is_some_and(|sandbox| sandbox.reruns_on_violation());
                 if self.has_violation
                     && let Some((cause @ Cause::Raised, _)) = &mut reply.failure
                 {
@@ -413,10 +414,10 @@ impl ResidentProcess {
     }
 
     /// Kills the process and waits for it to exit.
-    fn stop(&mut self) -> io::Result<End> {
+    fn stop(&mut self) -> io::Result<TreeExit> {
         self.tree.stop(Duration::ZERO);
         let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
-        end.unwrap_or_else(|| Ok(End::default()))
+        end.unwrap_or_else(|| Ok(TreeExit::default()))
     }
 
     /// The outcome of a job after a sandbox denial. An exception is still reported, but for a guest it is not final.
@@ -428,12 +429,12 @@ impl ResidentProcess {
         mut outputs: OutputCollector<'_>,
     ) -> Result<Value, Failure> {
         // The job fails regardless of how the process exits.
-        let _: io::Result<End> = self.stop();
+        let _: io::Result<TreeExit> = self.stop();
         let Some((cause, _)) = &mut reply.failure else {
             outputs.finish(&[]);
             let denied = Value::from(denied.map(|path| abridge(&path, 200)));
             outputs.reserved = denied.to_string().len();
-            let mut result = outputs.result(None, &End::default());
+            let mut result = outputs.result(None, &TreeExit::default());
             outputs.spill_truncated(&result);
             result["DENIED"] = denied;
             return Err(Failure::refused(why).with(result));
@@ -545,7 +546,7 @@ impl ResidentProcess {
         let oom = oom_reason(&end, self.prepared.sandbox());
         // The usage includes earlier jobs, but after an OOM kill the master needs the peak.
         let usage = if oom.is_some() { end.usage } else { None };
-        let result = outputs.result(status, &End { usage, ..End::default() });
+        let result = outputs.result(status, &TreeExit { usage, ..TreeExit::default() });
         outputs.spill_truncated(&result);
         let failure =
             match (exceeded_limit(&end, self.prepared.sandbox(), context), context.0.stop_reason(), oom, status) {
@@ -559,7 +560,7 @@ impl ResidentProcess {
 
         (
             Err(failure.with(result)),
-            if end.excess.is_some() { ProcessOutcome::OutOfMemory } else { ProcessOutcome::Ended },
+            if end.excess_memory.is_some() { ProcessOutcome::OutOfMemory } else { ProcessOutcome::Ended },
         )
     }
 }
@@ -579,7 +580,7 @@ fn result_of_reply(
     outputs.finish(&[]);
     let answer = answer.map(|bytes| BASE64_STANDARD.encode(bytes));
     outputs.reserved = ORIGIN_BYTES + answer.as_ref().map_or(0, String::len);
-    let mut result = outputs.result(None, &End::default());
+    let mut result = outputs.result(None, &TreeExit::default());
     outputs.spill_truncated(&result);
     result[ANSWER] = answer.into();
     result["EXIT"] = u8::from(failure.is_some()).into();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
-use mutirao_process::confine::{Cell, Confinement, missing_namespaces, place_of_homes};
+use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec, homes_dir, missing_namespaces};
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
@@ -14,7 +14,7 @@ use crate::{Context, resources, set_unless_given};
 
 /// A sandbox specification with the temporary directories that it names. Drop it when the command has exited.
 pub(super) struct SandboxDirs {
-    pub(super) spec: Cell,
+    pub(super) spec: SandboxSpec,
     _dirs: [TempDir; 2],
     /// If an input has the default output name: the directory in which the command writes `$OUTPUT`, and that file's
     /// final path.
@@ -24,7 +24,7 @@ pub(super) struct SandboxDirs {
 impl SandboxDirs {
     /// Creates the sandbox, and sets the command's directory and variables. Fails if the command cannot run in it.
     pub(super) fn new(
-        policy: &Confinement,
+        policy: &SandboxPolicy,
         method: &str,
         command: &mut Command,
         run: &Context,
@@ -41,13 +41,13 @@ impl SandboxDirs {
                 return Err(io::Error::other(format!("its directory {} is not shared; {advice}", dir.display())));
             }
         }
-        dirs.spec.own.splice(..0, files);
+        dirs.spec.writable.splice(..0, files);
         let workspace = run.0.workspace.as_ref().map(|workspace| workspace.root.clone());
         if let Some((files, root)) = run.files().filter(|it| !it.output.starts_with(&it.dir)).zip(workspace.as_ref()) {
             // The worker writes in `root`, so the command must not be able to put links there.
             let output_dir = private_dir_in(&root.canonicalize()?)?;
             set_unless_given(command, "OUTPUT", output_dir.path().join(OUTPUT_FILE));
-            dirs.spec.own.push(output_dir.path().to_owned());
+            dirs.spec.writable.push(output_dir.path().to_owned());
             dirs.output = Some((output_dir, files.output.clone()));
         }
         dirs.spec.workspace = workspace;
@@ -59,39 +59,39 @@ impl SandboxDirs {
     /// Creates a sandbox that may outlive the run. It has none of the run's files and devices, and at least the default
     /// memory.
     pub(super) fn detached(
-        policy: &Confinement,
+        policy: &SandboxPolicy,
         method: &str,
         command: &mut Command,
         run: &Context,
     ) -> io::Result<SandboxDirs> {
         let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
-        let memory = run.memory_limit().unwrap_or(for_slots(policy.limits.usual_memory));
+        let memory = run.memory_limit().unwrap_or(for_slots(policy.limits.default_memory));
         if memory > for_slots(policy.limits.memory) {
             let limit = bytes_text(for_slots(policy.limits.memory));
             return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
         }
         run.0.cap_memory(for_slots(policy.limits.memory));
-        let home = private_dir_in(&place_of_homes())?;
+        let home = private_dir_in(&homes_dir())?;
         command.env("HOME", home.path()).env("TMPDIR", home.path());
-        let may_run_unconfined = matches!(method, GUEST | CIRCLE | ISOLATED);
-        if may_run_unconfined {
+        let may_run_unsandboxed = matches!(method, GUEST | CIRCLE | ISOLATED);
+        if may_run_unsandboxed {
             // Denials are recognised by their English messages. `LANGUAGE` affects only messages, not number formats or
             // sorting.
             command.env("LANGUAGE", "C");
         }
-        let scratch = private_dir_in(&place_of_homes())?;
-        let sandbox = Cell {
+        let scratch = private_dir_in(&homes_dir())?;
+        let sandbox = SandboxSpec {
             scratch: scratch.path().to_owned(),
             has_namespaces: missing_namespaces().is_none(),
             home: home.path().to_owned(),
-            own: vec![home.path().to_owned()],
+            writable: vec![home.path().to_owned()],
             workspace: None,
             shared: policy.shared.clone(),
             devices: Vec::new(),
             has_network: policy.has_network,
             is_guest: matches!(method, GUEST | CIRCLE),
-            may_run_unconfined,
-            memory: memory.max(for_slots(policy.limits.usual_memory)),
+            may_run_unsandboxed,
+            memory: memory.max(for_slots(policy.limits.default_memory)),
             disk: for_slots(policy.limits.disk),
             processes: for_slots(policy.limits.processes),
         };
@@ -101,10 +101,10 @@ impl SandboxDirs {
     /// Reuses a sandbox from [`SandboxDirs::detached`] for another command, which writes in `dir`. Each command needs a
     /// new home directory.
     pub(super) fn renew(&mut self, dir: &Path) -> io::Result<()> {
-        let dirs = [private_dir_in(&place_of_homes())?, private_dir_in(&place_of_homes())?];
+        let dirs = [private_dir_in(&homes_dir())?, private_dir_in(&homes_dir())?];
         [self.spec.home, self.spec.scratch] = dirs.each_ref().map(|dir| dir.path().to_owned());
         self._dirs = dirs;
-        self.spec.write_only_in(dir);
+        self.spec.restrict_writes_to(dir);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use mutirao_process::THREAD_VARIABLES;
-use mutirao_process::confine::{Cell, Doubt};
+use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::quote;
@@ -25,7 +25,7 @@ pub(super) struct PreparedCommand {
     pub(super) warnings: String,
     pub(super) differences: Differences,
     /// The sandbox violations of the command's setup, which apply to every job that uses it.
-    pub(super) violations: Vec<Doubt>,
+    pub(super) violations: Vec<SandboxViolation>,
     /// The job's private subdirectories in the scratch directories of a Slurm allocation.
     pub(super) scratch: Vec<tempfile::TempDir>,
 }
@@ -43,7 +43,7 @@ impl PreparedCommand {
         }
     }
 
-    pub(super) fn sandbox(&self) -> Option<&Cell> {
+    pub(super) fn sandbox(&self) -> Option<&SandboxSpec> {
         self.sandbox_dirs.as_ref().map(|sandbox_dirs| &sandbox_dirs.spec)
     }
 

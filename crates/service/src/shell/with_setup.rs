@@ -54,7 +54,7 @@ impl ShellService {
         let explicit_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
         set_unless_given(&mut command, SETUP_DIR, explicit_dir.as_ref().unwrap_or(&dir));
         let mut start = self.prepare_command(command, method, spec, context)?;
-        start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.let_read(&dir));
+        start.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.allow_read(&dir));
         start.violations.extend(lease.violations());
         let (Some(products), None) = (&lease.products, explicit_dir) else {
             return run(&start, spec.stdin.as_deref(), context);
@@ -161,7 +161,7 @@ impl ShellService {
         if explicit_dir.is_none() {
             prepared.set_dir(&dir);
         }
-        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.write_only_in(&dir));
+        prepared.sandbox_dirs.iter_mut().for_each(|sandbox_dirs| sandbox_dirs.spec.restrict_writes_to(&dir));
         let mut outputs = OutputCollector::for_setup(context);
         let end = execute(&prepared.command, None, None, prepared.sandbox(), &mut outputs);
         let end = end.map_err(|error| {
@@ -173,9 +173,9 @@ impl ShellService {
         let why = match (super::exceeded_limit(&end, prepared.sandbox(), context).or(oom), status) {
             (Some(why), _) => why,
             (None, Some(status)) if status.success() => {
-                match super::denial::explain(end.denied.as_deref(), &end.doubts, outputs.denial_scanner.has_found) {
+                match super::denial::explain(end.denied.as_deref(), &end.violations, outputs.denial_scanner.has_found) {
                     Some(why) => why,
-                    None => return lease.store_violations(&end.doubts).map_err(unusable_dir),
+                    None => return lease.store_violations(&end.violations).map_err(unusable_dir),
                 }
             }
             (None, Some(status)) => describe_exit(status),
@@ -211,9 +211,9 @@ impl ShellService {
         prepared.set_dir(&dir);
         if let Some(sandbox_dirs) = &mut prepared.sandbox_dirs {
             if !spec.resident.as_ref().is_some_and(|resident| resident.has_outputs) {
-                sandbox_dirs.spec.write_only_at_home();
+                sandbox_dirs.spec.restrict_writes_to_home();
             }
-            sandbox_dirs.spec.let_read(&dir);
+            sandbox_dirs.spec.allow_read(&dir);
         }
         Ok(prepared)
     }
@@ -222,7 +222,7 @@ impl ShellService {
     fn with_python(&self, command: Command, version: Option<&str>, method: &str) -> Result<Command, Failure> {
         let Some(version) = version else { return Ok(command) };
         let all = pythons::interpreters_for(version, command.get_program().as_ref());
-        let is_usable = |path: &&PathBuf| self.policy_for(method).is_none_or(|policy| policy.lets_run(path));
+        let is_usable = |path: &&PathBuf| self.policy_for(method).is_none_or(|policy| policy.allows_run(path));
         let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
             true => setup_failure(format!("the worker has no Python {version}")),
             false => setup_failure(format!(

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use mutirao_process::tree::Streams;
+use mutirao_process::tree::StdioHandles;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Access, access};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
@@ -30,7 +30,7 @@ pub(in crate::holder) fn cpu_time() -> Duration {
 }
 
 /// Copies of the standard streams of this process.
-pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
+pub(in crate::holder) fn own_streams() -> io::Result<StdioHandles> {
     Ok([
         Some(io::stdin().as_fd().try_clone_to_owned()?),
         Some(io::stdout().as_fd().try_clone_to_owned()?),

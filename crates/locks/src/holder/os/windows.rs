@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, bounded};
-use mutirao_process::tree::Streams;
+use mutirao_process::tree::StdioHandles;
 
 use crate::holder::{CandidateInput, ProcessExit};
 
@@ -35,7 +35,7 @@ pub(in crate::holder) fn cpu_time() -> Duration {
     Duration::ZERO
 }
 
-pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
+pub(in crate::holder) fn own_streams() -> io::Result<StdioHandles> {
     Ok([
         Some(io::stdin().as_handle().try_clone_to_owned()?),
         Some(io::stdout().as_handle().try_clone_to_owned()?),

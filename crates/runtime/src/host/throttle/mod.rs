@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_process::tree::Tree;
+use mutirao_process::tree::ProcessTree;
 use mutirao_service::Report;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::RunId;
@@ -27,7 +27,7 @@ const TRIAL_TIME: Duration = Duration::from_millis(200);
 const QUIET_CORES: f32 = 0.2;
 
 /// The sandboxed guests whose commands have started.
-pub(super) type SandboxedGuests = SortedMap<RunId, (Attempt, Weak<Tree>)>;
+pub(super) type SandboxedGuests = SortedMap<RunId, (Attempt, Weak<ProcessTree>)>;
 
 #[derive(Default)]
 pub(super) struct GuestThrottle {
@@ -36,7 +36,7 @@ pub(super) struct GuestThrottle {
     reading: Option<CpuReading>,
     own_cpu: Duration,
     guest_cpu: SortedMap<RunId, Duration>,
-    suspended: SortedMap<RunId, Weak<Tree>>,
+    suspended: SortedMap<RunId, Weak<ProcessTree>>,
 }
 
 impl GuestThrottle {

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs, io};
 
-use mutirao_process::confine::Cell;
+use mutirao_process::sandbox::SandboxSpec;
 use serde_json::{Map, Value};
 
 use super::PREFIX;
@@ -62,9 +62,9 @@ fn explicit_value(command: &Command, name: &str) -> Option<OsString> {
 }
 
 /// Activates the environment installed in `dir` for a command.
-pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option<&mut Cell>) -> io::Result<()> {
+pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option<&mut SandboxSpec>) -> io::Result<()> {
     let dir = crate::real_dir(dir)?;
-    let default_path = sandbox.as_deref().map_or_else(|| env::var_os("PATH"), Cell::search_path);
+    let default_path = sandbox.as_deref().map_or_else(|| env::var_os("PATH"), SandboxSpec::search_path);
     set_unless_given(command, "PATH", default_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
     let install_home = dir.join("home").display().to_string();
     let home = explicit_value(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
@@ -79,7 +79,7 @@ pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, sandbox: Option
     }
     if let Some(sandbox) = sandbox {
         // A sandboxed command inherits none of the owner's variables anyway.
-        sandbox.let_read(&dir);
+        sandbox.allow_read(&dir);
         return Ok(());
     }
     for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {

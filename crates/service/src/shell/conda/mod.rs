@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
-use mutirao_process::confine::Doubt;
-use mutirao_process::tree::{self, End, Rules, Tree};
+use mutirao_process::sandbox::SandboxViolation;
+use mutirao_process::tree::{self, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::quote;
@@ -168,7 +168,7 @@ impl ShellService {
         let sandbox_dirs =
             self.policy_for(method).map(|policy| SandboxDirs::detached(policy, method, &mut command, context));
         let prepared = PreparedCommand::new(command, sandbox_dirs.transpose().map_err(install_failure)?);
-        let options = Rules {
+        let options = TreeOptions {
             memory: prepared.sandbox().map(|sandbox| sandbox.memory),
             ..tree_options(prepared.sandbox(), context)
         };
@@ -205,7 +205,7 @@ struct CondaInstaller {
     started_at: Instant,
     /// Whether the disk was full at some time during the last step. Programs may hide that a write has failed.
     is_disk_full: bool,
-    options: Rules,
+    options: TreeOptions,
     time_limit: Duration,
     token: Weak<InstallToken>,
 }
@@ -281,11 +281,11 @@ impl CondaInstaller {
         // Only the violations of post-link scripts count. The installers probe many files but report real failures,
         // whereas a script may ignore one.
         if archive.is_some() {
-            self.prepared.violations.extend_from_slice(&end.doubts);
+            self.prepared.violations.extend_from_slice(&end.violations);
         }
-        let denial = match end.doubts.iter().find(|violation| matches!(violation, Doubt::Network(_))) {
+        let denial = match end.violations.iter().find(|violation| matches!(violation, SandboxViolation::Network(_))) {
             Some(violation) if archive.is_some() => Some(format!("it needs the network, and the sandbox {violation}")),
-            _ => denial::explain(end.denied.as_deref(), &end.doubts, false),
+            _ => denial::explain(end.denied.as_deref(), &end.violations, false),
         };
         let why = match (exceeded.or(denial), end.status) {
             _ if self.is_disk_full => "the disk of the worker has no room for it".to_owned(),
@@ -299,16 +299,17 @@ impl CondaInstaller {
         Err(install_failure(culprit.unwrap_or_default() + &why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
     }
 
-    fn execute(&mut self, printed: &mut OutputTail) -> io::Result<End> {
+    fn execute(&mut self, printed: &mut OutputTail) -> io::Result<TreeExit> {
         let (stdout, stdout_writer) = tree::pipe()?;
         let (stderr, stderr_writer) = tree::pipe()?;
         let streams = [None, Some(stdout_writer.into()), Some(stderr_writer.into())];
         #[cfg(unix)]
-        let (tree, waiter) = Tree::spawn_in(self.prepared.sandbox(), &self.prepared.command, streams, self.options)?;
+        let (tree, waiter) =
+            ProcessTree::spawn_in(self.prepared.sandbox(), &self.prepared.command, streams, self.options)?;
         #[cfg(windows)]
-        let (tree, waiter) = Tree::spawn(&self.prepared.command, streams, self.options)?;
+        let (tree, waiter) = ProcessTree::spawn(&self.prepared.command, streams, self.options)?;
         self.is_disk_full = false;
-        waiter.follow(None, [stdout, stderr], |output| {
+        waiter.communicate(None, [stdout, stderr], |output| {
             if let Some((_, bytes)) = output {
                 printed.push(bytes);
             }

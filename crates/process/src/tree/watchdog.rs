@@ -1,0 +1,454 @@
+//! The watchdog, which starts process trees at its owner's request, one at a time, and monitors each until it has
+//! exited.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use mutirao_os::now;
+use mutirao_wire::time::Time;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};
+
+use super::deadlines::{SignalDeadlines, StopSignal};
+use super::draining::{LINGER, PipeDrain};
+use super::members::{self, TreeMembers};
+use super::meter::UsageMeter;
+use super::protocol::{StartRequest, WatchdogLink, WatchdogReport, WatchdogRequest};
+use super::watchdog_main::{EXEC_WRAPPER, self_command, take_term};
+use super::{TreeOptions, children};
+use crate::sandbox::ActiveSandbox;
+
+/// The interval for polling processes whose exit causes no notification, and for repeating KILL.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait after KILL for a tree without a lease. A tree with a lease is awaited until it exits, so that the
+/// lease stays held.
+const KILL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Serves the owner's requests until it disconnects. `children` becomes readable when a child exits; it is `None` if
+/// the watchdog is a thread.
+pub(super) fn serve(socket: UnixStream, children: Option<UnixStream>) -> io::Result<()> {
+    let mut watchdog =
+        TreeWatchdog { link: WatchdogLink::new(socket), has_owner: true, children, alarm: DeadlineTimer::new()? };
+    while watchdog.has_owner {
+        match watchdog.link.next_message() {
+            Some(WatchdogRequest::Start(start)) => watchdog.run_tree(*start),
+            Some(_) => {}
+            None => watchdog.has_owner = watchdog.link.receive(),
+        }
+    }
+    Ok(())
+}
+
+struct TreeWatchdog {
+    link: WatchdogLink,
+    has_owner: bool,
+    children: Option<UnixStream>,
+    alarm: DeadlineTimer,
+}
+
+/// The watchdog's state for a running process tree.
+struct WatchedTree {
+    options: TreeOptions,
+    members: TreeMembers,
+    deadlines: SignalDeadlines,
+    /// The pipe on which lease extensions arrive.
+    extensions: Option<File>,
+    /// Becomes readable when the first process ends. Only a watchdog that is a thread needs it.
+    first_pidfd: Option<OwnedFd>,
+    /// The raw exit status of the first process.
+    status: Option<i32>,
+    stopped: bool,
+    /// The inode of the tree's standard input.
+    stdin_inode: u64,
+    /// Whether the command line contains the process substitution `>(`.
+    expects_reader: bool,
+    /// Set when a job's first process exits, and kept until its remaining processes are stopped.
+    draining: Option<PipeDrain>,
+    /// When TERM was last forwarded to the tree.
+    forwarded_term_at: Option<Time>,
+    killed_at: Option<Time>,
+    left_behind: Vec<String>,
+    meter: Option<UsageMeter>,
+    sandbox: Option<ActiveSandbox>,
+    exceeded_limit: Option<String>,
+    /// The id of the first process, until it has been reported to the owner.
+    unreported: Option<Pid>,
+}
+
+impl TreeWatchdog {
+    fn report(&self, report: &WatchdogReport) {
+        // The owner may have exited; the next read detects that.
+        let _: io::Result<()> = self.link.send(report, &[]);
+    }
+
+    /// Starts a process tree and monitors it until it has exited.
+    fn run_tree(&mut self, start: StartRequest) {
+        take_term();
+        let mut tree = match self.start(start) {
+            Ok(tree) => tree,
+            Err(error) => {
+                return self.report(&WatchdogReport::Failed { code: error.raw_os_error(), text: error.to_string() });
+            }
+        };
+        let mut survivors = Vec::new();
+        loop {
+            // Read the clock first, so that no lease extension written before this time is missed.
+            let woken_at = now();
+            self.handle_requests(&mut tree, woken_at);
+            tree.signal_if_due(woken_at);
+            self.sleep(&mut tree);
+            let had_first = tree.members.first.is_some();
+            if tree.reap() {
+                break;
+            }
+            self.report_start(&mut tree);
+            tree.measure_if_due(now());
+            if had_first && tree.members.first.is_none() {
+                self.report(&WatchdogReport::FirstEnded);
+                tree.draining = Some(PipeDrain::new(tree.stdin_inode, tree.expects_reader, now()));
+            }
+            tree.stop_leftovers(now());
+            // Always wait for a sandboxed tree, which could otherwise turn its outputs into symlinks while the worker
+            // reads them.
+            let must_wait = (tree.options.lease.is_some() && self.has_owner) || tree.sandbox.is_some();
+            if !must_wait && tree.killed_at.is_some_and(|at| now() >= at + KILL_TIMEOUT) {
+                survivors = tree.members.running();
+                // Do not reuse this watchdog: the survivors would be mistaken for members of the next tree.
+                self.has_owner = false;
+                // The owner then sees immediately that this watchdog accepts no more requests.
+                let _: io::Result<()> = self.link.socket.shutdown(std::net::Shutdown::Read);
+                break;
+            }
+        }
+        let WatchedTree { status, stopped, left_behind, killed_at, meter, sandbox: sandboxed, exceeded_limit, .. } =
+            tree;
+        let (denied, violations) = sandboxed.map(ActiveSandbox::finish).unwrap_or_default();
+        let usage = meter.as_ref().and_then(UsageMeter::usage);
+        let excess = meter.as_ref().and_then(UsageMeter::excess);
+        self.report(&WatchdogReport::Ended {
+            status,
+            stopped,
+            killed: killed_at.is_some(),
+            left_behind,
+            survivors,
+            usage,
+            excess,
+            oom_suspect: meter.as_ref().and_then(UsageMeter::oom_suspect),
+            busy_threads: meter.as_ref().map_or(0, UsageMeter::busy_threads),
+            breach: exceeded_limit,
+            denied,
+            doubts: violations,
+        });
+    }
+
+    fn report_start(&self, tree: &mut WatchedTree) {
+        if let Some(first) = tree.unreported.take() {
+            self.report(&WatchdogReport::Started(first.as_raw_nonzero().get()));
+        }
+    }
+
+    fn start(&mut self, start: StartRequest) -> io::Result<WatchedTree> {
+        let has_lease = start.options.lease.is_some();
+        let extensions = self.link.descriptors.pop_if(|_| has_lease).map(File::from);
+        let streams = <[OwnedFd; 3]>::try_from(std::mem::take(&mut self.link.descriptors));
+        let [input, output, errors] = streams.map_err(|_| io::Error::from(Errno::MFILE))?;
+        let mut options = start.options;
+        if options.lease.is_some_and(|lease| now() >= lease.term_at) {
+            return Err(io::Error::other("the lease was about to expire"));
+        }
+        let is_process = self.children.is_some();
+        if let Some(limit) = start.open_files.filter(|_| is_process) {
+            children::set_descriptor_limit(limit);
+        }
+        options.is_low_priority &= is_process;
+        if options.is_low_priority {
+            lower_priority();
+        }
+        let mut command = build_command(&start, is_process);
+        let expects_reader = command.get_args().any(|word| word.to_string_lossy().contains(">("));
+        let input = File::from(input);
+        let input_inode = input.metadata().map_or(0, |found| found.ino());
+        command.stdin(input).stdout(output).stderr(errors);
+        let meter = options.is_measured.then(|| UsageMeter::new(options.memory, is_process));
+        let mut spawn = move || children::start(&mut command).map(|child| Pid::from_child(&child));
+        let (first, sandboxed) = match start.sandbox {
+            Some(sandbox) => ActiveSandbox::start(sandbox, spawn).map(|(first, sandboxed)| (first, Some(sandboxed)))?,
+            None => (spawn()?, None),
+        };
+        #[cfg(target_os = "linux")]
+        if options.address_space.is_some() {
+            let limit = rustix::process::Rlimit { current: options.address_space, maximum: options.address_space };
+            // This fails if the process has exited or changed its user, or if its limit is already lower.
+            let _ = rustix::process::prlimit(Some(first), rustix::process::Resource::As, limit);
+        }
+        #[cfg(target_os = "linux")]
+        let first_pidfd = match is_process {
+            true => None,
+            false => rustix::process::pidfd_open(first, rustix::process::PidfdFlags::empty()).ok(),
+        };
+        #[cfg(not(target_os = "linux"))]
+        let first_pidfd = None;
+        let watchdog = (is_process && cfg!(target_os = "linux")).then(|| std::process::id().cast_signed());
+        let group = options.group.is_none().then_some(first);
+        let mut tree = WatchedTree {
+            options,
+            members: TreeMembers { watchdog, is_nested: false, first: Some(first), group, mark: start.mark },
+            deadlines: SignalDeadlines::new(options.lease),
+            extensions,
+            first_pidfd,
+            status: None,
+            stopped: false,
+            stdin_inode: input_inode,
+            expects_reader,
+            draining: None,
+            forwarded_term_at: None,
+            killed_at: None,
+            left_behind: Vec::new(),
+            meter,
+            sandbox: sandboxed,
+            exceeded_limit: None,
+            unreported: Some(first),
+        };
+        if !options.is_measured {
+            self.report_start(&mut tree);
+        }
+        Ok(tree)
+    }
+
+    /// Handles the lease extensions and requests that have arrived.
+    fn handle_requests(&mut self, tree: &mut WatchedTree, now: Time) {
+        tree.read_extensions();
+        while let Some(request) = self.link.next_message() {
+            match request {
+                WatchdogRequest::Stop(kill_at) => tree.deadlines.stop(now, kill_at),
+                WatchdogRequest::Forward(signal) => tree.forward_signal(signal),
+                WatchdogRequest::RaiseMemory(bytes) => tree.meter.iter_mut().for_each(|meter| meter.raise_limit(bytes)),
+                WatchdogRequest::Start(_) => {}
+            }
+        }
+    }
+
+    /// Waits until a request arrives, a child exits or a signal is due.
+    fn sleep(&mut self, tree: &mut WatchedTree) {
+        let wakes_on_first = self.children.is_some() || tree.first_pidfd.is_some();
+        let wakes_on_exit = if tree.members.first.is_some() { wakes_on_first } else { tree.members.watchdog.is_some() };
+        let next_sample = tree.meter.as_ref().map_or(Time::FAR, |meter| meter.next_sample);
+        let mut until = tree.deadlines.next().min(next_sample);
+        if !wakes_on_exit || tree.killed_at.is_some() || tree.draining.is_some() {
+            until = until.min(now() + POLL_INTERVAL);
+        }
+        let timeout = self.alarm.set(until).and_then(|timeout| timeout.try_into().ok());
+        let owner = self.has_owner.then(|| self.link.socket.as_fd());
+        let children = self.children.as_ref().map(AsFd::as_fd).or(tree.first_pidfd.as_ref().map(AsFd::as_fd));
+        let sources = [owner, children, self.alarm.timer.as_ref().map(AsFd::as_fd)].into_iter().flatten();
+        let mut sources: Vec<PollFd<'_>> = sources.map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN)).collect();
+        // An interrupted wait only causes an extra iteration.
+        let _ = poll(&mut sources, timeout.as_ref());
+        if self.has_owner && !sources[0].revents().is_empty() && !self.link.receive() {
+            self.has_owner = false;
+            tree.deadlines.stop(now(), now() + tree.options.grace_without_owner);
+        }
+        if let Some(children) = &mut self.children {
+            // Drain the wake-up bytes, if there are any.
+            let _: io::Result<usize> = children.read(&mut [0; 256]);
+        }
+    }
+}
+
+/// Gives this watchdog and its future children the lowest priority that the system allows. It is called repeatedly,
+/// because Linux may share the CPU among sessions first, and allows only ten changes of session weights a second.
+fn lower_priority() {
+    const SESSION: &str = "/proc/self/autogroup";
+    let _ = rustix::process::setpriority_process(None, 19);
+    if std::fs::read_to_string(SESSION).is_ok_and(|weight| !weight.ends_with(" 19\n")) {
+        let _: io::Result<()> = std::fs::write(SESSION, "19");
+    }
+}
+
+fn build_command(start: &StartRequest, is_process: bool) -> Command {
+    // A command under a lease must die even if both its owner and its watchdog are killed.
+    let wrapper = if is_process && start.options.lease.is_some() { self_command(EXEC_WRAPPER) } else { None };
+    let mut words = start.argv.iter();
+    let mut command = match wrapper {
+        Some(mut wrapper) => {
+            wrapper.arg(std::process::id().to_string());
+            wrapper
+        }
+        None => Command::new(words.next().map(AsRef::as_ref).unwrap_or_default()),
+    };
+    command.args(words).process_group(start.options.group.unwrap_or(0));
+    for (name, value) in &start.variables {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    if let Some(dir) = &start.dir {
+        command.current_dir(dir.as_ref());
+    }
+    members::mark(&mut command, &start.mark);
+    command
+}
+
+impl WatchedTree {
+    fn read_extensions(&mut self) {
+        let Some(pipe) = &mut self.extensions else { return };
+        let mut lines = Vec::new();
+        // The read ends with an error once the pipe is empty, which never happens in the middle of a line.
+        let _: io::Result<usize> = pipe.read_to_end(&mut lines);
+        let last = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        if let Some(lease) = last.and_then(|line| serde_json::from_slice(line).ok()) {
+            self.deadlines.extend(lease);
+        }
+    }
+
+    /// Samples resource usage, and kills a tree that exceeds a limit. It gets no grace period, in which it could use
+    /// even more.
+    fn measure_if_due(&mut self, now: Time) {
+        let Some(meter) = self.meter.as_mut().filter(|meter| now >= meter.next_sample) else { return };
+        let Some(ids) = meter.sample(&self.members) else { return };
+        if self.options.is_low_priority {
+            lower_priority();
+        }
+        if let Some(sandboxed) = self.sandbox.as_mut().filter(|_| self.exceeded_limit.is_none()) {
+            self.exceeded_limit = sandboxed.exceeded_limit(&ids);
+        }
+        if meter.excess().is_some() || self.exceeded_limit.is_some() {
+            self.deadlines.stop(now, now);
+        }
+    }
+
+    /// Reaps the processes that have exited. Returns true if none is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            let ended = match (self.members.watchdog, self.members.first) {
+                (Some(_), _) => wait(WaitOptions::NOHANG),
+                (None, Some(first)) => waitpid(Some(first), WaitOptions::NOHANG),
+                (None, None) => return self.members.running().is_empty(),
+            };
+            if let (Ok(Some(_)), Some(meter)) = (&ended, &mut self.meter) {
+                meter.oom.on_reap();
+            }
+            match ended {
+                Ok(Some((pid, status))) if Some(pid) == self.members.first => self.on_first_exit(Some(status.as_raw())),
+                Ok(Some(_)) | Err(Errno::INTR) => {}
+                Ok(None) => return false,
+                Err(_) if self.members.watchdog.is_some() => return true,
+                // Another part of the program has already reaped the process.
+                Err(_) => self.on_first_exit(None),
+            }
+        }
+    }
+
+    fn on_first_exit(&mut self, status: Option<i32>) {
+        // A command interrupted by a shutdown may exit with any code, even 0, without having finished its work.
+        let was_terminated = self.options.is_measured && take_term();
+        self.status = if was_terminated { Some(Signal::TERM.as_raw()) } else { status };
+        self.first_pidfd = None;
+        if was_terminated {
+            // The other processes have received TERM too, and may be saving a checkpoint.
+            self.forwarded_term_at = Some(now());
+        }
+        if let Some(first) = self.members.first.take() {
+            children::forget(first.as_raw_nonzero().get().unsigned_abs());
+        }
+    }
+
+    /// Schedules a stop for the processes that outlived the first one, unless they are draining a pipe or already being
+    /// stopped.
+    fn stop_leftovers(&mut self, now: Time) {
+        let Some(mut draining) = self.draining.take() else { return };
+        if self.deadlines.last_sent.is_some() {
+            return;
+        }
+        let is_job_done = self.options.is_measured && self.forwarded_term_at.is_none();
+        if is_job_done && draining.should_wait(&self.members, now) {
+            self.draining = Some(draining);
+            return;
+        }
+        // Many programs abort their graceful shutdown on a second TERM.
+        if self.forwarded_term_at.is_some_and(|at| now < at + self.options.grace) {
+            self.deadlines.last_sent = Some(StopSignal::Term);
+        }
+        let term_at = now.max(draining.started_at + LINGER);
+        self.deadlines.stop(term_at, term_at + self.options.grace);
+    }
+
+    fn forward_signal(&mut self, signal: i32) {
+        match (Signal::from_named_raw(signal), self.members.first) {
+            (Some(Signal::TERM), _) => {
+                self.forwarded_term_at = Some(now());
+                self.members.signal(&[Signal::TERM]);
+            }
+            // This fails if the process has changed its user.
+            (Some(signal), Some(first)) => _ = kill_process(first, signal),
+            _ => {}
+        }
+    }
+
+    fn signal_if_due(&mut self, now: Time) {
+        let is_first_signal = self.deadlines.last_sent.is_none();
+        let step = self.deadlines.take_due(now);
+        if step.is_some() && is_first_signal {
+            // A job that is stopped while draining a pipe has not finished writing its files.
+            self.stopped = self.members.first.is_some() || self.draining.is_some();
+            if !self.stopped {
+                self.left_behind = self.members.running();
+            }
+        }
+        if step == Some(StopSignal::Term) {
+            // Also send CONT, because a suspended process could not use its grace period.
+            self.members.signal(&[Signal::TERM, Signal::CONT]);
+        } else if self.deadlines.last_sent == Some(StopSignal::Kill) {
+            // Repeat KILL to catch processes that were forked while it was being sent.
+            self.killed_at.get_or_insert(now);
+            if let Some(sandboxed) = &self.sandbox {
+                sandboxed.kill(&self.members.ids());
+            }
+            self.members.signal(&[Signal::KILL]);
+        }
+    }
+}
+
+/// A timer that fires on time even if the machine was suspended in between.
+struct DeadlineTimer {
+    /// A `timerfd` that becomes readable at the deadline. Linux only.
+    timer: Option<OwnedFd>,
+}
+
+impl DeadlineTimer {
+    #[cfg(target_os = "linux")]
+    fn new() -> io::Result<DeadlineTimer> {
+        use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
+        Ok(DeadlineTimer { timer: Some(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?) })
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn new() -> io::Result<DeadlineTimer> {
+        Ok(DeadlineTimer { timer: None })
+    }
+
+    /// Sets the deadline. Returns the timeout to poll with if no timer is available.
+    fn set(&self, at: Time) -> Option<Duration> {
+        #[cfg(target_os = "linux")]
+        if let Some(timer) = &self.timer
+            && let Ok(it_value) = Duration::from_micros(at.as_micros().max(1)).try_into()
+        {
+            use rustix::time::{Itimerspec, TimerfdTimerFlags, timerfd_settime};
+            let once = Itimerspec { it_interval: Default::default(), it_value };
+            if timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once).is_ok() {
+                return None;
+            }
+        }
+        // Cap the timeout, because it may not advance while the machine is suspended.
+        (at != Time::FAR).then(|| at.since(now()).min(POLL_INTERVAL * 10))
+    }
+}
