@@ -1,27 +1,27 @@
-//! Numbers events and sends them to the links that asked for `EVENTS`.
+//! Assigns sequence numbers to events, and tracks the links that have subscribed with `EVENTS`.
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::{Address, Event, EventKind, ServerId};
 
-/// The most event streams. Each event is sent once per stream, so this limits the work per event.
+/// The maximum number of event streams. Each event is sent once per stream, so this bounds the work per event.
 const MAX_STREAMS: usize = 1024;
 
-/// The last event number, and the links with event streams.
+/// The event sequence counter and the subscribed links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Events {
+pub(crate) struct EventStreams {
     seq: u64,
     streams: SortedSet<LinkId>,
 }
 
-impl Events {
+impl EventStreams {
     /// The number of the last event; 0 before the first.
     pub(crate) fn seq(&self) -> u64 {
         self.seq
     }
 
     /// Whether any stream is open.
-    pub(crate) fn is_heard(&self) -> bool {
+    pub(crate) fn has_subscribers(&self) -> bool {
         !self.streams.is_empty()
     }
 
@@ -42,8 +42,8 @@ impl Events {
         self.streams.iter().copied()
     }
 
-    /// Numbers an event.
-    pub(crate) fn number(
+    /// Creates an event with the next sequence number.
+    pub(crate) fn new_event(
         &mut self,
         kind: EventKind,
         server_id: Option<ServerId>,
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_are_bounded_and_one_a_link() {
-        let mut events = Events::default();
+    fn streams_are_limited_and_each_link_has_at_most_one() {
+        let mut events = EventStreams::default();
         for n in 0..MAX_STREAMS as u64 {
             assert!(events.subscribe(LinkId(n * 2)));
         }
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn numbers_have_no_gaps() {
-        let mut events = Events::default();
-        let seqs: Vec<_> = (0..3).map(|_| events.number(EventKind::Hot, None, None, String::new()).seq).collect();
+        let mut events = EventStreams::default();
+        let seqs: Vec<_> = (0..3).map(|_| events.new_event(EventKind::Hot, None, None, String::new()).seq).collect();
         assert_eq!(seqs, [1, 2, 3]);
     }
 }

@@ -1,12 +1,13 @@
-//! The node: joins the state machines of `group`, `farm`, `peers` and `queue`. A decision belongs here if it needs
-//! machines of more than one of these crates. Like them, it knows no socket, clock, thread or source of randomness.
+//! The I/O-free core of a node, which connects the state machines in `group`, `farm`, `peers` and `queue`. Logic
+//! belongs here if it involves more than one of those crates. Like them, it uses no socket, clock, thread or source of
+//! randomness.
 //!
 //! # How to drive a node
 //!
-//! A [`Startup`] holds the settings and what was stored, and [`Core::start`] makes a running node of it. From then on
-//! there are three calls: [`Core::handle`] takes a [`CoreInput`], [`Core::poll_output`] gives the next [`CoreOutput`],
-//! and [`Core::deadline`] says when the next [`Input::Tick`] is due at the latest. Earlier ticks do no harm. `now`
-//! never goes backwards. All reading goes through [`Core::view`].
+//! [`Core::start`] creates a running node from a [`Startup`], which holds the settings and the persisted state. Three
+//! methods then drive it: [`Core::handle`] takes a [`CoreInput`], [`Core::poll_output`] returns the next
+//! [`CoreOutput`], and [`Core::deadline`] gives the latest time for the next [`Input::Tick`]. Early ticks are harmless.
+//! `now` must never go backwards. All reads go through [`Core::view`].
 //!
 //! ```text
 //!   loop {
@@ -17,12 +18,12 @@
 //!   }
 //! ```
 //!
-//! The same inputs give the same outputs, byte for byte. Read all sockets before you pass [`Input::Tick`], so that an
-//! answer that has already arrived counts before its deadline.
+//! The core is deterministic: the same inputs produce identical outputs. Read all sockets before passing
+//! [`Input::Tick`], so that an answer that has already arrived is not treated as timed out.
 //!
-//! The event loop in `runtime` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of
-//! them. Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published library, and
-//! never grows.
+//! The event loop in `runtime` and the simulator in `sim` drive nodes in this way, and "event loop" in this crate means
+//! either of them. Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published
+//! library, and its API is frozen.
 //!
 //! [`Input::Tick`]: mutirao_state_machine::Input::Tick
 
@@ -36,6 +37,6 @@ mod tests;
 pub use mutirao_queue::queue::Predecessor;
 pub use mutirao_worker::{Adjustment, Ending, Ends, Withheld};
 pub use node::{
-    Announcement, Backlog, Content, Core, CoreInput, CoreOutput, CoreView, FileNews, FilePush, Forbidden, Node,
-    Prospect, SERVICES_LINK, ServiceCall, Startup, Statistics,
+    AllocationBacklog, Core, CoreInput, CoreOutput, CoreView, FileEvent, FilePush, ForbiddenRequest, InputContent,
+    LoginAnnouncement, Node, PendingWorker, SERVICES_LINK, ServiceCall, Startup, Statistics,
 };

@@ -1,7 +1,7 @@
-//! The load of this node: averages of measurements, and two independent states that depend on it.
+//! Monitors this node's load: moving averages of CPU and memory use, and two independent overload states.
 //!
-//! **Saturated** depends on the pending jobs, and makes the master ask for workers. **Hot** depends on the CPU of the
-//! machine, and makes it redirect calls. Both have hysteresis:
+//! A node is **saturated** when too many jobs are pending, and then borrows workers. It is **hot** when the machine's
+//! CPU load is high, and then redirects calls. Both states have hysteresis:
 //!
 //! ```text
 //!   pending > capacity for `hold`  ──> saturated ──  pending < release for `hold` ──> released
@@ -14,16 +14,16 @@ use mutirao_state_machine::{LoadConfig, LoadSample, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoadReport, Permille, Score};
 
-/// A hot node is cool again when its CPU use is this far below the threshold: 10 points.
-const COOL_BELOW: u64 = 100;
+/// A node stops being hot (under high CPU load) once its CPU use is this many thousandths below the threshold.
+const CPU_HYSTERESIS: u64 = 100;
 
-/// A new sample has a weight of one part in this many. With one sample per second, three quarters of the average come
-/// from the last five seconds.
-const SAMPLE_WEIGHT: u64 = 4;
+/// The reciprocal of a new sample's weight in the moving average. At one sample per second, the last five seconds
+/// contribute three quarters of the average.
+const SMOOTHING_DIVISOR: u64 = 4;
 
 /// The load of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Load {
+pub(crate) struct LoadMonitor {
     config: LoadConfig,
     /// Weighted averages in millionths, so that small samples are not rounded away. `None` before the first sample.
     cpu: Option<u64>,
@@ -32,16 +32,16 @@ pub(crate) struct Load {
     running: u64,
     workers: u64,
     hot: bool,
-    /// Since when it is saturated.
+    /// When the node became saturated, if it is.
     saturated: Option<Time>,
-    /// Since when the pending jobs have been beyond the threshold for the next change.
-    crossed: Option<Time>,
+    /// When the number of pending jobs crossed the threshold for entering or leaving saturation.
+    crossed_at: Option<Time>,
     out: Outbox<()>,
 }
 
-impl Load {
-    pub(crate) fn new(config: LoadConfig) -> Load {
-        Load { config, ..Load::default() }
+impl LoadMonitor {
+    pub(crate) fn new(config: LoadConfig) -> LoadMonitor {
+        LoadMonitor { config, ..LoadMonitor::default() }
     }
 
     /// Adds a sample to the averages.
@@ -53,20 +53,20 @@ impl Load {
         if !self.hot && threshold > 0 && cpu > threshold {
             self.hot = true;
             self.out.event(EventKind::Hot, None, format!("CPU above {} %", threshold / 10));
-        } else if self.hot && cpu <= threshold.saturating_sub(COOL_BELOW) {
+        } else if self.hot && cpu <= threshold.saturating_sub(CPU_HYSTERESIS) {
             self.hot = false;
             self.out.event(EventKind::Cool, None, format!("CPU ten points below {} %", threshold / 10));
         }
     }
 
     /// Records the length of the queue and the number of workers.
-    pub(crate) fn queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) {
+    pub(crate) fn record_queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) {
         self.pending = pending;
         self.running = running;
         self.workers = workers;
         let crosses =
             if self.saturated.is_some() { pending < self.config.release } else { pending > self.config.capacity };
-        self.crossed = if crosses { self.crossed.or(Some(now)) } else { None };
+        self.crossed_at = if crosses { self.crossed_at.or(Some(now)) } else { None };
         self.tick(now);
     }
 
@@ -98,31 +98,31 @@ impl Load {
         self.hot
     }
 
-    /// Whether new clients should go to a peer with this score that is not saturated. A saturated node ignores the
-    /// score, because its CPU says nothing about its queue.
-    pub(crate) fn yields_to(&self, score: Score) -> bool {
+    /// Whether to redirect new clients to an unsaturated peer with this load score. A saturated node always redirects,
+    /// because CPU load does not reflect queue length.
+    pub(crate) fn should_redirect_to(&self, score: Score) -> bool {
         self.saturated.is_some() || (self.hot && score < self.score())
     }
 
-    /// The score of this node for itself, without a round-trip time.
+    /// This node's own load score, which includes no round-trip time.
     pub(crate) fn score(&self) -> Score {
         Score::of(permille(self.cpu), Duration::ZERO)
     }
 }
 
-impl StateMachine for Load {
+impl StateMachine for LoadMonitor {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
-        self.crossed.map(|since| since + self.config.hold)
+        self.crossed_at.map(|since| since + self.config.hold)
     }
 
     fn tick(&mut self, now: Time) {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
-        self.crossed = None;
+        self.crossed_at = None;
         self.saturated = self.saturated.xor(Some(now));
         let (kind, side, threshold) = match self.saturated {
             Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
@@ -141,7 +141,7 @@ fn average(old: Option<u64>, sample: Permille) -> u64 {
     let new = sample.get() * 1000;
     match old {
         None => new,
-        Some(old) => (old * (SAMPLE_WEIGHT - 1) + new) / SAMPLE_WEIGHT,
+        Some(old) => (old * (SMOOTHING_DIVISOR - 1) + new) / SMOOTHING_DIVISOR,
     }
 }
 
@@ -159,32 +159,32 @@ mod tests {
         Time::ZERO + Duration::from_secs(n)
     }
 
-    fn cpu(load: &mut Load, thousandths: u64) -> Option<EventKind> {
+    fn cpu(load: &mut LoadMonitor, thousandths: u64) -> Option<EventKind> {
         load.sample(LoadSample { cpu: Permille::new(thousandths), memory: Permille::new(0) });
         event(load)
     }
 
-    fn event(load: &mut Load) -> Option<EventKind> {
+    fn event(load: &mut LoadMonitor) -> Option<EventKind> {
         let Effect::Event { kind, .. } = load.poll_effect()? else { panic!("expected an event") };
         Some(kind)
     }
 
     #[test]
-    fn saturation_needs_the_hold_time_on_both_ways() {
-        let mut load = Load::new(LoadConfig::default());
-        load.queue(101, 0, 0, second(0));
+    fn entering_and_leaving_saturation_both_need_the_hold_time() {
+        let mut load = LoadMonitor::new(LoadConfig::default());
+        load.record_queue(101, 0, 0, second(0));
         assert_eq!(event(&mut load), None);
         assert_eq!(load.deadline(), Some(second(2)));
         load.tick(second(1));
         assert_eq!(event(&mut load), None);
         load.tick(second(2));
         assert_eq!(event(&mut load), Some(EventKind::Saturated));
-        // Between release and capacity nothing changes, however long it lasts.
-        load.queue(60, 0, 0, second(9));
+        // The state never changes while the queue length stays between the two thresholds.
+        load.record_queue(60, 0, 0, second(9));
         assert_eq!(event(&mut load), None);
         load.tick(second(99));
         assert_eq!(event(&mut load), None);
-        load.queue(59, 0, 0, second(100));
+        load.record_queue(59, 0, 0, second(100));
         assert_eq!(event(&mut load), None);
         load.tick(second(102));
         assert_eq!(event(&mut load), Some(EventKind::Released));
@@ -193,24 +193,24 @@ mod tests {
 
     #[test]
     fn a_short_burst_does_not_saturate() {
-        let mut load = Load::new(LoadConfig::default());
-        load.queue(500, 0, 0, second(0));
-        load.queue(100, 0, 0, second(1));
+        let mut load = LoadMonitor::new(LoadConfig::default());
+        load.record_queue(500, 0, 0, second(0));
+        load.record_queue(100, 0, 0, second(1));
         assert_eq!(load.deadline(), None);
-        load.queue(500, 0, 0, second(2));
+        load.record_queue(500, 0, 0, second(2));
         assert_eq!(load.deadline(), Some(second(4)), "the hold time starts anew");
     }
 
     #[test]
     fn exactly_at_capacity_is_not_above_it() {
-        let mut load = Load::new(LoadConfig::default());
-        load.queue(100, 0, 0, second(0));
+        let mut load = LoadMonitor::new(LoadConfig::default());
+        load.record_queue(100, 0, 0, second(0));
         assert_eq!(load.deadline(), None);
     }
 
     #[test]
-    fn hot_until_ten_points_below() {
-        let mut load = Load::new(LoadConfig::default());
+    fn high_cpu_load_ends_ten_points_below_the_threshold() {
+        let mut load = LoadMonitor::new(LoadConfig::default());
         assert_eq!(cpu(&mut load, 700), None);
         assert_eq!(cpu(&mut load, 1000), Some(EventKind::Hot));
         let changes: Vec<_> = (0..40).filter_map(|_| cpu(&mut load, 610)).collect();
@@ -221,14 +221,14 @@ mod tests {
 
     #[test]
     fn threshold_zero_is_never_hot() {
-        let mut load = Load::new(LoadConfig { cpu_threshold: Permille::new(0), ..LoadConfig::default() });
+        let mut load = LoadMonitor::new(LoadConfig { cpu_threshold: Permille::new(0), ..LoadConfig::default() });
         assert_eq!(cpu(&mut load, 1000), None);
         assert!(!load.is_hot());
     }
 
     #[test]
-    fn the_average_follows_and_forgets() {
-        let mut load = Load::new(LoadConfig::default());
+    fn the_moving_average_follows_recent_samples() {
+        let mut load = LoadMonitor::new(LoadConfig::default());
         cpu(&mut load, 400);
         assert_eq!(load.report().cpu, Permille::new(400), "the first sample stands alone");
         cpu(&mut load, 0);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_thresholds_are_named() {
+    fn invalid_thresholds_are_reported() {
         let name = |config: LoadConfig| match config.check().unwrap_err() {
             ConfigError::Range { setting, .. } => setting,
         };

@@ -1,4 +1,4 @@
-//! The schedule of reports to the supervisor, and changes of its reachability.
+//! Schedules the periodic status reports to the course's supervisor, and tracks whether it is reachable.
 
 use std::time::Duration;
 
@@ -6,38 +6,38 @@ use mutirao_state_machine::{Outbox, StateMachine};
 use mutirao_wire::time::Time;
 
 /// Time between two reports, as defined by the course.
-pub(crate) const REPORT_EVERY: Duration = Duration::from_secs(10);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A change of the supervisor's reachability.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ReportNews {
+pub(crate) enum ReachabilityChange {
     /// A report was delivered, for the first time or after a failure.
     Reached,
     /// Reports cannot be delivered, for this reason.
     Unreachable(String),
 }
 
-/// The state of a master's reports.
+/// When the next status report is due, and whether the last one was delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Reports {
+pub(crate) struct ReportSchedule {
     next: Time,
     /// Whether the last report was delivered. `None` before the first result.
     reached: Option<bool>,
 }
 
-impl Reports {
-    /// The first report is due at once.
-    pub(crate) fn new(now: Time) -> Reports {
-        Reports { next: now, reached: None }
+impl ReportSchedule {
+    /// Creates a schedule whose first report is due immediately.
+    pub(crate) fn new(now: Time) -> ReportSchedule {
+        ReportSchedule { next: now, reached: None }
     }
 
     /// Whether a report is due now. If so, schedules the next one an interval later. Missed reports are not repeated.
-    pub(crate) fn take(&mut self, now: Time) -> bool {
+    pub(crate) fn take_due(&mut self, now: Time) -> bool {
         if now < self.next {
             return false;
         }
-        let next = self.next + REPORT_EVERY;
-        self.next = if next > now { next } else { now + REPORT_EVERY };
+        let next = self.next + REPORT_INTERVAL;
+        self.next = if next > now { next } else { now + REPORT_INTERVAL };
         true
     }
 
@@ -46,25 +46,26 @@ impl Reports {
         self.reached
     }
 
-    /// Records the result of a report. Returns a change to announce.
-    pub(crate) fn told(&mut self, outcome: Result<(), String>) -> Option<ReportNews> {
+    /// Records whether a report was delivered. Returns the change in the supervisor's reachability, if any.
+    pub(crate) fn record_result(&mut self, outcome: Result<(), String>) -> Option<ReachabilityChange> {
         let before = self.reached.replace(outcome.is_ok());
         match outcome {
-            Ok(()) if before != Some(true) => Some(ReportNews::Reached),
-            Err(reason) if before != Some(false) => Some(ReportNews::Unreachable(reason)),
+            Ok(()) if before != Some(true) => Some(ReachabilityChange::Reached),
+            Err(reason) if before != Some(false) => Some(ReachabilityChange::Unreachable(reason)),
             _ => None,
         }
     }
 }
 
-impl StateMachine for Reports {
+impl StateMachine for ReportSchedule {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {
         Some(self.next)
     }
 
-    /// The node calls [`Reports::take`] after all other machines have run, so that the figures include their work.
+    /// The node calls [`ReportSchedule::take_due`] after all other machines have run, so that the figures include their
+    /// work.
     fn tick(&mut self, _now: Time) {}
 
     fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>> {
@@ -81,31 +82,38 @@ mod tests {
     }
 
     #[test]
-    fn reports_keep_their_beat_and_are_not_made_up_for() {
-        let mut reports = Reports::new(at(500));
+    fn reports_keep_their_schedule_and_missed_ones_are_skipped() {
+        let mut reports = ReportSchedule::new(at(500));
         assert_eq!(reports.deadline(), Some(at(500)));
-        assert!(!reports.take(at(499)));
-        assert!(reports.take(at(500)));
-        assert!(!reports.take(at(500)), "once");
-        assert!(!reports.take(at(10_499)));
-        assert!(reports.take(at(10_600)), "somewhat late");
+        assert!(!reports.take_due(at(499)));
+        assert!(reports.take_due(at(500)));
+        assert!(!reports.take_due(at(500)), "once");
+        assert!(!reports.take_due(at(10_499)));
+        assert!(reports.take_due(at(10_600)), "somewhat late");
         assert_eq!(reports.deadline(), Some(at(20_500)), "and the beat stays");
-        assert!(reports.take(at(95_000)), "the process was suspended");
+        assert!(reports.take_due(at(95_000)), "the process was suspended");
         assert_eq!(reports.deadline(), Some(at(105_000)), "one report, not eight");
-        assert!(!reports.take(at(95_000)));
+        assert!(!reports.take_due(at(95_000)));
     }
 
     #[test]
-    fn people_hear_of_changes_only() {
-        let mut reports = Reports::new(at(0));
+    fn only_changes_in_reachability_are_announced() {
+        let mut reports = ReportSchedule::new(at(0));
         let failed = |reason: &str| Err(reason.to_owned());
-        assert_eq!(reports.told(failed("refused")), Some(ReportNews::Unreachable("refused".to_owned())));
-        assert_eq!(reports.told(failed("too slow")), None);
-        assert_eq!(reports.told(Ok(())), Some(ReportNews::Reached));
-        assert_eq!(reports.told(Ok(())), None);
+        assert_eq!(
+            reports.record_result(failed("refused")),
+            Some(ReachabilityChange::Unreachable("refused".to_owned()))
+        );
+        assert_eq!(reports.record_result(failed("too slow")), None);
+        assert_eq!(reports.record_result(Ok(())), Some(ReachabilityChange::Reached));
+        assert_eq!(reports.record_result(Ok(())), None);
         assert_eq!(reports.reached(), Some(true));
-        assert_eq!(reports.told(failed("gone")), Some(ReportNews::Unreachable("gone".to_owned())));
-        assert_eq!((reports.reached(), Reports::new(at(0)).reached()), (Some(false), None));
-        assert_eq!(Reports::new(at(0)).told(Ok(())), Some(ReportNews::Reached), "the first one is news as well");
+        assert_eq!(reports.record_result(failed("gone")), Some(ReachabilityChange::Unreachable("gone".to_owned())));
+        assert_eq!((reports.reached(), ReportSchedule::new(at(0)).reached()), (Some(false), None));
+        assert_eq!(
+            ReportSchedule::new(at(0)).record_result(Ok(())),
+            Some(ReachabilityChange::Reached),
+            "the first one is news as well"
+        );
     }
 }

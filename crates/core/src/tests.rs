@@ -1,4 +1,4 @@
-//! Scenarios with one or two nodes on virtual time.
+//! Scenario tests of a node in virtual time, mostly covering peer liveness.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,8 +14,8 @@ use mutirao_wire::{
 
 use crate::Node;
 
-/// A node with its clock and its unread outputs.
-struct Driver {
+/// A node under test, with a virtual clock and its unread outputs.
+struct NodeDriver {
     node: Node,
     now: Time,
     out: VecDeque<Output>,
@@ -50,25 +50,25 @@ fn presence(name: &str, address: &str) -> Presence {
     }
 }
 
-impl Driver {
-    fn new(config: Config) -> Driver {
+impl NodeDriver {
+    fn new(config: Config) -> NodeDriver {
         let identity = Identity { server_id: id("self"), name: "me".to_owned() };
         let node = Node::new(config, identity, 1, Time::ZERO).unwrap();
-        Driver { node, now: Time::ZERO, out: VecDeque::new() }
+        NodeDriver { node, now: Time::ZERO, out: VecDeque::new() }
     }
 
-    fn give(&mut self, input: Input) -> &mut Driver {
+    fn feed(&mut self, input: Input) -> &mut NodeDriver {
         self.node.handle(input, self.now);
         self.out.extend(std::iter::from_fn(|| self.node.poll_output()));
         self
     }
 
     /// Runs all ticks until `ms` after the start.
-    fn until(&mut self, ms: u64) -> &mut Driver {
+    fn until(&mut self, ms: u64) -> &mut NodeDriver {
         let end = Time::from_micros(ms * 1000);
         while let Some(due) = self.node.deadline().filter(|due| *due <= end) {
             self.now = due;
-            self.give(Input::Tick);
+            self.feed(Input::Tick);
         }
         self.now = end;
         self
@@ -84,7 +84,7 @@ impl Driver {
         panic!("no {what}");
     }
 
-    fn dialled(&mut self) -> (LinkId, Address) {
+    fn expect_connect(&mut self) -> (LinkId, Address) {
         self.expect("call", |output| match output {
             Output::Open { link, address, .. } => Some((*link, address.clone())),
             _ => None,
@@ -92,24 +92,24 @@ impl Driver {
     }
 
     fn open(&mut self) -> LinkId {
-        let (link, address) = self.dialled();
+        let (link, address) = self.expect_connect();
         let remote = address.socket().unwrap_or(socket("127.0.0.1:1"));
-        self.give(Input::LinkOpened { link, local: socket("127.0.0.1:40000"), remote });
+        self.feed(Input::LinkOpened { link, local: socket("127.0.0.1:40000"), remote });
         link
     }
 
     fn accept(&mut self, link: u64, remote: &str) -> LinkId {
         let link = LinkId(link);
-        self.give(Input::LinkOpened { link, local: socket("127.0.0.1:9101"), remote: socket(remote) });
+        self.feed(Input::LinkOpened { link, local: socket("127.0.0.1:9101"), remote: socket(remote) });
         link
     }
 
-    fn says(&mut self, link: LinkId, body: Body) -> &mut Driver {
-        self.give(Input::Message { link, message: Message::plain(body) })
+    fn receive(&mut self, link: LinkId, body: Body) -> &mut NodeDriver {
+        self.feed(Input::Message { link, message: Message::plain(body) })
     }
 
-    fn answers(&mut self, link: LinkId, who: &str) -> &mut Driver {
-        self.says(link, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id(who), presence: None }))
+    fn answer_heartbeat(&mut self, link: LinkId, who: &str) -> &mut NodeDriver {
+        self.receive(link, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id(who), presence: None }))
     }
 
     fn sent(&mut self, to: LinkId) -> Body {
@@ -133,13 +133,13 @@ impl Driver {
 }
 
 #[test]
-fn a_peer_goes_from_unknown_to_alive_to_timeout_to_the_tick() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn a_peer_goes_from_unknown_to_alive_to_timeout_at_the_exact_tick() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     assert_eq!(driver.statuses(), [("127.0.0.1:9102".to_owned(), Status::Unknown)]);
     let link = driver.open();
     assert!(matches!(driver.sent(link), Body::Heartbeat(_)));
-    driver.until(500).answers(link, "b");
+    driver.until(500).answer_heartbeat(link, "b");
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
     assert_eq!(driver.events(), [EventKind::PeerAlive]);
     driver.until(6499);
@@ -150,47 +150,48 @@ fn a_peer_goes_from_unknown_to_alive_to_timeout_to_the_tick() {
 }
 
 #[test]
-fn at_the_timeout_the_connection_is_replaced_and_an_answer_on_the_new_one_heals() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn a_timed_out_peer_is_reconnected_and_is_alive_again_once_it_answers() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b").until(6000);
+    driver.answer_heartbeat(link, "b").until(6000);
     let closed = driver.expect("close", |output| match output {
         Output::Close { link } => Some(*link),
         _ => None,
     });
     assert_eq!(closed, link);
     let link = driver.open();
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
 }
 
 #[test]
-fn another_id_at_the_same_place_leaves_no_ghost() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn a_new_id_at_the_same_address_leaves_no_stale_entry() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "first");
-    driver.give(Input::LinkClosed { link, reason: "reset".to_owned() }).until(2000);
+    driver.answer_heartbeat(link, "first");
+    driver.feed(Input::LinkClosed { link, reason: "reset".to_owned() }).until(2000);
     let link = driver.open();
-    driver.answers(link, "second");
+    driver.answer_heartbeat(link, "second");
     assert_eq!(driver.statuses(), [("second".to_owned(), Status::Alive)]);
     assert!(driver.events().contains(&EventKind::PeerReplaced));
 }
 
 #[test]
-fn a_native_caller_is_learnt_called_back_and_forgotten_when_gone() {
-    let mut driver = Driver::new(config(&[]));
+fn an_inbound_native_peer_is_learnt_monitored_and_forgotten_when_gone() {
+    let mut driver = NodeDriver::new(config(&[]));
     let inbound = driver.accept(0, "127.0.0.1:50000");
     let caller = presence("b", "127.0.0.1:9102");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
     let Body::HeartbeatAnswer(answer) = driver.sent(inbound) else { panic!("not answered") };
     assert_eq!(answer.presence.unwrap().address, at("127.0.0.1:9101"), "a native caller is told who we are");
-    let (link, address) = driver.dialled();
+    let (link, address) = driver.expect_connect();
     assert_eq!(address, at("127.0.0.1:9102"));
     let remote = socket("127.0.0.1:9102");
-    driver.give(Input::LinkOpened { link, local: socket("127.0.0.1:40000"), remote });
-    driver.answers(link, "b");
+    driver.feed(Input::LinkOpened { link, local: socket("127.0.0.1:40000"), remote });
+    driver.answer_heartbeat(link, "b");
     assert_eq!(driver.node.registry(driver.now)[0].learnt, Learnt::Heartbeat);
     driver.until(6000);
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Timeout)]);
@@ -200,44 +201,47 @@ fn a_native_caller_is_learnt_called_back_and_forgotten_when_gone() {
 }
 
 #[test]
-fn an_address_in_a_heartbeat_counts_only_if_it_is_the_connections_own() {
-    let mut driver = Driver::new(config(&[]));
+fn an_address_in_a_heartbeat_is_trusted_only_if_it_matches_the_connection() {
+    let mut driver = NodeDriver::new(config(&[]));
     let inbound = driver.accept(0, "192.0.2.7:50000");
     let caller = presence("b", "203.0.113.9:9102");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
-    assert_eq!(driver.dialled().1, at("192.0.2.7:9102"), "the victim at 203.0.113.9 is not called");
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
+    assert_eq!(driver.expect_connect().1, at("192.0.2.7:9102"), "the victim at 203.0.113.9 is not called");
 }
 
 #[test]
 fn loopback_addresses_are_all_this_machine() {
-    let mut driver = Driver::new(config(&[]));
+    let mut driver = NodeDriver::new(config(&[]));
     let inbound = driver.accept(0, "[::1]:50000");
     let caller = presence("b", "127.0.0.1:9102");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
-    assert_eq!(driver.dialled().1, at("127.0.0.1:9102"));
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
+    assert_eq!(driver.expect_connect().1, at("127.0.0.1:9102"));
 }
 
 #[test]
-fn a_foreign_heartbeat_is_answered_plainly_and_teaches_nothing() {
-    let mut driver = Driver::new(config(&[]));
+fn a_third_party_heartbeat_gets_a_plain_answer_and_adds_no_peer() {
+    let mut driver = NodeDriver::new(config(&[]));
     let inbound = driver.accept(0, "127.0.0.1:50000");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: Some(id("Master_A")), presence: None, listens: None }));
+    driver.receive(inbound, Body::Heartbeat(Heartbeat { sender: Some(id("Master_A")), presence: None, listens: None }));
     let Body::HeartbeatAnswer(answer) = driver.sent(inbound) else { panic!("not answered") };
     assert_eq!((answer.server_id, answer.presence), (id("self"), None));
     assert_eq!(driver.statuses(), []);
 }
 
 #[test]
-fn what_was_learnt_gives_way_to_the_same_id_at_a_configured_place() {
-    let mut driver = Driver::new(config(&["localhost:9102"]));
+fn a_learnt_peer_is_replaced_by_the_same_id_at_a_configured_address() {
+    let mut driver = NodeDriver::new(config(&["localhost:9102"]));
     driver.until(0);
     let configured = driver.open();
     let inbound = driver.accept(0, "127.0.0.1:50000");
     let caller = presence("b", "127.0.0.1:9102");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
     assert_eq!(driver.statuses().len(), 2);
-    let (learnt, _) = driver.dialled();
-    driver.answers(configured, "b");
+    let (learnt, _) = driver.expect_connect();
+    driver.answer_heartbeat(configured, "b");
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
     let closed = driver.expect("close", |output| match output {
         Output::Close { link } => Some(*link),
@@ -248,59 +252,59 @@ fn what_was_learnt_gives_way_to_the_same_id_at_a_configured_place() {
 }
 
 #[test]
-fn a_goodbye_is_believed_only_from_the_link_of_who_leaves() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn leave_is_accepted_only_on_the_link_of_the_leaving_node() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b");
-    let stranger = driver.accept(0, "127.0.0.1:50000");
-    driver.says(stranger, Body::Leave { server_id: id("b") });
-    let Body::Error(error) = driver.sent(stranger) else { panic!("not refused") };
+    driver.answer_heartbeat(link, "b");
+    let unknown = driver.accept(0, "127.0.0.1:50000");
+    driver.receive(unknown, Body::Leave { server_id: id("b") });
+    let Body::Error(error) = driver.sent(unknown) else { panic!("not refused") };
     assert_eq!(error.code, ErrorCode::NotNative);
     assert_eq!(driver.statuses()[0].1, Status::Alive);
-    driver.says(link, Body::Leave { server_id: id("b") });
+    driver.receive(link, Body::Leave { server_id: id("b") });
     assert_eq!(driver.statuses()[0].1, Status::Left);
     assert_eq!(driver.events(), [EventKind::PeerLeft]);
-    // A configured peer is still called, and an answer brings it back.
+    // A configured peer still gets heartbeats, and an answer makes it alive again.
     driver.until(60_000);
     let link = driver.open();
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     assert_eq!(driver.statuses()[0].1, Status::Alive);
 }
 
 #[test]
 fn this_node_among_its_own_peers_is_left_out() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9101"]));
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9101"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "self");
+    driver.answer_heartbeat(link, "self");
     assert_eq!(driver.statuses(), []);
-    // It is called again from time to time, because another program may have taken its place.
+    // The address is retried from time to time, because another program may have taken it over.
     driver.out.clear();
     driver.until(59_000);
     assert!(!driver.out.iter().any(|output| matches!(output, Output::Open { .. })));
     driver.until(60_000);
     let link = driver.open();
-    driver.answers(link, "other");
+    driver.answer_heartbeat(link, "other");
     assert_eq!(driver.statuses(), [("other".to_owned(), Status::Alive)]);
 }
 
 #[test]
-fn any_reply_shows_that_a_stranger_is_alive_and_it_is_known_by_its_address_until_it_names_itself() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn any_reply_marks_a_third_party_peer_alive_and_its_address_identifies_it_until_it_sends_an_id() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.give(Input::Stray { link, line: "{\"alive\":1}".to_owned(), wrong: None });
+    driver.feed(Input::Stray { link, line: "{\"alive\":1}".to_owned(), wrong: None });
     let known_as = |name: &str| [(name.to_owned(), Status::Alive)];
     assert_eq!(driver.statuses(), known_as("127.0.0.1:9102"));
-    // A program that answers with the sender's id is not this node.
-    driver.until(2000).answers(link, "self");
+    // A peer that echoes this node's id must not be mistaken for this node.
+    driver.until(2000).answer_heartbeat(link, "self");
     assert_eq!(driver.statuses(), known_as("127.0.0.1:9102"));
     driver.until(4000);
     let line = "{\"server_uuid\": \"B\", \"response\": \"who?\"}".to_owned();
-    driver.give(Input::Stray { link, line, wrong: None });
+    driver.feed(Input::Stray { link, line, wrong: None });
     assert_eq!(driver.statuses(), known_as("B"));
-    driver.until(6000).answers(link, "self");
+    driver.until(6000).answer_heartbeat(link, "self");
     assert_eq!(driver.statuses(), known_as("B"));
     assert_eq!(driver.events(), [EventKind::PeerAlive], "nobody was replaced");
     driver.until(60_000);
@@ -308,28 +312,28 @@ fn any_reply_shows_that_a_stranger_is_alive_and_it_is_known_by_its_address_until
 }
 
 #[test]
-fn what_goes_wrong_on_the_way_to_a_peer_is_shown_as_the_reason() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
-    let reason = |driver: &Driver| driver.node.registry(driver.now)[0].reason.clone();
+fn connection_errors_are_shown_as_the_peers_reason() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
+    let reason = |driver: &NodeDriver| driver.node.registry(driver.now)[0].reason.clone();
     driver.until(0);
     let link = driver.open();
-    driver.give(Input::LinkClosed { link, reason: "reset".to_owned() });
+    driver.feed(Input::LinkClosed { link, reason: "reset".to_owned() });
     assert!(reason(&driver).contains("did not answer: reset"), "{}", reason(&driver));
     driver.until(3000);
-    let (link, _) = driver.dialled();
-    driver.give(Input::LinkRefused { link, reason: "no route".to_owned() });
+    let (link, _) = driver.expect_connect();
+    driver.feed(Input::LinkRefused { link, reason: "no route".to_owned() });
     assert_eq!(reason(&driver), "has never answered; no route");
     driver.until(60_000);
-    driver.dialled();
+    driver.expect_connect();
 }
 
 #[test]
-fn one_host_that_makes_ids_up_leaves_places_for_others() {
-    let mut driver = Driver::new(config(&[]));
+fn one_host_that_invents_ids_cannot_fill_the_registry() {
+    let mut driver = NodeDriver::new(config(&[]));
     let mut learn = |link: u64, id: usize, host: &str| {
         let inbound = driver.accept(link, &format!("{host}:50000"));
         let caller = presence(&format!("peer-{id}"), &format!("{host}:{}", 1 + id));
-        driver.says(
+        driver.receive(
             inbound,
             Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }),
         );
@@ -343,82 +347,84 @@ fn one_host_that_makes_ids_up_leaves_places_for_others() {
 }
 
 #[test]
-fn what_a_native_caller_says_of_itself_is_taken_up_while_it_is_alive() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn an_inbound_native_peers_presence_is_updated_while_it_is_alive() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     let inbound = driver.accept(0, "127.0.0.1:50000");
     let caller = presence("b", "127.0.0.1:9102");
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(caller)), listens: None }));
     assert_eq!(driver.node.registry(driver.now)[0].name.as_deref(), Some("b"));
-    // Another node that calls from the address of `b` does not change what is known about `b`.
+    // Another node that connects from the address of `b` does not change what is known about `b`.
     let other = Presence { name: "not b".to_owned(), ..presence("c", "127.0.0.1:9102") };
-    driver.says(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(other)), listens: None }));
+    driver
+        .receive(inbound, Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(other)), listens: None }));
     let names: Vec<_> = driver.node.registry(driver.now).into_iter().filter_map(|entry| entry.name).collect();
     assert_eq!(names, ["b"]);
 }
 
 #[test]
-fn a_learnt_peer_that_was_lost_is_called_where_it_calls_from_next() {
-    let mut driver = Driver::new(config(&[]));
+fn a_lost_learnt_peer_is_contacted_at_the_address_that_it_next_connects_from() {
+    let mut driver = NodeDriver::new(config(&[]));
     let inbound = driver.accept(0, "192.0.2.7:50000");
     let heartbeat = |address: &str| {
         Body::Heartbeat(Heartbeat { sender: None, presence: Some(Box::new(presence("b", address))), listens: None })
     };
-    driver.says(inbound, heartbeat("192.0.2.7:9102"));
-    let (link, _) = driver.dialled();
-    driver.give(Input::LinkRefused { link, reason: "refused".to_owned() });
-    driver.says(inbound, heartbeat("192.0.2.7:9103")).until(200);
-    assert_eq!(driver.dialled().1, at("192.0.2.7:9103"));
+    driver.receive(inbound, heartbeat("192.0.2.7:9102"));
+    let (link, _) = driver.expect_connect();
+    driver.feed(Input::LinkRefused { link, reason: "refused".to_owned() });
+    driver.receive(inbound, heartbeat("192.0.2.7:9103")).until(200);
+    assert_eq!(driver.expect_connect().1, at("192.0.2.7:9103"));
     assert_eq!(driver.statuses().len(), 1);
 }
 
 #[test]
-fn one_node_at_two_configured_places_is_shown_once() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102", "127.0.0.2:9102"]));
+fn one_node_at_two_configured_addresses_is_shown_once() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102", "127.0.0.2:9102"]));
     driver.until(0);
     let first = driver.open();
     let second = driver.open();
-    driver.answers(first, "b").answers(second, "b");
+    driver.answer_heartbeat(first, "b").answer_heartbeat(second, "b");
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
     // One of the two addresses stops answering, but the node is still alive at the other.
     for ms in (1000..=12_000).step_by(1000) {
-        driver.until(ms).answers(second, "b");
+        driver.until(ms).answer_heartbeat(second, "b");
     }
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
 }
 
 #[test]
-fn time_in_which_this_process_did_not_run_is_nobodys_silence() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn time_spent_suspended_does_not_count_towards_peer_timeouts() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b").until(1000);
+    driver.answer_heartbeat(link, "b").until(1000);
     // After an hour of suspension, the sockets are read first (without messages), then the tick comes.
     driver.now = Time::ZERO + Duration::from_secs(3600);
-    driver.give(Input::HeartbeatsAnswered { count: 1 }).give(Input::Tick);
+    driver.feed(Input::HeartbeatsAnswered { count: 1 }).feed(Input::Tick);
     assert_eq!(driver.statuses()[0].1, Status::Alive);
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     assert_eq!(driver.statuses()[0].1, Status::Alive);
-    // Silence from now on counts.
+    // Time after the suspension counts towards the timeout again.
     driver.until(3_600_000 + 6000);
     assert_eq!(driver.statuses()[0].1, Status::Timeout);
 }
 
 #[test]
-fn lost_time_is_excused_once_however_many_inputs_follow() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn a_suspension_is_compensated_once_however_many_inputs_follow() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b").until(1000);
+    driver.answer_heartbeat(link, "b").until(1000);
     let due = driver.node.deadline().unwrap();
     driver.now = due + Duration::from_secs(3);
     for _ in 0..10 {
-        driver.give(Input::HeartbeatsAnswered { count: 1 });
+        driver.feed(Input::HeartbeatsAnswered { count: 1 });
     }
-    driver.give(Input::Tick);
-    // The last answer came at 0, and 3 s were excused, so TIMEOUT is at 9 s.
+    driver.feed(Input::Tick);
+    // The last answer came at 0, and 3 s of suspension do not count, so TIMEOUT is at 9 s.
     driver.until(8999);
     assert_eq!(driver.statuses()[0].1, Status::Alive);
     driver.until(9000);
@@ -427,16 +433,16 @@ fn lost_time_is_excused_once_however_many_inputs_follow() {
 
 #[test]
 fn streams_get_each_event_once_until_their_link_closes() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     let watcher = driver.accept(0, "127.0.0.1:50000");
-    driver.says(watcher, Body::Events);
+    driver.receive(watcher, Body::Events);
     assert_eq!(driver.sent(watcher), Body::EventsAnswer { seq: 0 });
     driver.until(0);
     let link = driver.open();
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     let Body::Event(event) = driver.sent(watcher) else { panic!("no event") };
     assert_eq!((event.seq, event.kind), (1, EventKind::PeerAlive));
-    driver.give(Input::LinkClosed { link: watcher, reason: "closed".to_owned() }).until(6000);
+    driver.feed(Input::LinkClosed { link: watcher, reason: "closed".to_owned() }).until(6000);
     let to_watcher = |output: &Output| matches!(output, Output::Send { link, .. } if *link == watcher);
     assert!(!driver.out.iter().any(to_watcher));
 }
@@ -445,13 +451,13 @@ fn streams_get_each_event_once_until_their_link_closes() {
 fn nodes_are_paged_in_the_order_of_keys() {
     let peers: Vec<String> = (1..=150).map(|n| format!("10.0.0.{n}:9101")).collect();
     let peers: Vec<&str> = peers.iter().map(String::as_str).collect();
-    let mut driver = Driver::new(config(&peers));
+    let mut driver = NodeDriver::new(config(&peers));
     let link = driver.accept(0, "127.0.0.1:50000");
     let mut after = None;
     let mut keys = Vec::new();
     let mut pages = 0;
     loop {
-        driver.says(link, Body::Nodes(Box::new(NodesQuery { after: after.clone(), ..NodesQuery::default() })));
+        driver.receive(link, Body::Nodes(Box::new(NodesQuery { after: after.clone(), ..NodesQuery::default() })));
         let Body::NodesAnswer(page) = driver.sent(link) else { panic!("no page") };
         keys.extend(page.nodes.iter().map(|entry| entry.key.clone()));
         pages += 1;
@@ -465,46 +471,49 @@ fn nodes_are_paged_in_the_order_of_keys() {
 }
 
 #[test]
-fn one_node_that_is_not_there_is_an_error() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn asking_for_an_unknown_node_is_an_error() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     let link = driver.accept(0, "127.0.0.1:50000");
-    driver.says(link, Body::Nodes(Box::new(NodesQuery { name: Some("nobody".to_owned()), ..NodesQuery::default() })));
+    driver
+        .receive(link, Body::Nodes(Box::new(NodesQuery { name: Some("nobody".to_owned()), ..NodesQuery::default() })));
     let Body::Error(error) = driver.sent(link) else { panic!("no error") };
     assert_eq!((error.code, error.retry), (ErrorCode::NotFound, true));
-    driver
-        .says(link, Body::Nodes(Box::new(NodesQuery { address: Some(at("127.0.0.1:9102")), ..NodesQuery::default() })));
+    driver.receive(
+        link,
+        Body::Nodes(Box::new(NodesQuery { address: Some(at("127.0.0.1:9102")), ..NodesQuery::default() })),
+    );
     assert!(matches!(driver.sent(link), Body::NodesAnswer(page) if page.nodes.len() == 1));
 }
 
 #[test]
 fn a_name_without_a_presence_is_shown_while_the_same_peer_answers() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
-    let shown = |driver: &Driver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
+    let shown = |driver: &NodeDriver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
     let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: None });
     let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), is_course: false };
-    driver.says(link, answer.with(mutirao_wire::cause::Extra::Heartbeat(details)));
+    driver.receive(link, answer.with(mutirao_wire::cause::Extra::Heartbeat(details)));
     assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
     driver.until(2500);
-    driver.answers(link, "b");
+    driver.answer_heartbeat(link, "b");
     assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
     driver.until(5000);
-    driver.answers(link, "c");
+    driver.answer_heartbeat(link, "c");
     assert_eq!(shown(&driver), Some((None, None)));
 }
 
 #[test]
-fn stopping_says_goodbye_to_native_peers_only() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102", "127.0.0.1:9103"]));
+fn stopping_sends_leave_to_native_peers_only() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102", "127.0.0.1:9103"]));
     driver.until(0);
     let native = driver.open();
-    let foreign = driver.open();
+    let third_party = driver.open();
     let known = Some(Box::new(presence("b", "127.0.0.1:9102")));
-    driver.says(native, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: known }));
-    driver.answers(foreign, "c");
+    driver.receive(native, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: known }));
+    driver.answer_heartbeat(third_party, "c");
     driver.out.clear();
-    driver.give(Input::Command(Command::Stop));
+    driver.feed(Input::Command(Command::Stop));
     let goodbyes: Vec<LinkId> = (driver.out.iter())
         .filter_map(|output| match output {
             Output::Send { link, message } if matches!(message.body, Body::Leave { .. }) => Some(*link),
@@ -517,13 +526,13 @@ fn stopping_says_goodbye_to_native_peers_only() {
 }
 
 #[test]
-fn a_stranger_that_answers_the_heartbeat_with_an_error_is_alive_and_is_called_anew() {
-    let mut driver = Driver::new(config(&["127.0.0.1:9102"]));
+fn a_third_party_peer_that_answers_with_an_error_is_alive_and_gets_a_new_connection() {
+    let mut driver = NodeDriver::new(config(&["127.0.0.1:9102"]));
     driver.until(0);
     let link = driver.open();
     let detail = format!("no\x1b[2J{}", "!".repeat(70_000));
     let error = mutirao_wire::ErrorAnswer::new("", ErrorCode::Other("WHAT".to_owned()), detail);
-    driver.says(link, Body::Error(Box::new(error)));
+    driver.receive(link, Body::Error(Box::new(error)));
     assert_eq!(driver.statuses(), [("127.0.0.1:9102".to_owned(), Status::Alive)]);
     let reason = &driver.node.registry(driver.now)[0].reason;
     assert!(reason.contains("WHAT: no[2J!!!"), "{reason}");
@@ -545,22 +554,22 @@ fn bad_settings_are_refused_by_name() {
 }
 
 #[test]
-fn a_guest_that_comes_when_nobody_needs_it_any_more_is_told_to_go() {
+fn a_borrowed_worker_that_is_no_longer_needed_is_sent_back() {
     use mutirao_wire::{JobRef, Json, LoanAnswer, MoveKind, OfferedWorker, Permille, ServiceName, Submit, WorkerAlive};
     let load = LoadConfig { capacity: 1, release: 1, hold: Duration::ZERO, cpu_threshold: Permille::new(0) };
     let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
-    let mut it = Driver::new(Config { load, queue, ..config(&["127.0.0.1:9102"]) });
+    let mut it = NodeDriver::new(Config { load, queue, ..config(&["127.0.0.1:9102"]) });
     it.node.lend(LoanConfig::default(), 1, 1, Time::ZERO).unwrap();
-    it.give(Input::Tick);
+    it.feed(Input::Tick);
     let peer = it.open();
     let presence = Some(Box::new(presence("B", "127.0.0.1:9102")));
-    it.says(peer, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("B"), presence }));
+    it.receive(peer, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("B"), presence }));
     let client = it.accept(2, "127.0.0.1:50000");
     let name = |text: &str| ServiceName::new(text).unwrap();
     for nth in 0..3 {
         let key = Some(format!("job-{nth}"));
         let submit = Submit { key, ..Submit::new(name("query"), name("run"), Json::of(&serde_json::json!(1))) };
-        it.says(client, Body::Submit(Box::new(submit)));
+        it.receive(client, Body::Submit(Box::new(submit)));
     }
     it.until(300);
     let mark = it.expect("request for workers", |output| match output {
@@ -569,9 +578,9 @@ fn a_guest_that_comes_when_nobody_needs_it_any_more_is_told_to_go() {
     });
     let workers = vec![OfferedWorker { worker: id("W"), address: None, terms: None }];
     let answer = LoanAnswer::Accepted { master: Some(id("B")), offered: 1, workers, dialect: None };
-    it.give(Input::Message { link: peer, message: Message { id: mark, body: Body::LoanAnswer(Box::new(answer)) } });
+    it.feed(Input::Message { link: peer, message: Message { id: mark, body: Body::LoanAnswer(Box::new(answer)) } });
     for nth in 0..3 {
-        it.says(client, Body::Cancel(JobRef::Key(format!("job-{nth}"))));
+        it.receive(client, Body::Cancel(JobRef::Key(format!("job-{nth}"))));
     }
     it.until(1000);
     let guest = it.accept(4, "127.0.0.1:50001");
@@ -580,9 +589,9 @@ fn a_guest_that_comes_when_nobody_needs_it_any_more_is_told_to_go() {
         Body::WorkerAlive(Box::new(alive))
     };
     it.out.clear();
-    it.says(guest, alive());
+    it.receive(guest, alive());
     it.until(2000);
-    it.says(guest, alive());
+    it.receive(guest, alive());
     let kind = it.expect("order to go home", |output| match output {
         Output::Send { link, message: Message { body: Body::Move(order), .. } } if *link == guest => Some(order.kind),
         _ => None,

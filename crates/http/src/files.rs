@@ -98,7 +98,7 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &HttpCaller, view: 
             let folder = folder(head).unwrap_or(INPUTS);
             let mut keys = view.authority.secret.iter().chain(view.transfer_key);
             // Uploading outputs may take arbitrarily long, so a running attempt's ticket does not expire.
-            let runs = attempt_of(folder).is_some_and(|attempt| view.node.runs(&attempt));
+            let runs = attempt_of(folder).is_some_and(|attempt| view.node.is_running(&attempt));
             let is_renewed = runs && view.transfer_key.is_some_and(|key| key.admits(ticket, set, folder, false, 0));
             is_renewed || keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
@@ -151,7 +151,7 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
     let job =
         attempt_of(folder).map(|it| it.job_id).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
     let job = job.ok_or_else(unknown)?;
-    let (after, tag) = node.after_of(&job).zip(node.predecessors_tag(&job)).ok_or_else(unknown)?;
+    let (after, tag) = node.after_of(&job).zip(node.dependencies_tag(&job)).ok_or_else(unknown)?;
     if context.argument(1) == AFTER_VERSION_FILE {
         // Include the methods and patterns in the version, so that a worker does not reuse files fetched with other
         // rights or patterns.
@@ -212,8 +212,8 @@ pub fn outputs_of(
 
 /// The dependencies of a job. Fails if its submitter may not read the outputs of one of them.
 pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
-    let dependencies = node.predecessors(job, now);
-    if node.lacks_predecessors(job)
+    let dependencies = node.dependencies(job, now);
+    if node.has_incomplete_dependencies(job)
         || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
     {
         let detail = "its predecessors have changed while it was starting; retry the job";

@@ -47,9 +47,9 @@ pub(super) fn home(context: &mut RequestContext<'_>) -> HandlerResult {
     let hops = context.hops()?;
     let is_busy = own.hot || own.load.saturated;
     let node = context.view.node;
-    let master = node.better_master(|address| context.url_of(address).is_some());
+    let master = node.redirect_target(|address| context.url_of(address).is_some());
     let master = master.and_then(|(score, address)| Some((score, context.url_of(address)?)));
-    let server = best_peer(context, web_servers(context)).filter(|(score, _)| node.yields_to(*score));
+    let server = best_peer(context, web_servers(context)).filter(|(score, _)| node.should_redirect_to(*score));
     let better = master.into_iter().chain(server).min().map(|(_, url)| url);
     if accepts(context.head, "accept", "text/html") {
         return dashboard::page(context, better.as_deref());

@@ -155,7 +155,7 @@ impl Metrics {
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
-            credit::add_to(&mut page, node.favours());
+            credit::add_to(&mut page, node.credit());
             apps::add_to(&mut page, node);
             self.packets.add_to(&mut page, node);
         }

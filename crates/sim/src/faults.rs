@@ -214,7 +214,7 @@ impl World {
     pub(super) fn shut_down(&mut self, host: HostId) -> InvariantResult {
         let machine = &mut self.machines[host];
         if machine.guests.is_some() {
-            machine.guests = machine.node().map(|node| node.kept_guests());
+            machine.guests = machine.node().map(|node| node.guests_to_persist());
         }
         for conn in self.context.network.conns_of(host) {
             self.context.close(host, conn);

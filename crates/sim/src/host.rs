@@ -158,7 +158,7 @@ impl NativeHost {
         }
         let late = self.deadline().filter(|due| *due <= now);
         let late = late.map(|due| format!("after a tick at {now:?} something is still due, since {due:?}"));
-        self.violation = self.violation.take().or(self.node.view().broken_progress().map(str::to_owned)).or(late);
+        self.violation = self.violation.take().or(self.node.view().stall_report().map(str::to_owned)).or(late);
     }
 
     /// Returns an error if this node has violated an invariant.
@@ -184,7 +184,7 @@ impl NativeHost {
             // Simulated connections are always writable.
             loop {
                 let sent = self.observations.len();
-                self.handle_input(CoreInput::WatcherHasRoom(link), context);
+                self.handle_input(CoreInput::WatcherWritable(link), context);
                 if self.observations.len() == sent {
                     break;
                 }

@@ -230,13 +230,13 @@ impl SimMachine {
         let boot = u32::try_from(self.incarnation).map_err(|error| error.to_string())?;
         let seed = rng.next();
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
-        startup.occupants(self.expected_masters.clone());
+        startup.expected_masters(self.expected_masters.clone());
         startup.jobs(self.disk.stored_jobs(*now));
-        startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.restore_history });
+        startup.restore_history(Lineage { highest: self.disk.highest_job(), ..self.restore_history });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
         startup.lab(plan.grace_policy == Patience::Growing);
         if is_master && plan.grace_policy == Patience::Growing {
-            startup.favours(Vec::new());
+            startup.credit(Vec::new());
             self.guests.get_or_insert_default();
         }
         if plan.has_gossip {
@@ -249,7 +249,7 @@ impl SimMachine {
             startup.loans(LoanConfig { grace, ..loans.config.clone() }, boot, seed);
         }
         if let Some(amount) = plan.resources.get(&host) {
-            startup.stock(amount.to_worker_resources());
+            startup.resources(amount.to_worker_resources());
         }
         if let Some(slots) = plan.slots.config(host) {
             startup.slots(slots);

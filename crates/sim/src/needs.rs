@@ -192,7 +192,7 @@ impl Oracle for OverbookingOracle {
                 Err(format!("the older worker {worker} runs a job with {needed:?}"))
             };
         };
-        let units = machine.node().and_then(|node| node.allotment(run.run)).into_iter().flat_map(|it| &it.units);
+        let units = machine.node().and_then(|node| node.resource_grant(run.run)).into_iter().flat_map(|it| &it.units);
         let gpus: Vec<u32> = units.filter(|(name, _)| name.as_str() == "gpu").flat_map(|it| it.1.clone()).collect();
         let runs = self.runs.entry(worker).or_default();
         runs.retain(|(run, ..)| machine.executor.is_stopped(*run).is_some());

@@ -326,7 +326,7 @@ fn power_cuts_blame_no_job_but_one_that_always_takes_its_worker_down_is_buried()
     for _ in 0..6 {
         let worker = lab.workers()[0];
         let id = mutirao_wire::ServerId::new(format!("worker-{worker}")).unwrap();
-        assert!(!lab.world.machines[HOME].node().unwrap().is_kept_for_one_job(&id));
+        assert!(!lab.world.machines[HOME].node().unwrap().has_exclusive_attempt(&id));
         lab.run_outage(LabOutage::Crash(worker), SECOND);
     }
     assert_eq!(lab.count(JobStatus::Buried), 1);

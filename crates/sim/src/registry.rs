@@ -140,7 +140,7 @@ impl Oracle for RegistryOracle {
         if observations.iter().any(|observation| matches!(observation, NodeObservation::Event(_))) {
             check_unique(&it.node.view().registry(local)).map_err(in_node)?;
         }
-        if is_large { Ok(()) } else { node.check(&it.node.view().called_peers(local), local).map_err(in_node) }
+        if is_large { Ok(()) } else { node.check(&it.node.view().heartbeat_peers(local), local).map_err(in_node) }
     }
 
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {

@@ -247,14 +247,14 @@ impl World {
                 let local = machine.clock.at(context.now);
                 self.write(host, DiskWrite::Values(batch.iter().map(|record| (wall, record.entry(local))).collect()))
             }
-            CoreOutput::StoreBook(state) => {
+            CoreOutput::StoreCourseState(state) => {
                 machine.pending_course_state = Some(*state);
                 let done = context.random_time(0, 300);
                 context.schedule_at(done, SimStep::CourseStateStored { host, incarnation: machine.incarnation });
                 Ok(())
             }
-            CoreOutput::StoreFavours(_) => {
-                machine.guests = machine.node().map(|node| node.kept_guests());
+            CoreOutput::StoreCredit(_) => {
+                machine.guests = machine.node().map(|node| node.guests_to_persist());
                 Ok(())
             }
             CoreOutput::CaughtUp => {
@@ -262,12 +262,12 @@ impl World {
                 Ok(())
             }
             CoreOutput::ArchiveGroup => self.archive_group(host),
-            CoreOutput::StoreOccupants(occupants) if context.plan.is_exercise => {
+            CoreOutput::StoreExpectedMasters(occupants) if context.plan.is_exercise => {
                 machine.expected_masters = occupants;
                 Ok(())
             }
             // Other simulations need not persist this, because an address is never reused by another cluster.
-            CoreOutput::StoreOccupants(_) => Ok(()),
+            CoreOutput::StoreExpectedMasters(_) => Ok(()),
             other => Err(format!("host {host} requests {other:?}, but simulated jobs have no files")),
         }
     }
@@ -376,10 +376,11 @@ impl World {
         };
         if self.context.faults_stopped_at.is_none() && self.context.rng.chance(5) {
             self.context.tally.failed_writes += 1;
-            return self.deliver(host, MachineEvent::Input(CoreInput::BookStored(Err("the disk is full".to_owned()))));
+            return self
+                .deliver(host, MachineEvent::Input(CoreInput::CourseStateStored(Err("the disk is full".to_owned()))));
         }
         machine.course_state = state;
-        self.deliver(host, MachineEvent::Input(CoreInput::BookStored(Ok(()))))
+        self.deliver(host, MachineEvent::Input(CoreInput::CourseStateStored(Ok(()))))
     }
 
     fn start(&mut self, host: HostId) -> InvariantResult {

@@ -1,10 +1,11 @@
-//! Which masters take work: whether this one retires, and which others can stand in for it.
+//! Determines which masters accept work: whether this one is retiring (drained or stopping), and which others can
+//! replace it.
 
 use mutirao_peers::registry::Neighbour;
 use mutirao_wire::{Address, Redirect};
 
 use super::subjects::Availability;
-use crate::load::Load;
+use crate::load::LoadMonitor;
 
 impl<'a> Availability<'a> {
     #[inline]
@@ -17,7 +18,7 @@ impl<'a> Availability<'a> {
         self.maintenance.is_stopping() || self.is_drained()
     }
 
-    pub(super) fn state_word(&self) -> &'static str {
+    pub(super) fn state_name(&self) -> &'static str {
         if self.maintenance.is_stopping() { "stopping" } else { "drained" }
     }
 
@@ -27,22 +28,28 @@ impl<'a> Availability<'a> {
     }
 
     /// The masters to which this master may send its workers.
-    pub(super) fn hosts(self) -> impl Iterator<Item = Neighbour<'a>> {
-        self.masters_in_service().filter(move |other| self.directory().is_fellow(&other.presence.server_id))
+    pub(super) fn handover_targets(self) -> impl Iterator<Item = Neighbour<'a>> {
+        self.masters_in_service().filter(move |other| self.directory().is_fellow_member(&other.presence.server_id))
     }
 
-    /// The native master to which `REDIRECT`, `SUBMIT` and HTTP send a new client, among those that it `can_reach`. `None`: it
-    /// stays here.
-    pub(super) fn better_master(self, load: &Load, can_reach: impl Fn(&Address) -> bool) -> Option<Neighbour<'a>> {
+    /// The native master to which `REDIRECT`, `SUBMIT` and HTTP should redirect a new client, among those that the
+    /// client `can_reach`. `None` if it should not be redirected.
+    pub(super) fn redirect_target(
+        self,
+        load: &LoadMonitor,
+        can_reach: impl Fn(&Address) -> bool,
+    ) -> Option<Neighbour<'a>> {
         let mut others = self.masters_in_service().filter(|other| other.takes_clients() && can_reach(other.address));
         if self.is_retiring() {
-            return others.next().or_else(|| self.hosts().find(|other| other.is_native && can_reach(other.address)));
+            return others
+                .next()
+                .or_else(|| self.handover_targets().find(|other| other.is_native && can_reach(other.address)));
         }
-        others.find(|other| load.yields_to(other.score))
+        others.find(|other| load.should_redirect_to(other.score))
     }
 
     pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {
-        let reason = format!("this master is {}", self.state_word());
+        let reason = format!("this master is {}", self.state_name());
         Redirect { task: task.to_owned(), target: other.address.clone(), hops: hops + 1, reason }
     }
 }

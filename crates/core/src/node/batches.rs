@@ -1,7 +1,8 @@
-//! Answers BATCH, and connects the queue's records of batches with the shared values.
+//! Handles BATCH requests, and synchronises the queue's batch records with the shared key-value store.
 //!
-//! Clients mark the batches that they are still submitting, and a master with peers marks those of which it has accepted
-//! jobs. So every master knows what a batch lacks, also while another one is away.
+//! A *mark* is a shared value about a batch. Clients mark the batches that they are still submitting, and a master with
+//! peers marks those for which it has accepted jobs. Every master therefore knows which jobs of a batch are missing,
+//! even while another master is down.
 
 use std::collections::VecDeque;
 
@@ -13,34 +14,34 @@ use mutirao_wire::batch::{BatchAnswer, BatchChange, Gaps, MAX_MARKS, PART_PREFIX
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, MAX_DELAY, OPEN_PREFIX, literal};
 
-use super::subjects::Batches;
-use super::values::{MAX_FOR_OWN_WRITES, keys_below};
+use super::subjects::BatchHandler;
+use super::values::{INTERNAL_WRITE_LIMIT, keys_below};
 
-/// The most changes that wait for the disk.
+/// The maximum number of changes that may be waiting for the disk.
 const MAX_WAITING: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct BatchWork {
-    /// The answers to changes, each after the last write of the queue that it waits for.
+pub(super) struct BatchSyncState {
+    /// The pending answers to changes, each with the ticket of the queue write that it waits for.
     waiting: VecDeque<(Ticket, Reply, BatchAnswer)>,
-    /// The last change of the shared values that was looked at.
-    read: u64,
-    /// The batches whose marks the queue must be told.
+    /// The sequence number of the last processed change to the shared values.
+    last_read: u64,
+    /// The batches whose changed marks have not been passed to the queue yet.
     pub(super) unread: SortedSet<BatchName>,
-    /// Whether this master has had a peer since its start.
+    /// Whether this master has had any peer since startup.
     has_peers: bool,
 }
 
-impl Batches<'_> {
+impl BatchHandler<'_> {
     pub(super) fn change(&mut self, reply: Reply, change: &BatchChange, now: Time) {
-        match self.carry_out(change, now) {
-            Ok(answer) => self.batch_work.waiting.push_back((self.queue.last_write(), reply, answer)),
-            Err(error) => self.comm.reply_error(&reply, error),
+        match self.apply_change(change, now) {
+            Ok(answer) => self.batch_sync.waiting.push_back((self.queue.last_write(), reply, answer)),
+            Err(error) => self.outbox.reply_error(&reply, error),
         }
     }
 
-    fn carry_out(&mut self, change: &BatchChange, now: Time) -> Result<BatchAnswer, ErrorAnswer> {
-        if self.batch_work.waiting.len() >= MAX_WAITING {
+    fn apply_change(&mut self, change: &BatchChange, now: Time) -> Result<BatchAnswer, ErrorAnswer> {
+        if self.batch_sync.waiting.len() >= MAX_WAITING {
             return Err(ErrorAnswer::new(
                 "BATCH",
                 ErrorCode::Busy,
@@ -51,55 +52,56 @@ impl Batches<'_> {
         if let BatchChange::Edit { name, reschedule: Some(reschedule), .. } = change {
             self.assignments.may_assign = true;
             let jobs = self.queue.reschedule(name, reschedule, now)?;
-            answer.not_raised = self.raiser().raise(&jobs, now);
+            answer.not_raised = self.limit_sender().raise(&jobs, now);
         }
         if let Some(values) = self.values.as_mut().filter(|_| !matches!(change, BatchChange::Edit { .. })) {
-            // A master that still has jobs marks its part again.
-            for key in marks_of(values.table(), change.name()) {
-                let deleted = self.value_clients.write_own(values, &key, None, None, now);
+            // Delete all the batch's marks. Any master that still has jobs of the batch will republish its own.
+            for key in mark_keys(values.table(), change.name()) {
+                let deleted = self.value_clients.write_internal(values, &key, None, None, now);
                 deleted.map_err(|(code, detail)| ErrorAnswer::new("BATCH", code, detail))?;
             }
         }
         Ok(answer)
     }
 
-    /// Must follow each input.
+    /// Synchronises batch marks with the queue, and answers the changes that are durable. Must be called after each
+    /// input.
     #[inline]
-    pub(super) fn follow(&mut self, now: Time) {
+    pub(super) fn sync(&mut self, now: Time) {
         self.read_marks();
-        if !self.batch_work.has_peers && self.gossip.as_ref().is_some_and(|it| it.members().iter().len() > 1) {
-            self.batch_work.has_peers = true;
+        if !self.batch_sync.has_peers && self.gossip.as_ref().is_some_and(|it| it.members().iter().len() > 1) {
+            self.batch_sync.has_peers = true;
             self.queue.review_all_batches();
         }
         while let Some(name) = self.queue.next_changed_batch(now) {
-            self.mark_own_part(&name, now);
+            self.publish_local_part(&name, now);
         }
-        let has_failed = std::mem::take(&mut self.value_clients.has_own_write_failed) || self.queue.is_failing();
-        while let Some((ticket, reply, answer)) = self.batch_work.waiting.front_mut() {
+        let has_failed = std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.is_failing();
+        while let Some((ticket, reply, answer)) = self.batch_sync.waiting.front_mut() {
             if has_failed {
                 let detail = "the disk refuses to write, so a crash would undo the change; send it again later";
-                self.comm.reply_error(reply, ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail));
-            } else if self.queue.has_written(*ticket) && self.value_clients.own_writes.is_empty() {
-                self.comm.reply(reply, Body::BatchAnswer(Box::new(std::mem::take(answer))));
+                self.outbox.reply_error(reply, ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail));
+            } else if self.queue.has_written(*ticket) && self.value_clients.internal_writes.is_empty() {
+                self.outbox.reply(reply, Body::BatchAnswer(Box::new(std::mem::take(answer))));
             } else {
                 break;
             }
-            self.batch_work.waiting.pop_front();
+            self.batch_sync.waiting.pop_front();
         }
     }
 
-    /// Tells the queue the marks that have changed.
+    /// Passes changed batch marks from the shared key-value store to the queue.
     #[inline]
     pub(super) fn read_marks(&mut self) {
         let Some(table) = self.values.as_deref().map(Values::table) else { return };
-        let work = &mut *self.batch_work;
-        if work.read < table.latest {
-            work.unread.extend(table.after(work.read).filter_map(|(_, record)| marked_batch(&record.key)));
-            work.read = table.latest;
+        let work = &mut *self.batch_sync;
+        if work.last_read < table.latest {
+            work.unread.extend(table.after(work.last_read).filter_map(|(_, record)| marked_batch(&record.key)));
+            work.last_read = table.latest;
         }
         while let Some(name) = work.unread.pop_first() {
             let mut marks = Gaps::default();
-            for key in marks_of(table, &name) {
+            for key in mark_keys(table, &name) {
                 let value = table.live().get(key.as_str()).and_then(|record| record.value.as_deref());
                 marks.add_mark(&key, value.unwrap_or_default());
             }
@@ -110,8 +112,8 @@ impl Batches<'_> {
         }
     }
 
-    fn mark_own_part(&mut self, name: &BatchName, now: Time) {
-        let Some(values) = self.values.as_mut().filter(|_| self.batch_work.has_peers && !self.own.stopped) else {
+    fn publish_local_part(&mut self, name: &BatchName, now: Time) {
+        let Some(values) = self.values.as_mut().filter(|_| self.batch_sync.has_peers && !self.own.stopped) else {
             return;
         };
         let master = self.own.identity.server_id.short().to_owned();
@@ -124,16 +126,17 @@ impl Batches<'_> {
             .map(|is_copied| literal!(Part { master, is_copied, is_empty, owners }).to_value());
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
-        let has_room = present.is_some() || live.len() < MAX_FOR_OWN_WRITES;
-        // A write that is on its way changes the table, and so leads here again. So does the expiry of the value.
-        if present != wanted.as_deref() && has_room && !self.value_clients.own_writes.contains(&key) {
-            let _: Result<(), _> = self.value_clients.write_own(values, &key, wanted, Some(MAX_DELAY), now);
+        let has_capacity = present.is_some() || live.len() < INTERNAL_WRITE_LIMIT;
+        // Skip a key with a pending write: its completion changes the table and triggers this check again, as does the
+        // value's expiry.
+        if present != wanted.as_deref() && has_capacity && !self.value_clients.internal_writes.contains(&key) {
+            let _: Result<(), _> = self.value_clients.write_internal(values, &key, wanted, Some(MAX_DELAY), now);
         }
     }
 }
 
-/// The keys of all marks of a batch.
-fn marks_of(table: &Table, name: &BatchName) -> Vec<String> {
+/// The keys of all shared values that describe a batch.
+fn mark_keys(table: &Table, name: &BatchName) -> Vec<String> {
     let open = format!("{OPEN_PREFIX}{name}");
     let mut keys = keys_below(table, &open);
     keys.extend(keys_below(table, &format!("{PART_PREFIX}{name}")));

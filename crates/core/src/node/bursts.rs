@@ -1,6 +1,7 @@
-//! Inputs that arrive together: jobs, calls, their results, and LOAD.
+//! Batched handling of inputs that arrive together: jobs, calls, their results, and LOAD requests.
 //!
-//! They lead to the same answers as inputs that arrive one by one, but the node settles once for all of them.
+//! The answers are the same as if the inputs arrived one by one, but the node *settles* (assigns jobs and does its
+//! other follow-up work) only once for all of them.
 
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Input, LinkId};
@@ -15,37 +16,39 @@ impl Node {
     /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
     pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
         let (link, turn, Message { id, body }) = match input {
-            Input::Message { link, message } if may_join_a_burst(link, &message) => (link, None, message),
-            Input::Request { link, turn, message } if may_join_a_burst(link, &message) => (link, Some(turn), message),
+            Input::Message { link, message } if is_batchable(link, &message) => (link, None, message),
+            Input::Request { link, turn, message } if is_batchable(link, &message) => (link, Some(turn), message),
             Input::Request { link, turn, message: Message { id, body: Body::Load } }
                 if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
             {
-                // Neither this question nor the time changes anything, so the node need not settle again after it.
+                // A LOAD request with an unchanged timestamp modifies nothing, so it leaves no follow-up work.
                 self.settle(now);
-                return self.comm.reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
+                return self
+                    .outbox
+                    .reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
             }
-            Input::Message { link, message } if is_for_worker(&message) && self.is_session(link) => {
-                let now = self.begin_one_of_many(now);
-                self.message(link, message, now);
+            Input::Message { link, message } if is_batchable_on_worker(&message) && self.is_session(link) => {
+                let now = self.begin_burst_input(now);
+                self.route_message(link, message, now);
                 self.carry_out_effects(now);
                 return;
             }
             Input::Finished { run, outcome } => {
-                let now = self.begin_one_of_many(now);
-                self.finished(run, outcome, now);
+                let now = self.begin_burst_input(now);
+                self.on_run_finished(run, outcome, now);
                 self.carry_out_effects(now);
                 return;
             }
             input => return self.handle(input, now),
         };
-        let now = self.begin_one_of_many(now);
+        let now = self.begin_burst_input(now);
         self.serve(Reply { link, id, turn }, body, now);
         self.carry_out_effects(now);
     }
 
-    /// Like [`Node::begin_input`]. The work that earlier inputs have left is done first, if the time has changed.
+    /// Like [`Node::begin_input`], but first does the work deferred by earlier inputs if the time has changed.
     #[inline]
-    fn begin_one_of_many(&mut self, now: Time) -> Time {
+    fn begin_burst_input(&mut self, now: Time) -> Time {
         if now != self.own.now {
             self.settle(now);
         }
@@ -53,14 +56,15 @@ impl Node {
     }
 }
 
-/// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
-fn may_join_a_burst(link: LinkId, message: &Message) -> bool {
+/// Whether this message is a call, a submission or a job result, whose follow-up work can be deferred to the end of a
+/// burst.
+fn is_batchable(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(message.body.bare(), Body::WorkerStatus(status) if status.attempt.is_some());
     !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
 }
 
-/// Whether this is a job or the acknowledgement of a result, after which a worker need not settle at once.
-fn is_for_worker(message: &Message) -> bool {
+/// Whether this message is an assignment or an ACK, whose follow-up work a worker can defer to the end of a burst.
+fn is_batchable_on_worker(message: &Message) -> bool {
     matches!(message.body, Body::Job(_) | Body::StatusAck(_))
 }
 
@@ -112,8 +116,8 @@ mod tests {
         Input::Message { link: CLIENT, message: Message::plain(Body::Submit(Box::new(job))) }
     }
 
-    /// A master and its worker, which is given its inputs in burstes.
-    struct Pair {
+    /// A master and its worker, which receives its inputs in bursts.
+    struct MasterWorkerPair {
         master: Node,
         worker: Node,
         /// The worker's end of its connection.
@@ -123,8 +127,8 @@ mod tests {
         results: Vec<Json>,
     }
 
-    impl Pair {
-        fn joined() -> Pair {
+    impl MasterWorkerPair {
+        fn joined() -> MasterWorkerPair {
             let worker = WorkerConfig {
                 masters: vec![address().to_string().parse().unwrap()],
                 slots: SLOTS,
@@ -135,12 +139,14 @@ mod tests {
             let offer = ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() };
             worker.handle(Input::Offers(vec![offer]), Time::ZERO);
             worker.handle(Input::Tick, Time::ZERO);
-            let mut pair = Pair { master: master(), worker, session: None, running: Vec::new(), results: Vec::new() };
+            let mut pair =
+                MasterWorkerPair { master: master(), worker, session: None, running: Vec::new(), results: Vec::new() };
             pair.exchange(Time::ZERO);
             pair
         }
 
-        /// Passes messages until both are silent. The worker settles once after each burst, as in the event loop.
+        /// Exchanges messages until neither node has any to send. The worker does its deferred work once per burst, as
+        /// in the event loop.
         fn exchange(&mut self, now: Time) {
             loop {
                 self.worker.settle(now);
@@ -150,15 +156,15 @@ mod tests {
                     return;
                 }
                 for output in from_worker {
-                    self.worker_did(output, now);
+                    self.handle_worker_output(output, now);
                 }
                 for output in from_master {
-                    self.master_did(output, now);
+                    self.handle_master_output(output, now);
                 }
             }
         }
 
-        fn worker_did(&mut self, output: Output, now: Time) {
+        fn handle_worker_output(&mut self, output: Output, now: Time) {
             match output {
                 Output::Open { link, .. } if self.worker.is_session(link) => {
                     self.session = Some(link);
@@ -172,7 +178,7 @@ mod tests {
             }
         }
 
-        fn master_did(&mut self, output: Output, now: Time) {
+        fn handle_master_output(&mut self, output: Output, now: Time) {
             match output {
                 Output::Send { link: WORKER, message } => {
                     self.worker.handle_one_of_many(Input::Message { link: self.session.unwrap(), message }, now);
@@ -184,7 +190,7 @@ mod tests {
             }
         }
 
-        /// Ends the oldest runs together. Each has its parameters as its result.
+        /// Finishes the `count` oldest runs in one burst. Each returns its parameters as its result.
         fn finish(&mut self, count: usize, now: Time) {
             for Run { run, params, .. } in self.running.drain(..count.min(self.running.len())) {
                 self.worker.handle_one_of_many(Input::Finished { run, outcome: Outcome::Ok(params) }, now);
@@ -197,7 +203,7 @@ mod tests {
         fn a_worker_runs_each_job_of_a_burst_once_and_can_then_stop(
             rounds in prop::collection::vec((0..5u64, 0..4usize, 0..2u64), 1..12),
         ) {
-            let mut pair = Pair::joined();
+            let mut pair = MasterWorkerPair::joined();
             let mut now = Time::ZERO;
             let mut submitted = 0;
             for (new, ended, micros) in rounds {
@@ -215,7 +221,7 @@ mod tests {
             }
             let expected: Vec<Json> = (0..submitted).map(|number| Json::string(&number.to_string())).collect();
             prop_assert_eq!(&pair.results, &expected);
-            // A worker with a result that is not acknowledged would wait.
+            // The worker stops immediately only if all its results have been acknowledged.
             pair.worker.handle(Input::Command(Command::Stop), now);
             prop_assert!(outputs(&mut pair.worker).contains(&Output::Stopped));
         }
@@ -227,7 +233,7 @@ mod tests {
             let mut master = master();
             let mut answers = Vec::new();
             for step in 0..8 {
-                // The time changes between some jobs and the question after them, and stays the same for others.
+                // The clock advances between some submissions and the following LOAD request, but not all.
                 give(&mut master, submit(step), Time::from_micros(step / 3 * 1000));
                 let now = Time::from_micros((step + 1) / 3 * 1000);
                 if step == 7 {

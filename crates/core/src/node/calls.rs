@@ -1,4 +1,4 @@
-//! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
+//! Handles CALL, BROADCAST and REDIRECT: finds the nodes and workers that can serve a call, and sends it to them.
 
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
 use mutirao_peers::registry::ThirdPartyTarget;
@@ -12,19 +12,19 @@ use mutirao_wire::{
     Place as Where, Redirect, RequestId, Role, ServiceName, ServiceOffer, Status, Watch,
 };
 
-use super::loopback::why_closed;
-use super::subjects::Caller;
+use super::loopback::loopback_only_hint;
+use super::subjects::CallHandler;
 
-/// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
-/// hop costs more than it saves.
-const REALLY_BETTER: u64 = 10_000;
+/// A node under high CPU load redirects clients only to a peer whose score is lower by this much, in thousandths. Below
+/// that, the extra hop costs more than it saves.
+const MIN_SCORE_ADVANTAGE: u64 = 10_000;
 
-const WITHHELD: &str = "not called: a master that is open to other machines does not pass commands to it";
+const NOT_FORWARDED_REASON: &str = "not called: a master that is open to other machines does not pass commands to it";
 
-impl Caller<'_> {
+impl CallHandler<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {
         if let Some(redirect) = self.redirect_call(&reply, &call) {
-            return self.comm.reply(&reply, Body::Redirect(Box::new(redirect)));
+            return self.outbox.reply(&reply, Body::Redirect(Box::new(redirect)));
         }
         let candidates = self.candidates(&call);
         let mut missing = String::new();
@@ -43,7 +43,7 @@ impl Caller<'_> {
     pub(super) fn broadcast(&mut self, reply: Reply, request: &Broadcast, now: Time) {
         let call = request.call();
         let mut targets = Vec::new();
-        if request.role != Some(Role::Worker) && offers(&self.own.offers, &call).is_some() {
+        if request.role != Some(Role::Worker) && offered_idempotency(&self.own.offers, &call).is_some() {
             targets.push((self.own.identity.server_id.clone(), Ok(Place::Here)));
         }
         if request.role != Some(Role::Master) {
@@ -57,59 +57,61 @@ impl Caller<'_> {
             let masters = peers.filter(|peer| peer.role == Some(Role::Master) && peer.status != Status::Left);
             for server_id in masters.filter_map(|peer| peer.server_id) {
                 let distant = self.members().distant(&server_id);
-                let place = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
-                    Some(peer) if !self.directory().withholds(&call, peer.link) => Ok(Place::Peer(peer.link)),
-                    Some(_) => Err(WITHHELD),
+                let route = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
+                    Some(peer) if !self.directory().must_not_forward(&call, peer.link) => Ok(Place::Peer(peer.link)),
+                    Some(_) => Err(NOT_FORWARDED_REASON),
                     None => match distant {
-                        Some(_) if self.directory().withholds_from_distant(&call) => Err(WITHHELD),
+                        Some(_) if self.directory().must_not_forward_to_distant(&call) => Err(NOT_FORWARDED_REASON),
                         Some(profile) => Ok(Place::Distant(Box::new(profile.address.clone()))),
                         None => Err("not called: this master and its workers cannot be reached"),
                     },
                 };
-                targets.push((server_id, place));
+                targets.push((server_id, route));
             }
         }
         self.calls.broadcast(reply, request, targets, now);
     }
 
-    /// The peer to which a hot node redirects this call instead of serving it.
+    /// Redirects a call to a peer if this node is under high CPU load or retiring.
     fn redirect_call(&self, reply: &Reply, call: &Call) -> Option<Redirect> {
         if !(self.load.is_hot() || self.availability().is_retiring()) || call.hops >= MAX_HOPS {
             return None;
         }
         let mut others = self.availability().masters_in_service().filter(|other| {
-            offers(&other.presence.services, call).is_some() && self.comm.can_reach(reply.link, other.address)
+            offered_idempotency(&other.presence.services, call).is_some()
+                && self.outbox.can_reach(reply.link, other.address)
         });
         if self.availability().is_retiring() {
-            // `system` tells about the node that is asked, and peers do not announce it.
+            // Calls of `system` are never redirected: it describes the node that is asked, and peers do not advertise
+            // it.
             let other = others.next()?;
             return Some(self.availability().redirect_to(&other, "CALL", call.hops));
         }
         let own = self.load.score();
-        let better = others.find(|other| other.score.0 + REALLY_BETTER <= own.0)?;
+        let better = others.find(|other| other.score.0 + MIN_SCORE_ADVANTAGE <= own.0)?;
         let reason = format!("CPU above {} % here", self.load.config().cpu_threshold.get() / 10);
         Some(Redirect { task: "CALL".to_owned(), target: better.address.clone(), hops: call.hops + 1, reason })
     }
 
-    /// Answers where a new client should connect.
-    pub(super) fn where_to(&mut self, reply: &Reply, hops: u32) {
+    /// Answers a REDIRECT request with the address that a new client should use.
+    pub(super) fn answer_redirect(&mut self, reply: &Reply, hops: u32) {
         let busy = self.load.is_hot() || self.load.report().saturated;
-        let can_reach = |address: &_| self.comm.can_reach(reply.link, address);
-        let better = if hops < MAX_HOPS { self.availability().better_master(self.load, can_reach) } else { None };
+        let can_reach = |address: &_| self.outbox.can_reach(reply.link, address);
+        let better = if hops < MAX_HOPS { self.availability().redirect_target(self.load, can_reach) } else { None };
         let native = better.map(|other| (other.score, other.address, other.presence.name.as_str()));
-        let third_party = if hops < MAX_HOPS { self.better_third_party(reply.link) } else { None };
+        let third_party = if hops < MAX_HOPS { self.third_party_redirect_target(reply.link) } else { None };
         let best = native.into_iter().chain(third_party.map(|other| (other.score, other.address, other.name))).min();
         let redirect = match best {
             Some((_, address, name)) => {
                 let reason = match self.availability().is_retiring() {
-                    true => format!("this master is {}", self.availability().state_word()),
+                    true => format!("this master is {}", self.availability().state_name()),
                     false => format!("{name} is less busy"),
                 };
                 Redirect { task: "REDIRECT".to_owned(), target: address.clone(), hops: hops + 1, reason }
             }
             None => {
-                let reason = match self.availability().better_master(self.load, |address| !can_reach(address)) {
-                    Some(closed) => why_closed(&closed.presence.name),
+                let reason = match self.availability().redirect_target(self.load, |address| !can_reach(address)) {
+                    Some(closed) => loopback_only_hint(&closed.presence.name),
                     None if busy => "no neighbour is less busy".to_owned(),
                     None => "this node is not busy".to_owned(),
                 };
@@ -117,28 +119,28 @@ impl Caller<'_> {
                 Redirect { task: "REDIRECT".to_owned(), target, hops, reason }
             }
         };
-        self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
+        self.outbox.reply(reply, Body::Redirect(Box::new(redirect)));
     }
 
-    /// The third-party peer to which the client on this link should go. Anybody may run one, so a master with a secret
-    /// names none: its clients would show their tokens there.
-    fn better_third_party(&self, link: LinkId) -> Option<ThirdPartyTarget<'_>> {
+    /// The third-party peer to which the client on this link should be redirected. A secured master never picks one,
+    /// because anyone can run such a peer and clients would send it their tokens.
+    fn third_party_redirect_target(&self, link: LinkId) -> Option<ThirdPartyTarget<'_>> {
         if self.own.protected {
             return None;
         }
-        let is_remote = self.comm.host_for_remote(link).is_some();
+        let is_remote = self.outbox.host_for_remote(link).is_some();
         self.registry.third_party_targets().into_iter().find(|other| {
-            // Nothing tells whether a program that is called on loopback also listens on the network.
+            // There is no way to know whether a peer with a loopback address also listens on the network.
             let is_reachable = !is_remote || !other.address.is_loopback();
-            is_reachable && (self.availability().is_retiring() || self.load.yields_to(other.score))
+            is_reachable && (self.availability().is_retiring() || self.load.should_redirect_to(other.score))
         })
     }
 
-    /// Everybody who can serve a call: first this node, then its workers, then its peers by score. If none of them can,
-    /// the masters that only gossip knows.
+    /// The instances that can serve a call: this node, then its workers, then its peers by score. If there are none,
+    /// the masters known only through gossip.
     pub(super) fn candidates(&self, call: &Call) -> Vec<Candidate> {
         let mut found = Vec::new();
-        if let Some(idempotent) = offers(&self.own.offers, call) {
+        if let Some(idempotent) = offered_idempotency(&self.own.offers, call) {
             let server_id = self.own.identity.server_id.clone();
             found.push(Candidate { server_id, at: Place::Here, idempotent });
         }
@@ -148,8 +150,8 @@ impl Caller<'_> {
         }
         if call.hops < MAX_HOPS {
             for neighbour in self.availability().masters_in_service() {
-                if let Some(idempotent) = offers(&neighbour.presence.services, call)
-                    && !self.directory().withholds(call, neighbour.link)
+                if let Some(idempotent) = offered_idempotency(&neighbour.presence.services, call)
+                    && !self.directory().must_not_forward(call, neighbour.link)
                 {
                     let server_id = neighbour.presence.server_id.clone();
                     found.push(Candidate { server_id, at: Place::Peer(neighbour.link), idempotent });
@@ -162,7 +164,7 @@ impl Caller<'_> {
         found
     }
 
-    /// Answers a CALL without fields: lists who offers which service.
+    /// Answers a CALL without fields by listing the available instances and their services.
     pub(super) fn list_instances(&mut self, reply: &Reply) {
         let here = Instance {
             server_id: self.own.identity.server_id.clone(),
@@ -179,11 +181,11 @@ impl Caller<'_> {
         let mut instances: Vec<Instance> = std::iter::once(here).chain(self.farm.instances()).chain(peers).collect();
         instances.truncate(INSTANCES_PAGE);
         let server_id = self.own.identity.server_id.clone();
-        self.comm.reply(reply, Body::CallsAnswer { server_id, instances });
+        self.outbox.reply(reply, Body::CallsAnswer { server_id, instances });
     }
 
-    /// Handles a peer's answer to a call that was passed on to it.
-    pub(super) fn call_answered(&mut self, id: Option<&RequestId>, body: Body, now: Time) {
+    /// Handles a peer's answer to a forwarded call.
+    pub(super) fn on_call_answer(&mut self, id: Option<&RequestId>, body: Body, now: Time) {
         let Some(call) = id.and_then(|id| CallKey::of_id(id.as_str())) else { return };
         match body {
             Body::CallAnswer(answer) => {
@@ -209,14 +211,14 @@ impl Caller<'_> {
 
     pub(super) fn on_calls(&mut self, notice: Notice, now: Time) {
         match notice {
-            Notice::Try { call, at, request } => self.try_call(call, &at, request, now),
-            Notice::Pass { call, at, request } => self.pass_to(&at, call, Body::Broadcast(Box::new(request)), now),
+            Notice::Try { call, at, request } => self.dispatch_call(call, &at, request, now),
+            Notice::Pass { call, at, request } => self.forward_to(&at, call, Body::Broadcast(Box::new(request)), now),
             Notice::Stop { call, at } => match at {
-                Place::Here => self.comm.outputs.push_back(Output::StopRun { run: call.run() }),
+                Place::Here => self.outbox.outputs.push_back(Output::StopRun { run: call.run() }),
                 Place::Worker(_) => self.farm.call_stop(&call.job_id()),
                 Place::Peer(link) if call.depth() > 0 => {
                     let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
-                    self.comm.send(link, Message { id: RequestId::new(call.id()), body });
+                    self.outbox.send(link, Message { id: RequestId::new(call.id()), body });
                 }
                 // The peer stops the call by itself at the same deadline.
                 Place::Peer(_) => {}
@@ -225,13 +227,13 @@ impl Caller<'_> {
         }
     }
 
-    fn try_call(&mut self, call: CallKey, at: &Place, request: Call, now: Time) {
+    fn dispatch_call(&mut self, call: CallKey, at: &Place, request: Call, now: Time) {
         let Call { service, method, params, timeout, hops, .. } = request;
         match *at {
             Place::Here => {
                 let run = call.run();
                 let run = Run { run, service, method, params, timeout, attempt: None, output: Watch::No };
-                self.comm.outputs.push_back(Output::Start(Box::new(run)));
+                self.outbox.outputs.push_back(Output::Start(Box::new(run)));
             }
             Place::Worker(worker) => {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
@@ -243,27 +245,28 @@ impl Caller<'_> {
                 }
             }
             Place::Peer(_) | Place::Distant(_) => {
-                // This node knows all masters, so a distant one need not look further.
+                // This node knows all masters, so one that is known only through gossip need not forward the call
+                // further.
                 let hops = if matches!(at, Place::Peer(_)) { hops + 1 } else { MAX_HOPS };
                 let request = Call { service, method, params, timeout, hops, ignored: None };
-                self.pass_to(at, call, self.passed_on(call, request), now);
+                self.forward_to(at, call, self.forwarded_request(call, request), now);
             }
         }
     }
 
     /// Sends a call or a broadcast to another master.
-    fn pass_to(&mut self, master: &Place, call: CallKey, body: Body, now: Time) {
+    fn forward_to(&mut self, master: &Place, call: CallKey, body: Body, now: Time) {
         let message = Message { id: RequestId::new(call.id()), body };
         match master {
-            Place::Peer(link) => self.comm.send(*link, message),
+            Place::Peer(link) => self.outbox.send(*link, message),
             Place::Distant(address) => self.distant_calls.send((**address).clone(), Request::new(message, call), now),
             Place::Here | Place::Worker(_) => unreachable!("only masters are asked with these messages"),
         }
     }
 }
 
-/// Whether one of these services serves the call. If so, whether the call is idempotent.
-fn offers(services: &[ServiceOffer], call: &Call) -> Option<bool> {
+/// `None` if none of these services can serve the call; otherwise, whether the call is idempotent.
+fn offered_idempotency(services: &[ServiceOffer], call: &Call) -> Option<bool> {
     let service: &ServiceName = &call.service;
     let method: &ServiceName = &call.method;
     let offer = services.iter().find(|offer| offer.name == *service && offer.has(method))?;
@@ -315,15 +318,15 @@ mod tests {
 
     const CLIENT: LinkId = LinkId(2);
 
-    /// A master with one ALIVE peer that offers `far`, and its outputs.
-    struct Pair {
+    /// A test master with one live peer, which offers the service `far`.
+    struct MasterWithPeer {
         node: Node,
         peer: LinkId,
         now: Time,
     }
 
-    impl Pair {
-        fn new(peer_cpu: u64) -> Pair {
+    impl MasterWithPeer {
+        fn new(peer_cpu: u64) -> MasterWithPeer {
             let config = Config {
                 peers: vec!["10.0.0.2:9101".parse().unwrap()],
                 queue: QueueConfig { durability: Durability::Memory, ..QueueConfig::default() },
@@ -363,10 +366,10 @@ mod tests {
             node.handle(Input::LinkOpened { link: CLIENT, local, remote }, at(1));
             node.handle(Input::Offers(vec![offer("both"), offer("system")]), at(1));
             while node.poll_output().is_some() {}
-            Pair { node, peer, now: at(1) }
+            MasterWithPeer { node, peer, now: at(1) }
         }
 
-        fn hot(mut self) -> Pair {
+        fn hot(mut self) -> MasterWithPeer {
             for _ in 0..20 {
                 let sample = LoadSample { cpu: Permille::new(950), memory: Permille::new(0) };
                 self.node.handle(Input::LoadSample(sample), self.now);
@@ -376,15 +379,15 @@ mod tests {
             self
         }
 
-        fn give(&mut self, link: LinkId, message: Message) -> Vec<Output> {
+        fn receive(&mut self, link: LinkId, message: Message) -> Vec<Output> {
             self.node.handle(Input::Message { link, message }, self.now);
             let waits = |output: &Output| !matches!(output, Output::Event(_) | Output::Log { .. });
             std::iter::from_fn(|| self.node.poll_output()).filter(waits).collect()
         }
 
         fn ask(&mut self, body: Body) -> Vec<Output> {
-            // Answers to requests with an ID do not wait for others.
-            self.give(CLIENT, Message { id: RequestId::new("q"), body })
+            // Give the request an ID, so that it can be answered out of order.
+            self.receive(CLIENT, Message { id: RequestId::new("q"), body })
         }
     }
 
@@ -396,12 +399,12 @@ mod tests {
     }
 
     #[test]
-    fn who_was_called_gives_no_work_on_that_link() {
-        let mut pair = Pair::new(0);
+    fn work_is_refused_on_an_outbound_link() {
+        let mut fixture = MasterWithPeer::new(0);
         let submit = Submit::new(name("both"), ServiceName::run(), Json::null());
         for body in [call("both", 0), broadcast("both"), Body::Submit(Box::new(submit))] {
-            let peer = pair.peer;
-            let outputs = pair.give(peer, Message { id: RequestId::new("q"), body });
+            let peer = fixture.peer;
+            let outputs = fixture.receive(peer, Message { id: RequestId::new("q"), body });
             let [Output::Send { link, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
             assert!(*link == peer && matches!(&message.body, Body::Error(error) if error.code == ErrorCode::NotNative));
         }
@@ -409,92 +412,92 @@ mod tests {
 
     #[test]
     fn a_call_goes_to_this_node_first_and_else_to_a_peer_that_offers_it() {
-        let mut pair = Pair::new(0);
-        assert!(matches!(pair.ask(call("both", 0)).as_slice(), [Output::Start(run)] if run.service == name("both")));
-        let peer = pair.peer;
-        let outputs = pair.ask(call("far", 0));
+        let mut fixture = MasterWithPeer::new(0);
+        assert!(matches!(fixture.ask(call("both", 0)).as_slice(), [Output::Start(run)] if run.service == name("both")));
+        let peer = fixture.peer;
+        let outputs = fixture.ask(call("far", 0));
         let [Output::Send { link, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
         let Body::Call(passed_on) = &message.body else { panic!("{message:?}") };
         assert_eq!((*link, passed_on.hops), (peer, 1));
         let result =
             Body::CallAnswer(Box::new(CallAnswer { result: Json::string("x"), served_by: id("w"), reason: None }));
-        let outputs = pair.give(peer, Message { id: message.id.clone(), body: result });
+        let outputs = fixture.receive(peer, Message { id: message.id.clone(), body: result });
         let Body::CallAnswer(answered) = answer(&outputs) else { panic!("{outputs:?}") };
         assert_eq!((answered.result.as_str(), &answered.served_by), ("\"x\"", &id("w")));
     }
 
     #[test]
     fn at_three_hops_a_call_goes_no_further() {
-        let mut pair = Pair::new(0);
-        let outputs = pair.ask(call("far", MAX_HOPS));
+        let mut fixture = MasterWithPeer::new(0);
+        let outputs = fixture.ask(call("far", MAX_HOPS));
         assert!(matches!(answer(&outputs), Body::Error(error) if error.code == ErrorCode::NoService), "{outputs:?}");
-        let mut hot = Pair::new(0).hot();
+        let mut hot = MasterWithPeer::new(0).hot();
         assert!(matches!(hot.ask(call("both", MAX_HOPS)).as_slice(), [Output::Start(_)]), "it serves");
     }
 
     #[test]
-    fn a_hot_node_redirects_calls_to_a_peer_that_is_really_better() {
-        let mut pair = Pair::new(100).hot();
-        let outputs = pair.ask(call("both", 1));
+    fn an_overloaded_node_redirects_calls_only_to_a_clearly_less_loaded_peer() {
+        let mut fixture = MasterWithPeer::new(100).hot();
+        let outputs = fixture.ask(call("both", 1));
         let Body::Redirect(redirect) = answer(&outputs) else { panic!("{outputs:?}") };
         assert_eq!(
             (redirect.task.as_str(), redirect.target.to_string().as_str(), redirect.hops),
             ("CALL", "10.0.0.2:9101", 2)
         );
-        let mut alike = Pair::new(900).hot();
+        let mut alike = MasterWithPeer::new(900).hot();
         assert!(matches!(alike.ask(call("both", 0)).as_slice(), [Output::Start(_)]), "a little better is not enough");
-        let mut other = Pair::new(100).hot();
+        let mut other = MasterWithPeer::new(100).hot();
         assert!(matches!(other.ask(call("system", 0)).as_slice(), [Output::Start(_)]), "the peer does not offer it");
     }
 
     #[test]
     fn a_bare_redirect_names_this_node_until_a_peer_is_better() {
-        let ask = |pair: &mut Pair| match answer(&pair.ask(Body::WhereTo { hops: 0 })) {
+        let ask = |fixture: &mut MasterWithPeer| match answer(&fixture.ask(Body::WhereTo { hops: 0 })) {
             Body::Redirect(redirect) => (redirect.target.to_string(), redirect.hops),
             other => panic!("{other:?}"),
         };
-        assert_eq!(ask(&mut Pair::new(100)), ("10.0.0.1:9101".to_owned(), 0));
-        assert_eq!(ask(&mut Pair::new(100).hot()), ("10.0.0.2:9101".to_owned(), 1));
+        assert_eq!(ask(&mut MasterWithPeer::new(100)), ("10.0.0.1:9101".to_owned(), 0));
+        assert_eq!(ask(&mut MasterWithPeer::new(100).hot()), ("10.0.0.2:9101".to_owned(), 1));
     }
 
     #[test]
-    fn submit_is_redirected_only_for_who_follows_after_five_seconds_of_saturation() {
+    fn submit_is_redirected_only_for_clients_that_follow_and_after_five_seconds_of_saturation() {
         let submit = |follow| {
             let body = Submit { follow, ..Submit::new(name("nobody"), ServiceName::run(), Json::null()) };
             Body::Submit(Box::new(body))
         };
-        let mut pair = Pair::new(100);
+        let mut fixture = MasterWithPeer::new(100);
         for _ in 0..3 {
-            assert!(matches!(answer(&pair.ask(submit(true))), Body::JobAnswer(_)), "it is not saturated yet");
+            assert!(matches!(answer(&fixture.ask(submit(true))), Body::JobAnswer(_)), "it is not saturated yet");
         }
-        pair.node.handle(Input::Tick, pair.now);
-        assert!(pair.node.load().load.saturated);
-        while pair.node.poll_output().is_some() {}
-        let outputs = pair.ask(Body::WhereTo { hops: 0 });
+        fixture.node.handle(Input::Tick, fixture.now);
+        assert!(fixture.node.load().load.saturated);
+        while fixture.node.poll_output().is_some() {}
+        let outputs = fixture.ask(Body::WhereTo { hops: 0 });
         assert!(matches!(answer(&outputs), Body::Redirect(redirect) if redirect.hops == 1), "whatever the peer's CPU");
-        pair.now = at(5000);
-        assert!(matches!(answer(&pair.ask(submit(true))), Body::JobAnswer(_)), "not for five seconds yet");
-        pair.now = at(5002);
-        assert!(matches!(answer(&pair.ask(submit(false))), Body::JobAnswer(_)), "it does not follow");
-        let outputs = pair.ask(submit(true));
+        fixture.now = at(5000);
+        assert!(matches!(answer(&fixture.ask(submit(true))), Body::JobAnswer(_)), "not for five seconds yet");
+        fixture.now = at(5002);
+        assert!(matches!(answer(&fixture.ask(submit(false))), Body::JobAnswer(_)), "it does not follow");
+        let outputs = fixture.ask(submit(true));
         assert!(matches!(answer(&outputs), Body::Redirect(redirect) if redirect.hops == 1), "{outputs:?}");
     }
 
     #[test]
-    fn a_call_that_a_peer_refuses_is_answered_with_its_words_and_one_whose_link_breaks_is_lost() {
-        let mut pair = Pair::new(0);
-        let peer = pair.peer;
+    fn a_peers_refusal_is_passed_on_and_a_call_whose_link_breaks_is_lost() {
+        let mut fixture = MasterWithPeer::new(0);
+        let peer = fixture.peer;
         let asked = |outputs: Vec<Output>| match outputs.as_slice() {
             [Output::Send { message, .. }] => message.id.clone(),
             other => panic!("{other:?}"),
         };
-        let id = asked(pair.ask(call("far", 0)));
+        let id = asked(fixture.ask(call("far", 0)));
         let busy = Body::Error(Box::new(ErrorAnswer::new("CALL", ErrorCode::Busy, "full")));
-        let outputs = pair.give(peer, Message { id, body: busy });
+        let outputs = fixture.receive(peer, Message { id, body: busy });
         assert!(matches!(answer(&outputs), Body::Error(error) if error.code == ErrorCode::Busy && error.retry));
-        asked(pair.ask(call("far", 0)));
-        pair.node.handle(Input::LinkClosed { link: peer, reason: "cut".to_owned() }, pair.now);
-        let outputs: Vec<Output> = std::iter::from_fn(|| pair.node.poll_output())
+        asked(fixture.ask(call("far", 0)));
+        fixture.node.handle(Input::LinkClosed { link: peer, reason: "cut".to_owned() }, fixture.now);
+        let outputs: Vec<Output> = std::iter::from_fn(|| fixture.node.poll_output())
             .filter(|output| matches!(output, Output::Send { link: CLIENT, .. }))
             .collect();
         assert!(matches!(answer(&outputs), Body::Error(error) if error.code == ErrorCode::Lost && !error.retry));
@@ -502,12 +505,12 @@ mod tests {
 
     #[test]
     fn a_run_that_fails_here_is_an_error_of_the_service() {
-        let mut pair = Pair::new(0);
-        let outputs = pair.ask(call("both", 0));
+        let mut fixture = MasterWithPeer::new(0);
+        let outputs = fixture.ask(call("both", 0));
         let [Output::Start(run)] = outputs.as_slice() else { panic!("{outputs:?}") };
         let outcome = Outcome::Failed { detail: "no".to_owned(), result: None, retry: false };
-        pair.node.handle(Input::Finished { run: run.run, outcome }, pair.now);
-        let outputs: Vec<Output> = std::iter::from_fn(|| pair.node.poll_output())
+        fixture.node.handle(Input::Finished { run: run.run, outcome }, fixture.now);
+        let outputs: Vec<Output> = std::iter::from_fn(|| fixture.node.poll_output())
             .filter(|output| matches!(output, Output::Send { .. }))
             .collect();
         assert!(

@@ -1,5 +1,5 @@
-//! CONTROL: an operator drains, resumes or releases one node, or asks whether it can be switched off. A refusal changes
-//! nothing.
+//! Handles CONTROL requests, with which an operator drains, resumes or releases a node, or asks whether it can be
+//! switched off. A refused request changes nothing.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
@@ -10,60 +10,62 @@ use mutirao_wire::{
     Address, Control, ControlAction, ControlAnswer, DrainMark, ErrorAnswer, ErrorCode, MAX_QUOTE, ServerId, quote,
 };
 
-use super::subjects::Operator;
+use super::subjects::ControlHandler;
 
 const TASK: &str = "CONTROL";
 
 const NOT_DRAINED: &str = "is not drained";
 
-/// What a request is about.
-enum Target {
+/// The node that a CONTROL request targets.
+enum ControlTarget {
     Worker,
-    /// `address` is known only for another master.
+    /// A master. `address` is `None` for this master itself.
     Master {
         name: String,
         address: Option<Address>,
     },
 }
 
-/// A drained node of which an operator asks whether it can be switched off.
-pub(super) struct Check {
+/// An operator's query whether a drained node can be switched off.
+pub(super) struct ShutdownCheck {
     id: ServerId,
     name: String,
     address: Option<Address>,
 }
 
-/// What happens now or why nothing does, as a sentence without its subject.
-type Outcome = Result<&'static str, &'static str>;
+/// The result or the reason for refusal, worded to follow the node's name.
+type ControlOutcome = Result<&'static str, &'static str>;
 
-impl Operator<'_> {
-    /// Serves CONTROL. Only the check of this master itself is left to the caller, because that needs its next steps
-    /// of retiring first: pass what is returned to [`Operator::answer_check`].
-    pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<Check> {
+impl ControlHandler<'_> {
+    /// Handles CONTROL. A check of this master itself is returned to the caller, because the handover must advance
+    /// first; pass it to [`ControlHandler::answer_check`] afterwards.
+    pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<ShutdownCheck> {
         if control.action == ControlAction::Resume
-            && let Some(answer) = self.try_again(&control.worker, now).filter(|it| !self.farm.is_drained(&it.worker))
+            && let Some(answer) =
+                self.clear_failures(&control.worker, now).filter(|it| !self.farm.is_drained(&it.worker))
         {
-            self.comm.decisions.note(answer.worker.to_string(), answer.detail.clone(), now);
-            self.comm.answer_control(reply, Box::new(answer), None);
+            self.outbox.decisions.record(answer.worker.to_string(), answer.detail.clone(), now);
+            self.outbox.answer_control(reply, Box::new(answer), None);
             return None;
         }
-        let (id, target) = self.find_target(control, now).map_err(|error| self.comm.reply_error(reply, error)).ok()?;
+        let (id, target) =
+            self.find_target(control, now).map_err(|error| self.outbox.reply_error(reply, error)).ok()?;
         let (mark, address) = match target {
-            Target::Worker => (self.mark_of_worker(&id), None),
-            Target::Master { name, address } => {
+            ControlTarget::Worker => (self.worker_drain_mark(&id), None),
+            ControlTarget::Master { name, address } => {
                 (DrainMark { id: id.to_string(), name, master: true, at: None }, address)
             }
         };
         let is_drained = if mark.master { self.drains.has_master(&id) } else { self.farm.is_drained(&id) };
-        let is_stored = mark.master || self.drains.stored(&id).is_some() || !self.is_strangers_guest(&id);
-        let has_rested =
+        let is_stored = mark.master || self.drains.stored(&id).is_some() || !self.has_unaware_lender(&id);
+        let was_lending_paused =
             control.action == ControlAction::Resume && self.slots.as_mut().is_some_and(|it| it.resume(&id));
-        let is_stored = is_stored && (is_drained || !has_rested);
+        let is_stored = is_stored && (is_drained || !was_lending_paused);
         let outcome = match control.action {
-            ControlAction::Resume if has_rested && !is_drained => Ok("is resumed: it may be lent again"),
+            ControlAction::Resume if was_lending_paused && !is_drained => Ok("is resumed: it may be lent again"),
             ControlAction::Resume | ControlAction::Check if !is_drained => Err(NOT_DRAINED),
             ControlAction::Check => {
-                let check = Check { id, name: mark.name, address };
+                let check = ShutdownCheck { id, name: mark.name, address };
                 let verdict = match mark.master {
                     true if check.id == self.own.identity.server_id => return Some(check),
                     true => (false, "is drained; only that master knows whether it can be switched off".to_owned()),
@@ -90,25 +92,26 @@ impl Operator<'_> {
         };
         let detail = format!("{} {}", mark.name, outcome.unwrap_or_else(|why| why));
         if outcome.is_err() {
-            self.comm.reply_error(reply, ErrorAnswer::new(TASK, ErrorCode::WrongState, detail));
+            self.outbox.reply_error(reply, ErrorAnswer::new(TASK, ErrorCode::WrongState, detail));
             return None;
         }
-        self.comm.log(LogLevel::Info, format!("{} {detail}", if mark.master { "master" } else { "worker" }));
-        self.comm.decisions.note(id.to_string(), detail.clone(), now);
+        self.outbox.log(LogLevel::Info, format!("{} {detail}", if mark.master { "master" } else { "worker" }));
+        self.outbox.decisions.record(id.to_string(), detail.clone(), now);
         let answer = Box::new(ControlAnswer { worker: id, detail, safe: false, address });
         match control.action {
             action @ (ControlAction::Drain | ControlAction::Resume) if is_stored => {
                 self.store_mark(reply, (&mark, action == ControlAction::Drain), answer, now);
             }
-            _ => self.comm.answer_control(reply, answer, None),
+            _ => self.outbox.answer_control(reply, answer, None),
         }
         None
     }
 
-    /// Forgets the failures of the own and borrowed workers with this id, short id or name. `None`: they have none.
-    fn try_again(&mut self, word: &ServerId, now: Time) -> Option<ControlAnswer> {
+    /// Clears the failure records of the local or borrowed workers with this id, short id or name. Returns `None` if
+    /// there are none.
+    fn clear_failures(&mut self, query: &ServerId, now: Time) -> Option<ControlAnswer> {
         let failing = self.queue.failing_workers(now).chain(self.farm.quarantined());
-        let mut named = Vec::from_iter(failing.filter(|it| it.is_called(word.as_str())));
+        let mut named = Vec::from_iter(failing.filter(|it| it.is_called(query.as_str())));
         for it in &named {
             self.queue.resume_worker(&it.worker);
             self.farm.end_quarantine(&it.worker);
@@ -118,19 +121,19 @@ impl Operator<'_> {
         Some(ControlAnswer { worker: resumed.worker, detail, safe: false, address: None })
     }
 
-    /// Says whether a node can be switched off. `what` is a sentence on that without its subject.
+    /// Answers whether a node can be switched off. `what` is the explanation, worded to follow the node's name.
     pub(super) fn answer_check(
         &mut self,
         reply: &Reply,
-        Check { id, name, address }: Check,
+        ShutdownCheck { id, name, address }: ShutdownCheck,
         (safe, what): (bool, String),
     ) {
         let answer = ControlAnswer { detail: format!("{name} {what}"), worker: id, safe, address };
-        self.comm.answer_control(reply, Box::new(answer), None);
+        self.outbox.answer_control(reply, Box::new(answer), None);
     }
 
-    /// The mark that a worker has, or would get.
-    fn mark_of_worker(&self, worker: &ServerId) -> DrainMark {
+    /// A worker's existing drain mark, or the one that it would get.
+    fn worker_drain_mark(&self, worker: &ServerId) -> DrainMark {
         self.drains.stored(worker).filter(|mark| !mark.master).cloned().unwrap_or_else(|| {
             let is_native = self.farm.is_native(worker) || self.loans.iter().any(|it| it.has_lent_native(worker));
             let at = (!is_native).then(|| self.own.identity.server_id.to_string());
@@ -138,8 +141,8 @@ impl Operator<'_> {
         })
     }
 
-    /// Whether this is a guest whose owner would not learn of a mark, and so could never remove it.
-    fn is_strangers_guest(&self, worker: &ServerId) -> bool {
+    /// Whether this worker is borrowed from a lender that would not see a drain mark, and so could never remove it.
+    fn has_unaware_lender(&self, worker: &ServerId) -> bool {
         let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| ServerId::new(owner));
         let knows = |owner: ServerId| self.shares_marks(&owner) || self.drains.has_master(&owner);
         owner.is_some_and(|owner| !(self.farm.is_native(worker) && owner.is_some_and(knows)))
@@ -151,19 +154,19 @@ impl Operator<'_> {
             return "is drained: it accepts no jobs, finishes those that it has, and hands over its workers and its leadership";
         }
         let why = "an operator has drained it";
-        let comes = match mark.at {
-            // Its borrower does not follow this mark.
+        let is_returning = match mark.at {
+            // The worker's borrower does not honour this drain mark, so recall the worker.
             Some(_) => self.loans.as_mut().and_then(|loans| loans.call_home(id, why, now)).map(|it| it.is_ok()),
-            None => self.bring_home(id, why, now),
+            None => self.recall_worker(id, why, now),
         };
-        match comes {
+        match is_returning {
             Some(true) => "is drained: it is called home, and gets no jobs there",
             Some(false) => "is drained once it is home: its borrower does not understand recalls",
             None => "is drained: it finishes its jobs, and gets no new ones",
         }
     }
 
-    fn release(&mut self, worker: &ServerId, now: Time) -> Outcome {
+    fn release(&mut self, worker: &ServerId, now: Time) -> ControlOutcome {
         let why = "an operator has released it";
         let loans = self.loans.as_mut();
         let ended =
@@ -172,11 +175,11 @@ impl Operator<'_> {
         ended.unwrap_or(Err("is neither lent nor borrowed"))
     }
 
-    /// Whether a drained worker can be switched off, and a sentence on that without its subject.
+    /// Whether a drained worker can be switched off, with an explanation worded to follow its name.
     fn check_worker(&self, worker: &ServerId, now: Time) -> (bool, String) {
         let borrower = self.loans.iter().flat_map(|loans| loans.lent()).find(|(id, _)| *id == worker);
-        // After a restart, this master learns which jobs a worker runs only when that has reconnected.
-        let may_resume = now < self.maintenance.workers_back_by;
+        // After a restart, a worker's running jobs are unknown until it reconnects.
+        let may_resume = now < self.maintenance.reconnect_deadline;
         let instances = self.group.as_ref().map_or(0, |group| group.instances_of(worker)) as u64;
         let waits = match (self.farm.runs_of(worker), borrower) {
             (Some(runs @ 1..), _) => format!("waits for {}", counted(runs as u64, "running job")),
@@ -190,17 +193,17 @@ impl Operator<'_> {
         (false, waits)
     }
 
-    /// The workers here, on loan or drained that have this id, short id or name.
-    fn workers_called(&self, word: &ServerId, wants_drained: bool) -> SortedSet<&ServerId> {
+    /// Finds workers by id, short id or name, among those that are in the farm, on loan or drained.
+    fn find_workers(&self, query: &ServerId, wants_drained: bool) -> SortedSet<&ServerId> {
         let on_loan = || self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests())).map(|(id, _)| id);
         let current = || self.farm.ids().chain(on_loan());
-        if let Some(id) = current().chain(self.farm.drained()).find(|id| *id == word) {
+        if let Some(id) = current().chain(self.farm.drained()).find(|id| *id == query) {
             return [id].into();
         }
-        let fits = |id: &&ServerId| [id.tag(), self.farm.name_of(id)].contains(&word.as_str());
+        let fits = |id: &&ServerId| [id.tag(), self.farm.name_of(id)].contains(&query.as_str());
         let found: SortedSet<&ServerId> = current().filter(fits).collect();
         let drained: SortedSet<&ServerId> = self.farm.drained().filter(fits).collect();
-        // A drained worker that is gone must not hide its successor of the same name.
+        // A drained worker that has left must not shadow a newer worker with the same name.
         if found.is_empty() || (wants_drained && found.is_disjoint(&drained) && !drained.is_empty()) {
             drained
         } else {
@@ -208,8 +211,9 @@ impl Operator<'_> {
         }
     }
 
-    /// This master, those that share its marks and the drained ones, if they have this id, short id, name or address.
-    fn masters_called(&self, word: &str, now: Time) -> SortedMap<ServerId, Target> {
+    /// Finds masters by id, short id, name or address, among this master, those that share its drain marks, and drained
+    /// ones.
+    fn find_masters(&self, query: &str, now: Time) -> SortedMap<ServerId, ControlTarget> {
         let mut found = SortedMap::new();
         let drained = self.drains.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
         let own_address = self.directory().address_on(LinkId::OWN);
@@ -218,44 +222,44 @@ impl Operator<'_> {
             self.members().entries(now).into_iter().filter_map(|it| Some((it.server_id?, it.name?, Some(it.address))));
         for (id, name, address) in drained.chain([own]).chain(known) {
             let is_own = id == self.own.identity.server_id;
-            let fits = [id.as_str(), id.tag(), &name].contains(&word)
-                || address.as_ref().is_some_and(|address| address.to_string() == word);
+            let fits = [id.as_str(), id.tag(), &name].contains(&query)
+                || address.as_ref().is_some_and(|address| address.to_string() == query);
             if fits && (is_own || self.shares_marks(&id) || self.drains.has_master(&id)) {
-                found.insert(id, Target::Master { name, address: address.filter(|_| !is_own) });
+                found.insert(id, ControlTarget::Master { name, address: address.filter(|_| !is_own) });
             }
         }
         found
     }
 
-    /// Finds the one node that a request means. Workers come first.
-    fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, Target), ErrorAnswer> {
+    /// Resolves a request's target to exactly one node. Workers take precedence over masters.
+    fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, ControlTarget), ErrorAnswer> {
         let wants_drained = matches!(control.action, ControlAction::Resume | ControlAction::Check);
-        let workers = self.workers_called(&control.worker, wants_drained);
+        let workers = self.find_workers(&control.worker, wants_drained);
         let lends_here = || self.slots.as_ref()?.named(control.worker.as_str());
         let is_release = control.action == ControlAction::Release;
         let workers = if workers.is_empty() && is_release { lends_here().into_iter().collect() } else { workers };
-        let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), Target::Worker)).collect();
+        let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), ControlTarget::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {
-            found = self.masters_called(control.worker.as_str(), now);
+            found = self.find_masters(control.worker.as_str(), now);
             kind = "masters";
         }
-        let word = quote(control.worker.as_str(), MAX_QUOTE);
+        let query = quote(control.worker.as_str(), MAX_QUOTE);
         let (code, detail) = match found.len() {
             0 => (
                 ErrorCode::NotFound,
-                format!("no worker or master `{word}` is known here; WORKERS and NODES list them"),
+                format!("no worker or master `{query}` is known here; WORKERS and NODES list them"),
             ),
             1 => return Ok(found.pop_first().expect("there is one")),
             count => {
                 let ids = found.keys().take(2).map(|id| id.as_str()).collect::<Vec<_>>().join(" or ");
-                (ErrorCode::BadField, format!("{count} {kind} are called `{word}`; expected an id, such as {ids}"))
+                (ErrorCode::BadField, format!("{count} {kind} are called `{query}`; expected an id, such as {ids}"))
             }
         };
         Err(ErrorAnswer { retry: false, ..ErrorAnswer::new(TASK, code, detail) })
     }
 
-    /// Stores a mark or its removal, and answers when that is durable.
+    /// Stores or removes a drain mark, and answers once that is durable.
     fn store_mark(
         &mut self,
         reply: &Reply,
@@ -266,8 +270,8 @@ impl Operator<'_> {
         let value = drained.then(|| serde_json::to_vec(mark).expect("a mark has only strings and flags").into());
         match self.values.as_mut().map(|values| values.publish(&mark.key(), value, None, now)) {
             Some(Ok(())) => self.value_clients.await_write(reply, Some(answer)),
-            Some(Err((_, why))) => self.comm.answer_control(reply, answer, Some(&why)),
-            None => self.comm.answer_control(reply, answer, None),
+            Some(Err((_, why))) => self.outbox.answer_control(reply, answer, Some(&why)),
+            None => self.outbox.answer_control(reply, answer, None),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tells the state machine for loans how many jobs wait, for which services, and whether own workers can run them.
+//! Reports demand to the loans state machine: how many jobs are waiting, for which services, and whether local workers
+//! can run them.
 
 use std::time::Duration;
 
@@ -7,57 +8,59 @@ use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
-use super::dispatch::demand_of;
-use super::subjects::Demand;
+use super::dispatch::requirements_of;
+use super::subjects::DemandReporter;
 
 /// The shortest time between two reports if only the number of waiting jobs has changed.
-const TELL_EVERY: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The last report.
+/// The load that was last reported to the loans state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ReportedLoad {
     load: Saturation,
     at: Time,
-    /// Whether workers were borrowed at that time.
+    /// Whether any workers were borrowed at the time of the report.
     borrowing: bool,
-    /// Whether workers were borrowed since the queue last had no open job.
+    /// Whether any workers have been borrowed since the queue was last empty.
     has_borrowed: bool,
 }
 
-impl Demand<'_> {
+impl DemandReporter<'_> {
     /// Reports the load after a possible change of the queue or the farm. Almost every input changes the number of
-    /// waiting jobs, so a change of that number alone is reported only every [`TELL_EVERY`].
-    pub(super) fn tell_loans_load(&mut self, now: Time) {
+    /// waiting jobs, so a change of that number alone is reported only every [`REPORT_INTERVAL`].
+    pub(super) fn report_load(&mut self, now: Time) {
         let load = self.saturation(Vec::new());
         let Some(loans) = &mut self.loans else { return };
         let borrowing = loans.is_borrowing();
-        let turned = borrowing != self.reported.borrowing || !load.differs_only_in_jobs(&self.reported.load);
-        if !turned && now.since(self.reported.at) < TELL_EVERY {
-            if load.saturated || borrowing || load.pending != self.reported.load.pending {
-                self.load_report.due = Some(self.reported.at + TELL_EVERY);
+        let has_changed =
+            borrowing != self.reported_load.borrowing || !load.differs_only_in_jobs(&self.reported_load.load);
+        if !has_changed && now.since(self.reported_load.at) < REPORT_INTERVAL {
+            if load.saturated || borrowing || load.pending != self.reported_load.load.pending {
+                self.load_report.due = Some(self.reported_load.at + REPORT_INTERVAL);
             }
             return;
         }
-        self.tell_loans_load_now(now);
+        self.report_load_now(now);
     }
 
-    /// Like [`Demand::tell_loans_load`], but without delay.
-    pub(super) fn tell_loans_load_now(&mut self, now: Time) {
+    /// Like [`DemandReporter::report_load`], but without delay.
+    pub(super) fn report_load_now(&mut self, now: Time) {
         let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
-        // The waiting services matter only when they decide which master is asked or which guest goes home.
+        // The waiting services matter only for deciding which master to ask, or which borrowed worker to return.
         let counts = borrowing || self.load.report().saturated;
-        let has_borrowed = borrowing || (self.reported.has_borrowed && self.has_open_jobs());
-        let mut load = self.saturation(if counts || has_borrowed { self.needs() } else { Vec::new() });
+        let has_borrowed = borrowing || (self.reported_load.has_borrowed && self.has_open_jobs());
+        let mut load = self.saturation(if counts || has_borrowed { self.service_demand() } else { Vec::new() });
         if !counts {
-            // Such as a job that waited for its retry when the guests went home. It may never saturate the queue.
+            // Report the leftover jobs that no local worker can run, such as one that was awaiting a retry when the
+            // borrowed workers left. They may never saturate the queue.
             load.needs.retain(|need| !need.own);
             load.has_leftovers = !load.needs.is_empty();
         }
         load.absent = self.farm.absent_guests(now).cloned().collect();
         let Some(loans) = &mut self.loans else { return };
-        let told = ReportedLoad { load: load.clone(), at: now, borrowing, has_borrowed };
+        let sent = ReportedLoad { load: load.clone(), at: now, borrowing, has_borrowed };
         self.load_report.due = None;
-        let before = std::mem::replace(&mut *self.reported, told);
+        let before = std::mem::replace(&mut *self.reported_load, sent);
         if before.load != load {
             loans.load(load, now);
         }
@@ -86,9 +89,9 @@ impl Demand<'_> {
     }
 
     /// The services with the most waiting jobs, ordered by name.
-    fn needs(&self) -> Vec<Need> {
+    fn service_demand(&self) -> Vec<Need> {
         let mut waiting =
-            self.queue.waiting_services(|pair| self.farm.is_helped_by_loans(&demand_of(self.queue, pair)));
+            self.queue.waiting_services(|class| self.farm.is_helped_by_loans(&requirements_of(self.queue, class)));
         if waiting.len() > MAX_NEEDS {
             waiting.order_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);
@@ -107,13 +110,13 @@ impl Demand<'_> {
         all.map(|((service, waiting), own)| Need { service, waiting, own }).collect()
     }
 
-    /// Passes the known neighbours to the state machine if it wants to ask for workers.
-    pub(super) fn offer_neighbours(&mut self, now: Time) {
+    /// Starts a round of loan requests to the known neighbours, if the loans state machine needs more workers.
+    pub(super) fn start_borrowing_round(&mut self, now: Time) {
         let wanted = |lenders: &Self| lenders.loans.as_ref().is_some_and(|loans| loans.wants_neighbours(now));
         if self.own.stopped || !wanted(self) {
             return;
         }
-        self.tell_loans_load_now(now);
+        self.report_load_now(now);
         if !wanted(self) {
             return;
         }
@@ -177,12 +180,12 @@ mod tests {
         node
     }
 
-    fn says(node: &mut Node, link: u64, body: Body, now: Time) -> Vec<Body> {
+    fn exchange(node: &mut Node, link: u64, body: Body, now: Time) -> Vec<Body> {
         node.handle(Input::Message { link: LinkId(link), message: Message::plain(body) }, now);
-        said(node, link)
+        sent_on(node, link)
     }
 
-    fn said(node: &mut Node, link: u64) -> Vec<Body> {
+    fn sent_on(node: &mut Node, link: u64) -> Vec<Body> {
         let outputs = std::iter::from_fn(|| node.poll_output());
         let lines = outputs.filter_map(|output| match output {
             Output::Send { link: to, message } if to == LinkId(link) => Some(message.body),
@@ -193,10 +196,10 @@ mod tests {
 
     fn submit(node: &mut Node, name: &str, now: Time) {
         let submit = Submit::new(service(name), ServiceName::run(), Json::null());
-        says(node, 4, Body::Submit(Box::new(submit)), now);
+        exchange(node, 4, Body::Submit(Box::new(submit)), now);
     }
 
-    /// A native worker says ALIVE on link 2.
+    /// Sends an ALIVE from a native worker on link 2.
     fn alive(node: &mut Node, services: &[&str], loan: Option<&LoanId>, now: Time) -> Vec<Body> {
         let offer = |name: &&str| ServiceOffer {
             name: service(name),
@@ -213,18 +216,18 @@ mod tests {
         };
         let owner = loan.map(|_| "B".to_owned());
         let alive = WorkerAlive { worker: id("w"), owner, listens: None, native: Some(Box::new(native)) };
-        says(node, 2, Body::WorkerAlive(Box::new(alive)), now)
+        exchange(node, 2, Body::WorkerAlive(Box::new(alive)), now)
     }
 
     #[test]
-    fn what_waits_is_told_by_service_with_who_runs_it_and_bounded() {
+    fn waiting_jobs_are_reported_per_service_with_local_availability_up_to_a_limit() {
         let mut node = master(0);
         for nth in 0..300 {
             submit(&mut node, &format!("s{nth:03}"), Time::ZERO);
         }
         (0..2).for_each(|_| submit(&mut node, "s299", Time::ZERO));
         alive(&mut node, &["query"], None, Time::ZERO);
-        let needs = node.demand().needs();
+        let needs = node.demand().service_demand();
         assert_eq!(needs.len(), MAX_NEEDS);
         assert!(needs.is_sorted_by(|a, b| a.service < b.service));
         assert_eq!(
@@ -233,23 +236,23 @@ mod tests {
             "the one with the most is among them"
         );
         assert!(needs.iter().all(|need| !need.own));
-        // `own` tells whether an own worker offers the service. The worker runs one of the two `query` jobs, and the
-        // other one waits.
+        // `has_local_worker` shows whether a local worker offers the service. The worker runs one of the two `query`
+        // jobs, and the other one waits.
         let mut node = master(0);
         for name in ["query", "query", "slepp"] {
             submit(&mut node, name, Time::ZERO);
         }
         alive(&mut node, &["query", "sleep"], None, Time::ZERO);
-        let told = |name: &str, own| Need { service: service(name), waiting: 1, own };
-        assert_eq!(node.demand().needs(), [told("query", true), told("slepp", false)]);
+        let service_demand = |name: &str, own| Need { service: service(name), waiting: 1, own };
+        assert_eq!(node.demand().service_demand(), [service_demand("query", true), service_demand("slepp", false)]);
     }
 
     #[test]
-    fn what_has_changed_within_a_moment_is_told_after_it_though_nothing_else_happens() {
+    fn a_throttled_change_is_reported_after_the_interval_without_further_input() {
         let mut node = master(2000);
         submit(&mut node, "query", at(1_000));
         submit(&mut node, "query", at(1_010));
-        let pending = |node: &Node| node.reported.load.pending;
+        let pending = |node: &Node| node.reported_load.load.pending;
         assert_eq!((pending(&node), node.load.report().pending), (1, 2));
         let due = node.deadline().unwrap();
         assert_eq!(due, at(1_100));
@@ -259,25 +262,25 @@ mod tests {
     }
 
     #[test]
-    fn one_sentence_of_why_has_the_figures_of_one_moment() {
+    fn a_why_message_uses_figures_from_a_single_snapshot() {
         let mut node = master(2000);
         for nth in 0..5 {
             submit(&mut node, "query", at(1_000 + nth));
         }
-        let answers = says(&mut node, 4, Body::Why(Box::new(WhyQuery::Peer("A".to_owned()))), at(1_010));
+        let answers = exchange(&mut node, 4, Body::Why(Box::new(WhyQuery::Peer("A".to_owned()))), at(1_010));
         let [Body::WhyAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
         let why = answer.why.as_deref().unwrap();
         let expected = "not saturated: 5 jobs waiting, capacity=2, release=1; for workers it asks nobody yet: 5 jobs waiting are above \
                         capacity=2, but not yet for 2.0 s";
         assert!(why.ends_with(expected), "{why}");
         submit(&mut node, "query", at(1_011));
-        let answers = says(&mut node, 4, Body::Loans { after: None }, at(1_012));
+        let answers = exchange(&mut node, 4, Body::Loans { after: None }, at(1_012));
         let [Body::LoansAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
         assert!(answer.asks.contains("6 jobs waiting"), "{}", answer.asks);
     }
 
-    /// B has promised the worker `w` to A for this loan, at the start.
-    fn promised(node: &mut Node, loan: &LoanId) {
+    /// Makes B promise the worker `w` to A under this loan, at time zero.
+    fn promise_worker(node: &mut Node, loan: &LoanId) {
         let loans = node.loans.as_mut().unwrap();
         let needs = vec![Need { service: service("query"), waiting: 3, own: true }];
         let saturated = Saturation { saturated: true, pending: 3, capacity: 2, needs, ..Saturation::default() };
@@ -307,34 +310,34 @@ mod tests {
         loans.answered(token.unwrap(), answer, Time::ZERO);
     }
 
-    /// When a saturated master with waiting `slepp` jobs sends a guest home that offers these services, each from its
-    /// time on. In ms, up to 25 s.
-    fn goes_home(offers: &[(u64, &str)]) -> Option<u64> {
+    /// The time in ms, up to 25 s, at which a saturated master with waiting `slepp` jobs returns a borrowed worker.
+    /// `offers` lists the service that the worker offers from each time onwards.
+    fn return_time(offers: &[(u64, &str)]) -> Option<u64> {
         let mut node = master(0);
         let loan = LoanId::new("B-1").unwrap();
-        promised(&mut node, &loan);
+        promise_worker(&mut node, &loan);
         for name in ["slepp"; 5] {
             submit(&mut node, name, Time::ZERO);
         }
         let mut goes_by = |now: u64| {
-            let mut told = Vec::new();
+            let mut sent = Vec::new();
             while let Some(due) = node.deadline().filter(|due| *due <= at(now)) {
                 node.handle(Input::Tick, due);
-                told.extend(said(&mut node, 2));
+                sent.extend(sent_on(&mut node, 2));
             }
             let offered = offers.iter().rev().find(|(from, _)| *from <= now).unwrap().1;
-            told.extend(alive(&mut node, &[offered], Some(&loan), at(now)));
+            sent.extend(alive(&mut node, &[offered], Some(&loan), at(now)));
             assert!(node.load.report().saturated);
-            told.iter().any(|body| matches!(body, Body::Move(order) if order.kind == MoveKind::Return))
+            sent.iter().any(|body| matches!(body, Body::Move(order) if order.kind == MoveKind::Return))
         };
         (0..50).map(|half| half * 500).find(|now| goes_by(*now))
     }
 
     #[test]
-    fn a_guest_stays_at_a_saturated_master_as_long_as_it_offers_something_that_waits() {
-        assert_eq!(goes_home(&[(0, "query")]), Some(10_000));
-        assert_eq!(goes_home(&[(0, "query"), (5_000, "slepp")]), None);
-        assert_eq!(goes_home(&[(0, "slepp"), (5_000, "query")]), Some(15_000));
+    fn a_borrowed_worker_stays_at_a_saturated_master_while_it_offers_a_needed_service() {
+        assert_eq!(return_time(&[(0, "query")]), Some(10_000));
+        assert_eq!(return_time(&[(0, "query"), (5_000, "slepp")]), None);
+        assert_eq!(return_time(&[(0, "slepp"), (5_000, "query")]), Some(15_000));
     }
 
     #[test]
@@ -342,7 +345,7 @@ mod tests {
         for has_borrowed in [false, true] {
             let mut node = master(0);
             if has_borrowed {
-                promised(&mut node, &LoanId::new("B-1").unwrap());
+                promise_worker(&mut node, &LoanId::new("B-1").unwrap());
             }
             submit(&mut node, "query", Time::ZERO);
             while let Some(due) = node.deadline().filter(|due| *due <= at(20_000)) {

@@ -1,4 +1,5 @@
-//! Connects the queue with the farm: assigns jobs to workers, records their results, and explains why a job waits.
+//! The dispatcher, which connects the queue to the farm: it assigns jobs to workers, records their results, and
+//! explains why a job is waiting.
 
 #[cfg(test)]
 mod tests;
@@ -21,80 +22,79 @@ use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
-use super::locality::Choice;
-use super::slots::{demand_of_lane, lane_of_job, offering};
-use super::subjects::{Jobs, Waits};
+use super::locality::LocalityChoice;
+use super::slots::{masters_offering, queue_info_of_job, requirements_of_queue};
+use super::subjects::{JobHandler, WaitExplainer};
 
-/// What is still to be done between the queue and the farm.
+/// Outstanding work between the queue and the farm.
 #[derive(Debug, Default)]
-pub(super) struct Assignments {
+pub(super) struct DispatchState {
     /// Whether a job may have become ready since jobs were last assigned.
     pub(super) may_assign: bool,
     /// Attempts whose results are not on disk yet. Each is acknowledged to its worker after the write.
     pub(super) unacknowledged: SortedMap<JobNumber, Vec<Attempt>>,
 }
 
-/// What the jobs of a pair ask of a worker.
+/// What the jobs of a class require of a worker.
 #[inline]
-pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
-    let (service, method) = queue.method_of(pair);
+pub(super) fn requirements_of(queue: &Queue, class: Pair) -> Demand<'_> {
+    let (service, method) = queue.method_of(class);
     Demand {
         service,
         method,
-        needs: queue.needs_of(pair),
-        time: queue.time_of(pair),
-        is_local: queue.group_of(pair).1,
-        filter: queue.filter_of(pair),
-        person: Some(queue.owner_of(pair)),
+        needs: queue.needs_of(class),
+        time: queue.time_of(class),
+        is_local: queue.group_of(class).1,
+        filter: queue.filter_of(class),
+        person: Some(queue.owner_of(class)),
         estimates: None,
     }
 }
 
 #[inline]
-pub(super) fn demand_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
-    let (pair, ..) = queue.pair_of(number)?;
-    let time = queue.time_of_job(pair, number);
-    Some(Demand { estimates: queue.estimates_for(number), time, ..demand_of(queue, pair) })
+pub(super) fn requirements_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
+    let (class, ..) = queue.pair_of(number)?;
+    let time = queue.time_of_job(class, number);
+    Some(Demand { estimates: queue.estimates_for(number), time, ..requirements_of(queue, class) })
 }
 
-impl Jobs<'_> {
+impl JobHandler<'_> {
     /// Assigns jobs to idle workers, the most urgent first.
     pub(super) fn dispatch(&mut self, now: Time) {
         self.farm.count_down(now);
-        self.review_holds();
+        self.prune_reservations();
         if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
         }
-        self.queue.review_links(|queue, pair| super::places::free_slots(queue, pair, self.farm), now);
-        // If the next job is of the same kind as the last one and the same worker is still the best choice, the search
-        // is skipped.
-        let mut row: Option<(queue::Pair, WorkerKey, usize)> = None;
+        self.queue.review_links(|queue, class| super::placement::free_slots(queue, class, self.farm), now);
+        // Skip the search while consecutive jobs have the same class and the same worker remains the best choice.
+        let mut streak: Option<(queue::Pair, WorkerKey, usize)> = None;
         loop {
-            let again = row.as_mut().filter(|(.., left)| *left > 0).and_then(|(pair, worker, left)| {
+            let repeated = streak.as_mut().filter(|(.., left)| *left > 0).and_then(|(class, worker, left)| {
                 let (_, number) = self
                     .queue
                     .most_urgent()
-                    .filter(|(first, number)| first == pair && self.queue.memory_estimate(*number) == 0)?;
+                    .filter(|(first, number)| first == class && self.queue.memory_estimate(*number) == 0)?;
                 *left -= 1;
                 Some((number, *worker))
             });
-            let (number, worker) = match again {
+            let (number, worker) = match repeated {
                 Some(found) => found,
                 None => {
-                    let Some(turn @ Turn { job: number, worker, .. }) = self.choose() else {
-                        if !self.give_way(now) {
+                    let Some(pick @ Turn { job: number, worker, .. }) = self.choose() else {
+                        if !self.preempt_speculative(now) {
                             let Some((number, worker)) = self.take_over(now) else { break };
                             self.start_on(number, worker, now);
                         }
-                        row = None;
+                        streak = None;
                         continue;
                     };
-                    if self.cede(number, worker, now) {
+                    if self.yield_to_fair_share(number, worker, now) {
                         continue;
                     }
                     let local = self.choose_by_locality(number, worker, now);
                     if let Some(until) = local.and_then(|choice| choice.wait_until)
-                        && self.may_pause()
+                        && self.may_wait_for_locality()
                     {
                         self.locality_timer.due = Some(until);
                         self.assignments.may_assign = true;
@@ -102,18 +102,18 @@ impl Jobs<'_> {
                     }
                     let (number, worker) = local.map_or((number, worker), |choice| (choice.job, choice.worker));
                     if self.queue.is_shared() {
-                        self.queue.count_turn(&turn);
+                        self.queue.count_turn(&pick);
                     }
                     let worker = self.files.installations.worker_for(self.queue, self.farm, number).unwrap_or(worker);
-                    // Only for jobs that take one slot each does the number of free slots say how many fit.
+                    // The free slot count predicts how many jobs fit only if each job takes one slot.
                     let is_simple =
                         !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
-                    row =
+                    streak =
                         self.queue.pair_of(number).filter(|it| is_simple && self.queue.filter_of(it.0).is_none()).map(
-                            |(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1),
+                            |(class, service, method)| (class, worker, self.farm.in_a_row(worker, service, method) - 1),
                         );
                     if local.is_some() {
-                        row = None;
+                        streak = None;
                     }
                     (number, worker)
                 }
@@ -122,23 +122,24 @@ impl Jobs<'_> {
             let overdue =
                 self.queue.overdue_before(number, id, now).filter(|_| self.farm.is_borrowed(id) == Some(false));
             overdue.iter().for_each(|held| self.queue.take_back(*held, now));
-            let chosen = overdue.unwrap_or_else(|| self.files.promises.choose(self.queue, number, id, now));
-            // The worker was picked for the memory of the first job.
+            let chosen = overdue.unwrap_or_else(|| self.files.prefetches.choose(self.queue, number, id, now));
+            // The worker was picked for the original job's memory estimate, so substitute only a job with the same
+            // estimate.
             let number =
                 if self.queue.memory_estimate(chosen) == self.queue.memory_estimate(number) { chosen } else { number };
             let Some(gate) = self.start_on(number, worker, now) else { break };
-            row.take_if(|_| gate.is_alone);
+            streak.take_if(|_| gate.is_alone);
         }
         let registry = self.registry;
         let loans = &*self.loans;
         let is_elsewhere = |service: &ServiceName| {
             let is_lent = loans.iter().any(|loans| loans.borrowers_of(service).next().is_some());
-            is_lent || !offering(registry, service).is_empty()
+            is_lent || !masters_offering(registry, service).is_empty()
         };
         let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
-            census if census.offering == 0 && is_elsewhere(service) => Wait::Elsewhere,
-            census if census.offering == 0 => Wait::NoWorker,
-            census if census.quarantined + census.draining + census.promised >= census.alive => Wait::Unavailable,
+            counts if counts.offering == 0 && is_elsewhere(service) => Wait::Elsewhere,
+            counts if counts.offering == 0 => Wait::NoWorker,
+            counts if counts.quarantined + counts.draining + counts.promised >= counts.alive => Wait::Unavailable,
             _ => Wait::Busy,
         };
         self.queue.note_stalls(cause_of, now);
@@ -147,116 +148,127 @@ impl Jobs<'_> {
         }
     }
 
-    /// A promise comes first, because its worker is already fetching the inputs.
+    /// Chooses a job and worker by data locality. A job promised to the worker takes precedence, because its inputs are
+    /// already being prefetched.
     #[inline]
-    fn choose_by_locality(&mut self, first: JobNumber, worker: WorkerKey, now: Time) -> Option<Choice<WorkerKey>> {
+    fn choose_by_locality(
+        &mut self,
+        first: JobNumber,
+        worker: WorkerKey,
+        now: Time,
+    ) -> Option<LocalityChoice<WorkerKey>> {
         self.queue.options_of(first)?.files.as_ref()?;
         let id = self.farm.id_of(worker)?;
-        let job = self.files.promises.choose(self.queue, first, id, now);
-        if self.files.promises.is_promised(job) || self.queue.memory_estimate(job) != self.queue.memory_estimate(first)
+        let job = self.files.prefetches.choose(self.queue, first, id, now);
+        if self.files.prefetches.is_promised(job)
+            || self.queue.memory_estimate(job) != self.queue.memory_estimate(first)
         {
             return None;
         }
-        self.files.locality.place((self.queue, self.farm, &self.files.promises), job, worker, now)
+        self.files.locality.place((self.queue, self.farm, &self.files.prefetches), job, worker, now)
     }
 
-    /// Whether the next job may wait although a slot is free. No other lane or master must want the slot, and no lender
-    /// the job.
-    fn may_pause(&self) -> bool {
+    /// Whether the next job may wait although a slot is free. That requires that no other job class or master wants the
+    /// slot, and that no lender could take the job.
+    fn may_wait_for_locality(&self) -> bool {
         let is_trading = self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted().next().is_some());
-        !is_trading && !self.queue.wants_review() && self.ready().nth(1).is_none()
+        !is_trading && !self.queue.wants_review() && self.ready_heads().nth(1).is_none()
     }
 
-    /// Starts a waiting job on a worker that has room for it. Returns what its order waits for.
+    /// Starts a waiting job on a worker that has capacity for it. Returns the conditions that its assignment waits for.
     #[inline]
     fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<Gate> {
         let id = self.farm.id_of(worker)?;
         let mut order = self.queue.start(number, id, now)?;
-        order.output =
-            if self.waiters.watch(number) || self.readers.backlogs.has(number) { Watch::Bytes } else { Watch::No };
+        order.output = if self.waiters.is_watched(number) || self.readers.buffers.contains(number) {
+            Watch::Bytes
+        } else {
+            Watch::No
+        };
         let order = Arc::new(order);
-        self.files.locality.note_start(self.queue, number, id);
+        self.files.locality.record_start(self.queue, number, id);
         let gate = self.queue.gate(number);
-        let (pair, ..) = self.queue.pair_of(number)?;
-        self.queue.placed(pair, id, || self.farm.is_borrowed(id) == Some(true));
-        let needs = self.queue.needs_of(pair);
+        let (class, ..) = self.queue.pair_of(number)?;
+        self.queue.placed(class, id, || self.farm.is_borrowed(id) == Some(true));
+        let needs = self.queue.needs_of(class);
         if !gate.is_open() || needs.is_large() || self.farm.is_desktop(worker) {
-            self.farm.assign_for(self.queue.owner_of(pair), worker, &order, needs, gate, now);
+            self.farm.assign_for(self.queue.owner_of(class), worker, &order, needs, gate, now);
         } else if let Some(link) = self.farm.assign(worker, &order, now) {
-            self.comm.send(link, Message::plain(Body::Job(order)));
+            self.outbox.send(link, Message::plain(Body::Job(order)));
         }
         Some(gate)
     }
 
     #[inline]
-    fn review_holds(&mut self) {
+    fn prune_reservations(&mut self) {
         let queue = &*self.queue;
-        self.farm.review_holds(|number| demand_of_job(queue, number).filter(|_| queue.may_start(number)));
+        self.farm.review_holds(|number| requirements_of_job(queue, number).filter(|_| queue.may_start(number)));
     }
 
-    /// The job that starts next, and its worker. Large jobs that have their turn before it, but fit nowhere, get a hold
-    /// first. So do all large jobs if nothing can start, because free slots would be lent otherwise.
+    /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
+    /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
     fn choose(&mut self) -> Option<Turn<WorkerKey>> {
         self.farm.settle_loose();
-        self.review_holds();
+        self.prune_reservations();
         let queue = &*self.queue;
         let mut large = if self.farm.kinds_with_room() > 0 { queue.large_heads() } else { Vec::new() };
         loop {
             let next = match queue.is_shared() {
-                true => queue.next_in_turn(self.ready()),
+                true => queue.next_in_turn(self.ready_heads()),
                 false => self.next_assignment().map(Turn::from),
             };
-            let has_its_turn =
+            let is_ahead =
                 |it: &mut JobNumber| next.is_none_or(|next| *it != next.job && queue.precedes(*it, next.job));
-            let mut has_new_holds = false;
-            for number in large.extract_if(.., has_its_turn) {
-                let blocked = demand_of_job(queue, number).filter(|_| self.assignment(number).is_none());
-                has_new_holds |= blocked.is_some_and(|demand| self.farm.hold(number, &demand));
+            let mut has_new_reservations = false;
+            for number in large.extract_if(.., is_ahead) {
+                let blocked = requirements_of_job(queue, number).filter(|_| self.find_worker(number).is_none());
+                has_new_reservations |= blocked.is_some_and(|demand| self.farm.hold(number, &demand));
             }
-            if !has_new_holds {
+            if !has_new_reservations {
                 return next;
             }
         }
     }
 
-    /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
-    /// or those with idle workers, whichever are fewer, because thousands of jobs may wait for workers that never come.
+    /// The most urgent job that fits on a worker, and that worker. Searches either the services with waiting jobs or
+    /// those with idle workers, whichever are fewer, because thousands of jobs may be waiting for workers that never
+    /// come.
     pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
         if self.queue.waiting_lanes() <= self.farm.kinds_with_room() {
             self.next_by_waiting()
         } else {
-            self.next_by_room()
+            self.next_by_free_worker()
         }
     }
 
     pub(super) fn next_by_waiting(&self) -> Option<(JobNumber, WorkerKey)> {
-        self.queue.waiting().find_map(|(.., number)| self.assignment(number))
+        self.queue.waiting().find_map(|(.., number)| self.find_worker(number))
     }
 
-    pub(super) fn next_by_room(&self) -> Option<(JobNumber, WorkerKey)> {
-        self.ready().min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
+    pub(super) fn next_by_free_worker(&self) -> Option<(JobNumber, WorkerKey)> {
+        self.ready_heads().min_by_key(|(urgency, _)| *urgency).map(|(_, found)| found)
     }
 
-    /// The first job of each lane for which a worker has room, with its urgency and that worker.
-    fn ready(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
+    /// The head of each ready queue that fits on a worker, with its urgency and that worker.
+    fn ready_heads(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
         self.farm.services_with_room().flat_map(move |service| {
             let heads = self.queue.heads_of(service);
-            heads.filter_map(move |(_, urgency, number)| Some((urgency, self.assignment(number)?)))
+            heads.filter_map(move |(_, urgency, number)| Some((urgency, self.find_worker(number)?)))
         })
     }
 
-    fn assignment(&self, number: JobNumber) -> Option<(JobNumber, WorkerKey)> {
-        let demand = demand_of_job(self.queue, number)?;
+    fn find_worker(&self, number: JobNumber) -> Option<(JobNumber, WorkerKey)> {
+        let demand = requirements_of_job(self.queue, number)?;
         Some((number, self.farm.pick_for(number, &demand, |held| self.queue.overtakes(number, held))?))
     }
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
-    pub(super) fn status(&mut self, reply: Reply, cause: Cause, status: WorkerStatus, now: Time) {
-        if let Some(error) = super::work::not_a_master(self.worker.as_deref(), "") {
-            return self.comm.refuse_once(&reply, error);
+    pub(super) fn on_worker_status(&mut self, reply: Reply, cause: Cause, status: WorkerStatus, now: Time) {
+        if let Some(error) = super::worker_side::not_a_master(self.worker.as_deref(), "") {
+            return self.outbox.refuse_once(&reply, error);
         }
-        if self.comm.links.get(reply.link).is_none() {
-            return self.comm.unanswered(&reply);
+        if self.outbox.links.get(reply.link).is_none() {
+            return self.outbox.skip_answer(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, cause, now) else { return };
         if let Some(slots) =
@@ -276,10 +288,10 @@ impl Jobs<'_> {
             let loss = Loss::by_end(cause).unwrap_or(Loss::HandedBack);
             match cause.is_refusal() {
                 true => self.queue.lost(&attempt, loss, detail, now),
-                false => self.unfit(&attempt, &ack.worker, cause, detail, now),
+                false => self.on_worker_unfit(&attempt, &ack.worker, cause, detail, now),
             }
-            self.review_length(&attempt, loss, now);
-            // Until that is stored, a restart could count the attempt.
+            self.bury_if_too_long(&attempt, loss, now);
+            // Delay the ACK until the loss is persisted, because a restart could otherwise count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
         let raced = self.queue.speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
@@ -292,10 +304,10 @@ impl Jobs<'_> {
                 self.assignments.unacknowledged.entry(number).or_default().push(attempt.clone());
                 self.farm.await_record(attempt, ack);
             }
-            // The ACK changes nothing in the farm for a native worker.
+            // A native worker's ACK changes no state in the farm, so send it directly.
             _ if ack.native => {
                 let answer = StatusAck { worker: Some(ack.worker), attempt: Some(attempt) };
-                self.comm.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
+                self.outbox.reply(&ack.reply, Body::StatusAck(Box::new(answer)));
             }
             _ => self.farm.acknowledge(attempt, ack),
         }
@@ -303,67 +315,67 @@ impl Jobs<'_> {
     }
 }
 
-impl Waits<'_> {
-    /// Why a job waits for a worker, in one sentence. `None` if it does not.
+impl WaitExplainer<'_> {
+    /// Explains in one sentence why a job is waiting for a worker. `None` if it is not.
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
         let ahead = self.queue.ahead_of(number)?;
-        let (pair, service, method) = self.queue.pair_of(number)?;
+        let (class, service, method) = self.queue.pair_of(number)?;
         let special = self
-            .why_no_time(pair)
-            .or_else(|| self.why_closed(number))
-            .or_else(|| self.why_kept_away(number))
+            .why_no_time(class)
+            .or_else(|| self.why_desktops_exclude(number))
+            .or_else(|| self.why_workers_avoided(number))
             .or_else(|| self.why_no_memory(number))
-            .or_else(|| self.why_no_room(number));
-        let (cause, mut reason) =
-            self.with_prospects(pair, special.unwrap_or_else(|| self.why_waits(service, method, ahead)));
-        let mut facts = Facts::from(cause);
+            .or_else(|| self.why_no_resources(number));
+        let (cause, mut reason) = self
+            .with_pending_workers(class, special.unwrap_or_else(|| self.why_no_free_worker(service, method, ahead)));
+        let mut codes = Facts::from(cause);
         if self.may_borrow(cause, service) {
-            facts.help.push(Cause::MayBorrow);
+            codes.help.push(Cause::MayBorrow);
         }
-        for (cause, clause) in self.why_no_help(&lane_of_job(self.queue, number)?) {
+        for (cause, clause) in self.why_not_borrowing(&queue_info_of_job(self.queue, number)?) {
             reason = format!("{reason}; {clause}");
-            facts.help.push(cause);
+            codes.help.push(cause);
         }
-        reason.extend(self.why_barred(number).map(|clause| format!("; {clause}")));
-        facts.help.retain(|cause| *cause != Cause::Other);
-        let (facts, reason) = self.queue.explain_share(number, facts, reason);
+        reason.extend(self.why_python_mismatch(number).map(|clause| format!("; {clause}")));
+        codes.help.retain(|cause| *cause != Cause::Other);
+        let (codes, reason) = self.queue.explain_share(number, codes, reason);
         debug_assert!(
             matches!(cause, Cause::NoTime | Cause::Outlasted)
-                || [facts.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
+                || [codes.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
             "earlier releases look for other words than: {reason}"
         );
-        Some((facts, reason + &self.failing_workers(number)))
+        Some((codes, reason + &self.describe_failing_workers(number)))
     }
 
-    /// Whether other masters may have a worker for a job that finds none here for this cause.
+    /// Whether another master might have a worker for a job that cannot be placed here because of `cause`.
     fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
         let has_lender = match cause {
             Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_find(service)),
             _ if cause.is_misfit() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
             _ => return cause == Cause::FailsHere,
         };
-        has_lender || !offering(self.registry, service).is_empty()
+        has_lender || !masters_offering(self.registry, service).is_empty()
     }
 
-    /// Why a job waits, if the terms of desktops keep it away.
-    fn why_closed(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let demand = demand_of_job(self.queue, number)?;
+    /// Explains that a job is waiting because the lending policies of desktops exclude it.
+    fn why_desktops_exclude(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let demand = requirements_of_job(self.queue, number)?;
         let mut closed = self.farm.closed_to(&demand);
         let (name, why) = closed.next()?;
-        let mut terms = format!("{name} takes only its owner's jobs now ({why})");
+        let mut policy = format!("{name} takes only its owner's jobs now ({why})");
         if let more @ 1.. = closed.count() {
-            terms += &format!(", like {more} more");
+            policy += &format!(", like {more} more");
         }
         Some(if self.farm.could_take(None, &demand) {
-            (Cause::Busy, format!("waits: the workers on which it may run are busy, and {terms}"))
+            (Cause::Busy, format!("waits: the workers on which it may run are busy, and {policy}"))
         } else {
-            (Cause::Other, format!("waits: the desktop {terms}"))
+            (Cause::Other, format!("waits: the desktop {policy}"))
         })
     }
 
-    /// Why a job waits, if slots are free but its memory would not fit.
+    /// Explains that a job is waiting because the free slots have too little memory, if so.
     fn why_no_memory(&self, number: JobNumber) -> Option<(Cause, String)> {
-        if !self.farm.lacks_memory(&demand_of_job(self.queue, number)?) {
+        if !self.farm.lacks_memory(&requirements_of_job(self.queue, number)?) {
             return None;
         }
         let basis = match self.queue.memory_estimate(number) {
@@ -373,36 +385,36 @@ impl Waits<'_> {
         Some((Cause::Busy, format!("waits: the free slots have too little memory, because {basis}")))
     }
 
-    /// Why a job waits, if that is because of its needs or those of another job.
-    fn why_no_room(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let demand = demand_of_job(self.queue, number)?;
+    /// Explains that a job is waiting because of its resource requirements or another job's reservation, if so.
+    fn why_no_resources(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let demand = requirements_of_job(self.queue, number)?;
         let Demand { service, method, needs, .. } = demand;
-        let census = self.farm.census(service, method);
-        if !needs.is_large() && census.idle > 0 && self.farm.has_holds() && self.farm.could_take(None, &demand) {
+        let counts = self.farm.census(service, method);
+        if !needs.is_large() && counts.idle > 0 && self.farm.has_holds() && self.farm.could_take(None, &demand) {
             let reason = "waits: the free slots are kept for a larger job that has its turn first";
             return Some((Cause::Busy, reason.to_owned()));
         }
-        if needs.is_plain() || census.offering == 0 {
+        if needs.is_plain() || counts.offering == 0 {
             return None;
         }
-        let outlook = self.farm.outlook(&demand);
+        let eligibility = self.farm.outlook(&demand);
         let whose = if self.may_borrow(Cause::NeedsUnmet, service) { " of this master" } else { "" };
         let nobody = format!("waits: no worker{whose} can run it, because");
-        if outlook.new_enough == 0 {
+        if eligibility.new_enough == 0 {
             return Some((Cause::TooOld, format!("{nobody} those that offer `{service}` are too old for its options")));
         }
-        if outlook.large_enough == 0 {
+        if eligibility.large_enough == 0 {
             let (cause, pythons) = self.farm.why_unmet(needs);
             return Some((cause, format!("{nobody} none that offers `{service}` has what it needs: {needs}{pythons}")));
         }
-        if outlook.able == 0 {
+        if eligibility.able == 0 {
             let states = "away, draining, quarantined or promised to other masters";
             return Some((Cause::Other, format!("waits: the workers that could run it are {states}")));
         }
         let reason = match self.farm.held_for(number) {
             Some(worker) => format!("waits: it needs {needs}, and room is kept for it on worker {worker}"),
             None if needs.is_large() => format!("waits: it needs {needs}, and the workers that have that are busy"),
-            None if census.idle > 0 => {
+            None if counts.idle > 0 => {
                 "waits: the free workers are too old for its options, and the others are busy".to_owned()
             }
             None => return None,
@@ -410,51 +422,52 @@ impl Waits<'_> {
         Some((Cause::Busy, reason))
     }
 
-    /// Why the workers of other masters do not run the jobs of a lane, as clauses.
-    pub(super) fn why_no_help(&self, lane: &Lane) -> Vec<(Cause, String)> {
-        let service = &lane.method.service;
-        let mut others = offering(self.registry, service);
-        let mut clauses = Vec::from_iter(self.why_guests(lane).map(|clause| (Cause::Other, clause)));
-        if Pair::new(lane.number).reach() == Reach::Home {
+    /// Explains, as a list of clauses, why other masters' workers are not running the jobs of a ready queue.
+    pub(super) fn why_not_borrowing(&self, ready_queue: &Lane) -> Vec<(Cause, String)> {
+        let service = &ready_queue.method.service;
+        let mut others = masters_offering(self.registry, service);
+        let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
+        if Pair::new(ready_queue.number).reach() == Reach::Home {
             let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
             clauses.push((Cause::Other, clause.to_owned()));
             return clauses;
         }
-        if lane.is_local {
+        if ready_queue.is_local {
             if !others.is_empty() {
                 clauses.push((Cause::StaysHere, "it is local, so no other master is asked".to_owned()));
             }
             return clauses;
         }
-        clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(lane)));
+        clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(ready_queue)));
         let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == Rule::Slots);
         others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
-        let is_stranded = self.farm.census(service, &lane.method.method).offering == 0;
+        let is_stranded = self.farm.census(service, &ready_queue.method.method).offering == 0;
         if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
             let capacity = self.load.config().capacity;
             let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
             clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));
         }
         if self.loans.is_some() && [FOREIGN_SERVICE, SUM_RANGE].contains(&service.as_str()) {
-            clauses.extend(super::loans::why_no_stranger(self.registry, self.load).map(|why| (Cause::Other, why)));
+            clauses.extend(super::loans::why_no_third_party(self.registry, self.load).map(|why| (Cause::Other, why)));
         }
         clauses
     }
 
-    /// Says for `why` how many of this master's slots could run these jobs, but are lent.
-    fn why_guests(&self, lane: &Lane) -> Option<String> {
+    /// A clause for `why` that says how many slots could run these jobs but are lent.
+    fn why_slots_lent(&self, ready_queue: &Lane) -> Option<String> {
         let slots = self.slots.as_deref()?;
-        let lent =
-            match slots.guests_on(&|worker| self.farm.could_take(Some(worker), &demand_of_lane(self.queue, lane))) {
-                0 => return None,
-                1 => "1 slot is lent".to_owned(),
-                more => format!("{more} slots are lent"),
-            };
+        let lent = match slots
+            .guests_on(&|worker| self.farm.could_take(Some(worker), &requirements_of_queue(self.queue, ready_queue)))
+        {
+            0 => return None,
+            1 => "1 slot is lent".to_owned(),
+            more => format!("{more} slots are lent"),
+        };
         let grace = Seconds(slots.policy().grace);
         Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
     }
 
-    fn why_none_offers(&self, service: &ServiceName) -> (Cause, String) {
+    fn why_not_offered(&self, service: &ServiceName) -> (Cause, String) {
         let borrowers: Vec<&str> = self.loans.iter().flat_map(|loans| loans.borrowers_of(service)).collect();
         let reason = match borrowers.as_slice() {
             [] if !self.may_borrow(Cause::NotOffered, service) => {
@@ -470,51 +483,56 @@ impl Waits<'_> {
         (if borrowers.is_empty() { Cause::NotOffered } else { Cause::Other }, reason)
     }
 
-    /// Why a job of this method waits, with `ahead` jobs before it.
-    pub(super) fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> (Cause, String) {
-        let census = self.farm.census(service, method);
+    /// Explains why no worker is free for a job of this method, which has `ahead` jobs in front of it.
+    pub(super) fn why_no_free_worker(
+        &self,
+        service: &ServiceName,
+        method: &ServiceName,
+        ahead: usize,
+    ) -> (Cause, String) {
+        let counts = self.farm.census(service, method);
         let ahead = match ahead {
             0 => "it is next".to_owned(),
             1 => "1 job ahead of it".to_owned(),
             more => format!("{more} jobs ahead of it"),
         };
-        let reason = match (census.offering, census.alive, census.idle) {
-            (0, _, _) => return self.why_none_offers(service),
+        let reason = match (counts.offering, counts.alive, counts.idle) {
+            (0, _, _) => return self.why_not_offered(service),
             (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
             (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
-            (_, 1, 0) if census.draining == 1 => {
+            (_, 1, 0) if counts.draining == 1 => {
                 format!("waits: the only worker that offers `{service}` is draining")
             }
-            (_, alive, 0) if census.draining == alive => {
+            (_, alive, 0) if counts.draining == alive => {
                 format!("waits: all {alive} workers that offer `{service}` are draining")
             }
-            (_, 1, 0) if census.promised == 1 => {
+            (_, 1, 0) if counts.promised == 1 => {
                 format!("waits: the only worker that offers `{service}` is promised to another master")
             }
-            (_, alive, 0) if census.promised == alive => {
+            (_, alive, 0) if counts.promised == alive => {
                 format!("waits: all {alive} workers that offer `{service}` are promised to other masters")
             }
-            (_, alive, 0) if census.quarantined >= alive => {
+            (_, alive, 0) if counts.quarantined >= alive => {
                 format!("waits: all {alive} workers that offer `{service}` are quarantined")
             }
-            (_, alive, 0) if census.quarantined + census.draining >= alive => {
+            (_, alive, 0) if counts.quarantined + counts.draining >= alive => {
                 format!("waits: all {alive} workers that offer `{service}` are quarantined or draining")
             }
-            (_, alive, 0) if census.quarantined + census.draining + census.promised >= alive => format!(
+            (_, alive, 0) if counts.quarantined + counts.draining + counts.promised >= alive => format!(
                 "waits: all {alive} workers that offer `{service}` are quarantined, draining or promised to other masters"
             ),
             (_, 1, 0) => format!("waits: the only worker that offers `{service}` is busy; {ahead}"),
-            (_, alive, 0) if census.promised > 0 => format!(
+            (_, alive, 0) if counts.promised > 0 => format!(
                 "waits: {alive} workers offer `{service}`; those that are not quarantined, draining or promised to other masters are busy; {ahead}"
             ),
-            (_, alive, 0) if census.quarantined + census.draining > 0 => format!(
+            (_, alive, 0) if counts.quarantined + counts.draining > 0 => format!(
                 "waits: {alive} workers offer `{service}`; those that are not quarantined or draining are busy; {ahead}"
             ),
             (_, 2, 0) => format!("waits: 2 workers offer `{service}`, both busy; {ahead}"),
             (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
             (..) => return (Cause::Starting, "waits: a worker is about to get it".to_owned()),
         };
-        let has_usable = census.quarantined + census.draining + census.promised < census.alive;
+        let has_usable = counts.quarantined + counts.draining + counts.promised < counts.alive;
         (if has_usable { Cause::Busy } else { Cause::Other }, reason)
     }
 }

@@ -1,7 +1,8 @@
-//! Reaches the *distant* masters: those that gossip knows, but that this node sends no heartbeats, as in other groups.
+//! Calls to *distant* masters: those known through gossip to which this node sends no heartbeats, such as masters of
+//! other groups.
 //!
-//! There is no link to them. A call gets a connection of its own, because it may take an hour, and closing that stops
-//! it.
+//! There is no link to a distant master. Each call gets its own connection, because it may take an hour, and closing
+//! the connection cancels it.
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
 use mutirao_sorted::Order;
@@ -11,24 +12,25 @@ use mutirao_wire::gossip::Profile;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Call, ErrorAnswer, ErrorCode, ServerId, Status};
 
-use super::subjects::{Caller, Members};
+use super::subjects::{CallHandler, ClusterMembers};
 
 pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Calls, shares: false, patience: None };
 
-impl<'a> Members<'a> {
-    /// What gossip says of a master that is alive and distant. `None` for any other.
+impl<'a> ClusterMembers<'a> {
+    /// The profile of a live master that is known only through gossip. `None` for any other master.
     pub(super) fn distant(self, master: &ServerId) -> Option<&'a Profile> {
-        let is_called = self.registry.rows_of(master).any(|row| row.status != Status::Unknown);
+        let is_monitored = self.registry.rows_of(master).any(|row| row.status != Status::Unknown);
         let is_other = *master != self.own.identity.server_id;
-        let member = self.member(master).filter(|member| member.state.is_live() && is_other && !is_called)?;
+        let member = self.member(master).filter(|member| member.state.is_live() && is_other && !is_monitored)?;
         Some(&member.profile)
     }
 }
 
-impl Caller<'_> {
-    /// The distant masters that offer the service of a call, the least busy first. Gossip does not tell their methods.
+impl CallHandler<'_> {
+    /// The masters known only through gossip that offer a call's service, least busy first. Gossip does not include
+    /// their methods.
     pub(super) fn distant_candidates(&self, call: &Call) -> Vec<Candidate> {
-        if self.directory().withholds_from_distant(call) {
+        if self.directory().must_not_forward_to_distant(call) {
             return Vec::new();
         }
         let members = self.members();
@@ -47,7 +49,7 @@ impl Caller<'_> {
 
     pub(super) fn on_distant_call(&mut self, Outcome { request, answer }: Outcome<CallKey>, now: Time) {
         match answer {
-            Ok(body) => self.call_answered(request.message.id.as_ref(), body, now),
+            Ok(body) => self.on_call_answer(request.message.id.as_ref(), body, now),
             Err((Unanswered::Refused, reason)) => {
                 self.calls.refused(request.purpose, ErrorAnswer::new("CALL", ErrorCode::NoService, reason), now);
             }

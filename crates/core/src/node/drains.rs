@@ -1,8 +1,8 @@
-//! Which workers and masters are drained. Each has a shared value, so a drain survives restarts and all masters know
-//! it.
+//! Tracks which workers and masters are drained. Each has a *drain mark* among the shared values, so a drain survives
+//! restarts and all masters know of it.
 //!
-//! The master that an operator asks applies the change at once and stores it afterwards. So a master whose disk fails
-//! can still be drained.
+//! The master that receives the request applies it immediately and persists it afterwards, so that even a master with a
+//! failing disk can be drained.
 
 use std::ops::Bound;
 
@@ -12,19 +12,19 @@ use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES, ServerId, quote};
 
-use super::comm::Comm;
-use super::subjects::Operator;
+use super::outbox::NodeOutbox;
+use super::subjects::ControlHandler;
 
-/// The marks that this master follows. Those of workers take effect in the farm.
+/// The drain marks that this master honours. Marks on workers take effect in the farm.
 #[derive(Debug, Default)]
-pub(super) struct Drains {
-    /// The marks in the shared values, as they were last read.
+pub(super) struct DrainMarks {
+    /// The drain marks as last read from the shared key-value store.
     stored: SortedMap<ServerId, DrainMark>,
     /// The drained masters, which may include this one, with their names.
     pub(super) masters: SortedMap<ServerId, String>,
 }
 
-impl Drains {
+impl DrainMarks {
     #[inline]
     pub(super) fn has_master(&self, master: &ServerId) -> bool {
         self.masters.contains_key(master)
@@ -35,8 +35,8 @@ impl Drains {
     }
 }
 
-impl Operator<'_> {
-    /// Must be called when shared values have changed. A value that is no valid mark counts as none.
+impl ControlHandler<'_> {
+    /// Applies new and removed drain marks; call it whenever shared values have changed. Invalid marks are ignored.
     pub(super) fn read_marks(&mut self, now: Time) {
         let Some(values) = &self.values else { return };
         let records = values.table().live().range::<str, _>((Bound::Included(DRAIN_PREFIX), Bound::Unbounded));
@@ -56,7 +56,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Drains or resumes a node, as far as this master is concerned. Repeating it changes nothing.
+    /// Applies a drain or resume to this master's local state. Idempotent.
     pub(super) fn apply_mark(&mut self, id: &ServerId, mark: &DrainMark, drained: bool, now: Time) {
         let name = quote(&mark.name, MAX_NAME_BYTES);
         let own_id = &self.own.identity.server_id;
@@ -69,7 +69,7 @@ impl Operator<'_> {
         }
         if was_drained != self.drains.has_master(own_id) {
             let text = if drained { "is drained: it accepts no jobs until `node member resume`" } else { "is resumed" };
-            self.comm.log(LogLevel::Info, format!("this master {text}"));
+            self.outbox.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
         }
         if self.farm.has_guests() {
@@ -77,24 +77,25 @@ impl Operator<'_> {
         }
     }
 
-    /// Ends the loan of a worker because of a mark. Returns whether it comes home. `None`: it is not lent.
-    pub(super) fn bring_home(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
+    /// Ends a worker's loan because of a drain mark. Returns whether the worker will return, or `None` if it is not
+    /// lent.
+    pub(super) fn recall_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
         let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;
-        // A borrower that sees the mark lets the worker finish its jobs. A recall would cut them short.
+        // A borrower that sees the drain mark lets the worker finish its jobs, whereas a recall would interrupt them.
         if self.shares_marks(borrower) && self.farm.runs_of(worker).is_none() {
             return Some(true);
         }
         Some(self.loans.as_mut()?.call_home(worker, why, now)?.is_ok())
     }
 
-    /// Whether that master gets the marks that this one stores.
+    /// Whether `master` receives the drain marks that this master stores.
     pub(super) fn shares_marks(&self, master: &ServerId) -> bool {
         self.members().member(master).is_some()
     }
 }
 
-impl Comm {
-    /// Answers `CONTROL`. `unstored`: why the change could not be stored.
+impl NodeOutbox {
+    /// Answers `CONTROL`. If the change could not be persisted, `unstored` gives the reason.
     pub(super) fn answer_control(&mut self, reply: &Reply, mut answer: Box<ControlAnswer>, unstored: Option<&String>) {
         if let Some(why) = unstored {
             answer.detail += &format!("; but only this master knows that, and only until it restarts: {why}");

@@ -1,4 +1,4 @@
-//! What the core knows about the files of jobs: which sets are in use. The event loop stores and moves them.
+//! The core's state for job files, such as which file sets are in use. The event loop stores and transfers the files.
 
 use std::time::Duration;
 
@@ -9,112 +9,120 @@ use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, Service
 
 use super::installations::Installations;
 use super::locality::Locality;
-use super::prefetch::Promises;
-use super::subjects::Jobs;
+use super::prefetch::PrefetchPromises;
+use super::subjects::JobHandler;
 
-/// How long the doctor is told of a full disk after the last job that has met it. Such jobs try again sooner.
-const FULL_FOR: Duration = Duration::from_secs(5);
+/// How long `doctor` reports a full disk after the last job that ran into it. Such jobs retry more often than this.
+const DISK_FULL_TTL: Duration = Duration::from_secs(5);
 
-/// What the event loop has learnt about the files of a running attempt.
+/// An event concerning an attempt's files, reported by the event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileNews {
-    /// Its outputs are arriving.
-    Delivers,
-    /// It waits until the disk of this master has room.
-    AwaitsRoom,
-    /// Its worker wants to fetch the inputs of the next job. [`super::CoreView::promised_after`] then names that.
-    WantsNext,
-    /// It waits until an earlier attempt has saved its checkpoint.
+pub enum FileEvent {
+    /// The attempt's outputs are being uploaded.
+    Uploading,
+    /// The attempt is waiting for disk space on this master.
+    AwaitsSpace,
+    /// The worker wants to prefetch the inputs of its next job, which [`super::CoreView::promised_after`] then names.
+    WantsPrefetch,
+    /// The attempt is waiting for an earlier attempt to save its checkpoint.
     AwaitsCheckpoint,
-    /// It has saved a checkpoint with this digest.
+    /// The attempt has saved a checkpoint with this digest.
     SavedCheckpoint(u32),
-    /// Its inputs have arrived late, and its worker asks whether to start it. [`super::CoreView::runs`] then says so.
-    Starts,
-    /// Its worker asks what it gets from its predecessors.
-    Inherits,
-    /// Its user asks what it got from them. [`super::CoreView::inspected`] then has the answer.
+    /// The inputs arrived late, and the worker asks whether to start the attempt. [`super::CoreView::is_running`] then
+    /// has the answer.
+    RequestsStart,
+    /// The worker asks which files the attempt gets from its dependencies.
+    RequestsInputs,
+    /// A user asks which outputs of its dependencies the job ran with. [`super::CoreView::inspected`] then has the
+    /// answer.
     Inspected,
-    /// It was OK, but its outputs are no longer stored.
+    /// The job succeeded, but its outputs are no longer stored.
     Lost,
-    /// It has ended, and a client has downloaded its outputs.
+    /// The job has finished, and a client has downloaded its outputs.
     Fetched,
-    /// Its job is [evictable](super::CoreView::evictable), and the disk needs the space.
+    /// The job is [evictable](super::CoreView::evictable), and the disk needs the space.
     Evicted,
-    /// Its worker has fetched or delivered this many bytes in one large transfer.
-    Moved { is_delivery: bool, bytes: u64, took: Duration },
+    /// The worker has downloaded or uploaded this many bytes in one large transfer.
+    Transferred { is_upload: bool, bytes: u64, took: Duration },
 }
 
-/// Work that the event loop has not taken yet, and what it has told.
+/// Pending file operations for the event loop, and what it has reported about files.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FileWork {
+pub(super) struct FileState {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
-    pub(super) promises: Promises,
+    pub(super) prefetches: PrefetchPromises,
     pub(super) locality: Locality,
     pub(super) installations: Installations,
     pub(super) inspected: Option<(u64, bool)>,
-    /// Until when the disk of this master counts as too full for files.
+    /// This master's disk is reported as full until this time.
     full_until: Time,
 }
 
-/// Whether only native workers run this service.
-pub(super) fn takes_files(service: &ServiceName) -> bool {
+/// Whether jobs of this service can have files, which requires that only native workers run it.
+pub(super) fn supports_files(service: &ServiceName) -> bool {
     !matches!(service.as_str(), "query" | SUM_RANGE)
 }
 
-/// Refuses files for the services of foreign workers, which would run the job without them.
+/// Refuses files for the services of third-party workers, which would run the job without them.
 pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnswer> {
-    options.files.as_ref().filter(|set| !is_optional(set.as_str()) && !takes_files(&submit.service))?;
+    options.files.as_ref().filter(|set| !is_optional(set.as_str()) && !supports_files(&submit.service))?;
     Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
 }
 
-impl Jobs<'_> {
-    pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
-        match news {
-            FileNews::WantsNext => {
-                return self.files.promises.make(self.queue, self.farm, &mut self.files.locality, attempt, now);
+impl JobHandler<'_> {
+    pub(super) fn on_file_event(&mut self, attempt: &Attempt, event: FileEvent, now: Time) {
+        match event {
+            FileEvent::WantsPrefetch => {
+                return self.files.prefetches.promise_next(
+                    self.queue,
+                    self.farm,
+                    &mut self.files.locality,
+                    attempt,
+                    now,
+                );
             }
-            FileNews::Moved { is_delivery, bytes, took } => {
-                if is_delivery {
+            FileEvent::Transferred { is_upload, bytes, took } => {
+                if is_upload {
                     self.queue.delivered(attempt, bytes, took, now);
                 }
-                return self.files.locality.note_transfer(is_delivery, bytes, took);
+                return self.files.locality.record_transfer(is_upload, bytes, took);
             }
-            FileNews::Starts => {
-                self.files.installations.note(self.queue, attempt);
+            FileEvent::RequestsStart => {
+                self.files.installations.record(self.queue, attempt);
                 return self.queue.has_fetched(attempt);
             }
-            FileNews::Inherits => return self.queue.note_supply(&attempt.job_id, now),
-            FileNews::Inspected => {
+            FileEvent::RequestsInputs => return self.queue.note_supply(&attempt.job_id, now),
+            FileEvent::Inspected => {
                 self.files.inspected = self.queue.compare_outputs(&attempt.job_id, now);
                 return;
             }
-            FileNews::Lost => return self.queue.lose_outputs(&attempt.job_id),
-            FileNews::Evicted => return self.queue.evict(&attempt.job_id, now),
-            FileNews::Fetched => {
+            FileEvent::Lost => return self.queue.lose_outputs(&attempt.job_id),
+            FileEvent::Evicted => return self.queue.evict(&attempt.job_id, now),
+            FileEvent::Fetched => {
                 let Some(number) = self.queue.number(&attempt.job_id) else { return };
                 return self.queue.fetched(number, now);
             }
-            FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
-            FileNews::AwaitsCheckpoint => {
-                // Another worker would wait just as long, so none takes the job over.
+            FileEvent::AwaitsSpace => self.files.full_until = now + DISK_FULL_TTL,
+            FileEvent::AwaitsCheckpoint => {
+                // Prevent a takeover, because any other worker would have to wait for the checkpoint too.
                 self.queue.has_fetched(attempt);
                 return self.queue.ordered(attempt, now);
             }
-            FileNews::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
-            FileNews::Delivers => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
+            FileEvent::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
+            FileEvent::Uploading => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
         }
         self.queue.prolong(attempt, now);
     }
 }
 
-impl FileWork {
-    /// Whether jobs wait for room on the disk of this master.
-    pub(super) fn awaits_room(&self, now: Time) -> bool {
+impl FileState {
+    /// Whether jobs are waiting for disk space on this master.
+    pub(super) fn awaits_space(&self, now: Time) -> bool {
         now < self.full_until
     }
 
-    /// Has a set deleted, unless it is still in use then.
+    /// Schedules a file set for deletion, unless it is still in use by then.
     pub(super) fn release_files(&mut self, set: SetName) {
         self.released.push(set);
     }
@@ -123,7 +131,8 @@ impl FileWork {
         std::mem::take(&mut self.released)
     }
 
-    /// Has the complete files of a set copied to another master. [`super::Node::files_pushed`] follows.
+    /// Schedules the complete files of a set to be copied to another master. [`super::Node::on_files_pushed`] reports
+    /// the result.
     pub(super) fn push_files(&mut self, set: SetName, to: Address) {
         self.pushes.push((set, to));
     }

@@ -1,4 +1,5 @@
-//! Connects gossip with the node: its transports, its way into a cluster, and the profile of this master.
+//! Connects the gossip protocol to the node: joining a cluster, answering gossip requests, and keeping this master's
+//! profile up to date.
 
 use mutirao_peers::gossip;
 use mutirao_peers::gossip::Gossip;
@@ -10,50 +11,51 @@ use mutirao_wire::{Address, ErrorAnswer, ErrorCode, HeartbeatAnswer, Role};
 
 use super::subjects::Peers;
 
-/// The machine that waits for the answer to a request, and the master that was asked.
+/// Identifies the state machine that is waiting for the answer to a request, and the master that was asked.
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum RequestPurpose {
     Gossip(Address, gossip::Purpose),
     Values(Address),
     Exercise(Address),
-    Copies(mutirao_wire::ServerId),
-    /// The event loop, whose request had this id.
+    Replication(mutirao_wire::ServerId),
+    /// A request made on behalf of the event loop, with its original id.
     EventLoop(Option<mutirao_wire::RequestId>),
-    Newcomer(Box<super::strangers::Newcomer>),
+    Newcomer(Box<super::newcomers::Newcomer>),
 }
 
 impl Peers<'_> {
-    /// A peer has answered a heartbeat. If it is a native master and no live member, this node joins its cluster.
+    /// Joins the gossip cluster of a peer that has answered a heartbeat, if it is a native master and not already a
+    /// live member.
     pub(super) fn join_gossip(&mut self, link: LinkId, answer: &HeartbeatAnswer, now: Time) {
         let is_new = |gossip: &Gossip| gossip.members().get(&answer.server_id).is_none_or(|it| !it.state.is_live());
         let is_master = answer.presence.as_ref().is_some_and(|presence| presence.role == Role::Master);
         let is_on_loopback = self.gossip.as_ref().is_some_and(|gossip| gossip.own().profile.address.is_loopback());
-        if is_on_loopback && self.comm.host_for_remote(link).is_some() {
-            self.describe(Some(link), now);
+        if is_on_loopback && self.outbox.host_for_remote(link).is_some() {
+            self.update_profile(Some(link), now);
         }
         if !is_master || self.own.stopped || !self.gossip.as_deref().is_some_and(is_new) {
             return;
         }
         let Some(address) = self.registry.address_of(link).cloned() else { return };
-        self.describe(Some(link), now);
+        self.update_profile(Some(link), now);
         if let Some(gossip) = &mut self.gossip {
             gossip.join(address, now);
         }
     }
 
-    pub(super) fn gossip_request(&mut self, reply: &Reply, request: Request, now: Time) {
-        self.describe(Some(reply.link), now);
-        let (Some(gossip), Some(link)) = (&mut self.gossip, self.comm.links.get(reply.link)) else {
+    pub(super) fn on_gossip_request(&mut self, reply: &Reply, request: Request, now: Time) {
+        self.update_profile(Some(reply.link), now);
+        let (Some(gossip), Some(link)) = (&mut self.gossip, self.outbox.links.get(reply.link)) else {
             let detail = "this node takes no part in gossip; ask a master";
-            return self.comm.reply_error(reply, ErrorAnswer::new("GOSSIP", ErrorCode::WrongState, detail));
+            return self.outbox.reply_error(reply, ErrorAnswer::new("GOSSIP", ErrorCode::WrongState, detail));
         };
-        let answer = gossip.asked(request, |said| self.registry.callable(said, link.remote), now);
-        self.comm.reply(reply, answer);
+        let answer = gossip.asked(request, |claimed| self.registry.callable(claimed, link.remote), now);
+        self.outbox.reply(reply, answer);
     }
 
-    /// Brings the profile up to date. A node that listens on all addresses takes its own from `link`, until it has one
-    /// that other machines can use.
-    pub(super) fn describe(&mut self, link: Option<LinkId>, now: Time) {
+    /// Updates this master's gossip profile. A node bound to a wildcard address takes its address from `link`, until it
+    /// has one that other machines can reach.
+    pub(super) fn update_profile(&mut self, link: Option<LinkId>, now: Time) {
         let address = link.map(|link| self.directory().address_on(link));
         let services = self.own.known_services(self.farm).into_iter().map(|offer| offer.name).collect();
         let load = self.load.report();

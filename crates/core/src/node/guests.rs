@@ -1,4 +1,5 @@
-//! Answers `LOANS` with `GUESTS`, from what the slots know of the present and the history of the past.
+//! Answers `LOANS` with `GUESTS`: running guests come from the slot-lending state machine, and finished ones from the
+//! history.
 
 use mutirao_loans::slots::{Rule, Slots};
 use mutirao_sorted::Order;
@@ -10,14 +11,14 @@ use mutirao_wire::{Attempt, MAX_LINE_BYTES, ServerId};
 use super::CoreView;
 use super::subjects::Explainer;
 
-/// Bytes for the lists of an answer. The rest of the line is for its `ID` and the other fields.
-const ROOM: usize = MAX_LINE_BYTES - 2048;
+/// The maximum size of the lists in an answer. The rest of the message is reserved for the `ID` and other fields.
+const MAX_LIST_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// The part of that for neighbours. It leaves room for several guests.
-const ROOM_FOR_NEIGHBOURS: usize = ROOM * 3 / 4;
+/// The share of the list bytes that neighbours may use. It leaves space for several guests.
+const MAX_NEIGHBOUR_BYTES: usize = MAX_LIST_BYTES * 3 / 4;
 
-/// The most callers in an answer that are gone.
-const MAX_GONE: usize = 24;
+/// The maximum number of disconnected inbound neighbours in an answer.
+const MAX_DISCONNECTED: usize = 24;
 
 impl Explainer<'_> {
     pub(super) fn guests(&self, query: &GuestsQuery, now: Time) -> GuestsAnswer {
@@ -27,37 +28,37 @@ impl Explainer<'_> {
         answer.neighbours = self.neighbours(slots, now);
         match query.ended {
             true => fill(&mut answer, self.history.guests(query.from, now)),
-            false => fill(&mut answer, (0..).zip(slots.guest_views(now)).filter(|(place, _)| *place >= query.from)),
+            false => fill(&mut answer, (0..).zip(slots.guest_views(now)).filter(|(index, _)| *index >= query.from)),
         }
         answer
     }
 
     fn neighbours(&self, slots: &Slots, now: Time) -> Vec<NeighbourView> {
         let present = slots.neighbour_views();
-        // A master may come back with another token, or with a new id.
+        // Compare both name and master id, because a neighbour may reconnect with a different token or a new id.
         let master = |id: &ServerId| id.as_str().rsplit('/').next().map(str::to_owned);
         let is_gone = |(id, caller): &(&ServerId, NeighbourView)| {
             present.iter().all(|(other, it)| it.name != caller.name && other.and_then(master) != master(id))
         };
-        let gone = self.history.callers(now.since(self.own.started), now).filter(is_gone).take(MAX_GONE);
+        let gone = self.history.callers(now.since(self.own.started), now).filter(is_gone).take(MAX_DISCONNECTED);
         let mut all: Vec<NeighbourView> = gone.map(|(_, view)| view).collect();
         all.extend(present.into_iter().map(|(_, view)| view));
         all.order_by_key(|view| view.is_connected);
         let mut bytes = 0;
         all.retain(|view| {
             bytes += view.to_text().len() + 1;
-            bytes <= ROOM_FOR_NEIGHBOURS
+            bytes <= MAX_NEIGHBOUR_BYTES
         });
         all
     }
 }
 
-/// Adds numbered guests to an answer, as far as they fit.
+/// Adds guests to an answer until it is full. Each comes with its cursor position.
 fn fill(answer: &mut GuestsAnswer, guests: impl Iterator<Item = (u64, GuestView)>) {
     let mut bytes: usize = answer.neighbours.iter().map(|it| it.to_text().len() + 1).sum();
     for (number, guest) in guests {
         bytes += guest.to_text().len() + 1;
-        answer.more = bytes > ROOM;
+        answer.more = bytes > MAX_LIST_BYTES;
         if answer.more {
             return;
         }
@@ -67,12 +68,12 @@ fn fill(answer: &mut GuestsAnswer, guests: impl Iterator<Item = (u64, GuestView)
 }
 
 impl<'a> CoreView<'a> {
-    /// Whether this is a worker on which anything runs for other masters, or is still stopping.
+    /// Whether this node is a worker on which guest jobs are running or still stopping.
     pub fn has_guests(self) -> bool {
         self.node().worker.as_ref().is_some_and(|worker| worker.has_guests())
     }
 
-    /// The guests of this worker of which its master wants to know what they use, each with whether it is confined.
+    /// The guests on this worker whose resource usage its master wants reported, and whether each is sandboxed.
     pub fn measured_guests(self) -> impl Iterator<Item = (RunId, &'a Attempt, bool)> {
         self.node().worker.iter().flat_map(|worker| worker.measured_guests())
     }

@@ -1,4 +1,4 @@
-//! HISTORY: records ended jobs and events, and chooses the masters for a search.
+//! Records finished jobs and events in the history, and starts cluster-wide searches for HISTORY requests.
 
 use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
@@ -8,9 +8,9 @@ use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryQuery, Message, Role, ServerId, Status, Unreached};
 
-use super::subjects::Historian;
+use super::subjects::HistoryHandler;
 
-impl Historian<'_> {
+impl HistoryHandler<'_> {
     #[inline]
     pub(super) fn record_jobs(&mut self) {
         self.queue.move_ends(self.history, self.own.now);
@@ -36,13 +36,13 @@ impl Historian<'_> {
         self.history.add_event(event.kind, node, loan, &event.detail, self.own.now);
     }
 
-    /// Logs and records an event about a service, and sends it to the event streams.
-    pub(super) fn tell_incident(&mut self, mut incident: Incident) {
-        incident.seq = self.comm.events.next_seq();
+    /// Logs and records an incident of an app, and sends it to the event streams.
+    pub(super) fn publish_incident(&mut self, mut incident: Incident) {
+        incident.seq = self.outbox.events.next_seq();
         let level = if incident.kind == IncidentKind::Moved { LogLevel::Info } else { LogLevel::Warn };
-        self.comm.log(level, format!("{}: {}", incident.kind.as_str(), incident.detail));
-        for link in self.comm.events.streams().collect::<Vec<_>>() {
-            self.comm.send(link, Message::plain(Body::Incident(Box::new(incident.clone()))));
+        self.outbox.log(level, format!("{}: {}", incident.kind.as_str(), incident.detail));
+        for link in self.outbox.events.streams().collect::<Vec<_>>() {
+            self.outbox.send(link, Message::plain(Body::Incident(Box::new(incident.clone()))));
         }
         self.record_jobs();
         if let Some((worker, name)) = incident.worker.as_ref().zip(incident.name.as_ref()) {
@@ -55,7 +55,7 @@ impl Historian<'_> {
     pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
         let page = self.history.page(&query, &self.own.identity, &|number| self.queue.id(number), now);
         if query.local || query.since.is_some() {
-            return self.comm.reply(&reply, Body::HistoryAnswer(Box::new(page)));
+            return self.outbox.reply(&reply, Body::HistoryAnswer(Box::new(page)));
         }
         let alive = self.registry.masters();
         let peers = self.registry.view(now).into_iter().filter(|peer| peer.role != Some(Role::Worker)).map(|peer| {

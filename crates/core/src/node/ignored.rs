@@ -1,4 +1,4 @@
-//! Logs lines that get no answer, without flooding the log.
+//! Logs incoming protocol lines that the node ignores, with rate limiting.
 
 use std::time::Duration;
 
@@ -7,79 +7,79 @@ use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, LoanAnswer, Message};
 
-use super::comm::Comm;
-use super::subjects::Unread;
+use super::outbox::NodeOutbox;
+use super::subjects::UnreadableLines;
 
-/// The shortest time between two log lines about ignored lines, over all links.
-const EVERY: Duration = Duration::from_secs(1);
+/// The minimum interval between log messages about ignored input, across all links.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limits the log lines about ignored lines.
+/// The rate limiter for log messages about ignored input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Ignored {
-    /// When the next one may be logged.
+pub(super) struct IgnoredLineLimiter {
+    /// When the next ignored line may be logged.
     next: Time,
     /// Ignored lines since the last log line.
-    untold: u64,
+    suppressed: u64,
 }
 
-impl Ignored {
-    /// Whether to log the `nth` ignored line of a link: the 1st, 10th, 100th ... If so, returns how many were not
-    /// logged since the last log line.
-    fn tell(&mut self, nth: u32, now: Time) -> Option<u64> {
+impl IgnoredLineLimiter {
+    /// Decides whether to log a link's `nth` ignored line: only the 1st, 10th, 100th and so on qualify. If so, returns
+    /// how many were suppressed since the last message.
+    fn should_log(&mut self, nth: u32, now: Time) -> Option<u64> {
         let counts = nth > 0 && 10_u32.pow(nth.ilog10()) == nth;
         if !counts || now < self.next {
-            self.untold = self.untold.saturating_add(1);
+            self.suppressed = self.suppressed.saturating_add(1);
             return None;
         }
-        self.next = now + EVERY;
-        Some(std::mem::take(&mut self.untold))
+        self.next = now + LOG_INTERVAL;
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
-impl Comm {
-    /// Drops a request. Only the first on its link gets the error, because a foreign program may ask again at once.
+impl NodeOutbox {
+    /// Drops a request. Only the first on its link gets the error, because a third-party program may retry immediately.
     pub(super) fn refuse_once(&mut self, reply: &Reply, error: ErrorAnswer) {
         match self.links.ignored(reply.link) {
             Some((1, _)) => self.reply_error(reply, error),
-            _ => self.unanswered(reply),
+            _ => self.skip_answer(reply),
         }
     }
 }
 
-impl Unread<'_> {
-    /// Handles a line on an accepted link that gets no answer, or only this refusal.
+impl UnreadableLines<'_> {
+    /// Logs an ignored line from an inbound link, and sends `refusal` if there is one.
     pub(super) fn ignore(&mut self, link: LinkId, why: &str, line: &str, refusal: Option<Box<Message>>, now: Time) {
         match refusal {
-            Some(refusal) => self.refuse_unread(link, why, line, *refusal, now),
-            None => self.note_ignored(link, why, line, now),
+            Some(refusal) => self.refuse_unreadable(link, why, line, *refusal, now),
+            None => self.log_ignored(link, why, line, now),
         }
     }
 
-    /// Refuses a request for workers that cannot be read completely, because its sender waits for an answer.
-    fn refuse_unread(&mut self, link: LinkId, why: &str, line: &str, refusal: Message, now: Time) {
-        let Some(peer) = self.comm.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()) else {
+    /// Refuses a malformed loan request. It cannot simply be ignored, because the sender is waiting for an answer.
+    fn refuse_unreadable(&mut self, link: LinkId, why: &str, line: &str, refusal: Message, now: Time) {
+        let Some(peer) = self.outbox.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()) else {
             return;
         };
-        self.comm.trace(false, "request_help", refusal.id.as_ref(), &peer, now);
+        self.outbox.log_loan_message(false, "request_help", refusal.id.as_ref(), &peer, now);
         let text = format!("a request for workers from {peer} is refused: {why}: `{line}`");
-        self.comm.log_limited(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
+        self.outbox.log_limited(LogLevel::Warn, &format!("unreadable requests for workers from {peer}"), text, now);
         let mut body = refusal.body;
         if let Body::LoanAnswer(answer) = &mut body {
             let (LoanAnswer::Accepted { master, .. } | LoanAnswer::Rejected { master, .. }) = &mut **answer;
             *master = Some(self.own.identity.server_id.clone());
         }
-        self.comm.trace(true, "response_rejected", refusal.id.as_ref(), &peer, now);
-        self.comm.answer(link, refusal.id, body);
+        self.outbox.log_loan_message(true, "response_rejected", refusal.id.as_ref(), &peer, now);
+        self.outbox.answer(link, refusal.id, body);
     }
 
-    fn note_ignored(&mut self, link: LinkId, why: &str, line: &str, now: Time) {
-        let Some((nth, from)) = self.comm.links.ignored(link) else { return };
-        let Some(untold) = self.ignored.tell(nth, now) else { return };
+    fn log_ignored(&mut self, link: LinkId, why: &str, line: &str, now: Time) {
+        let Some((nth, from)) = self.outbox.links.ignored(link) else { return };
+        let Some(suppressed) = self.ignored.should_log(nth, now) else { return };
         let mut text = format!("a line from {from} is ignored: {why}: `{line}`");
-        if untold > 0 {
-            text.push_str(&format!("; {untold} more ignored since the last log line"));
+        if suppressed > 0 {
+            text.push_str(&format!("; {suppressed} more ignored since the last log line"));
         }
-        self.comm.log(LogLevel::Warn, text);
+        self.outbox.log(LogLevel::Warn, text);
     }
 }
 
@@ -94,20 +94,20 @@ mod tests {
     use crate::node::Node;
 
     #[test]
-    fn a_storm_is_a_few_lines() {
-        let mut ignored = Ignored::default();
+    fn a_flood_of_ignored_lines_logs_only_a_few() {
+        let mut ignored = IgnoredLineLimiter::default();
         let ms = |ms| Time::ZERO + Duration::from_millis(ms);
-        let told: Vec<u32> =
-            (1..=12_000).filter(|nth| ignored.tell(*nth, ms(u64::from(*nth) * 2000)).is_some()).collect();
-        assert_eq!(told, [1, 10, 100, 1000, 10_000], "of one link");
+        let reported: Vec<u32> =
+            (1..=12_000).filter(|nth| ignored.should_log(*nth, ms(u64::from(*nth) * 2000)).is_some()).collect();
+        assert_eq!(reported, [1, 10, 100, 1000, 10_000], "of one link");
         let begun = 30_000_000;
-        let told: Vec<Option<u64>> =
-            (0..2500).map(|at| ignored.tell(1, ms(begun + at))).filter(Option::is_some).collect();
-        assert_eq!(told, [Some(2000), Some(999), Some(999)], "of many links");
+        let reported: Vec<Option<u64>> =
+            (0..2500).map(|at| ignored.should_log(1, ms(begun + at))).filter(Option::is_some).collect();
+        assert_eq!(reported, [Some(2000), Some(999), Some(999)], "of many links");
     }
 
     #[test]
-    fn a_request_for_workers_that_cannot_be_read_is_refused_at_once_with_its_mark() {
+    fn an_unreadable_request_for_workers_is_refused_immediately_with_its_request_id() {
         let id = ServerId::new("A").unwrap();
         let own = SocketAddr::from(([127, 0, 0, 1], 9101));
         let identity = Identity { server_id: id.clone(), name: "a".to_owned() };
@@ -122,16 +122,16 @@ mod tests {
         let refusal = Some(Box::new(refused(None)));
         let line = "{..}".to_owned();
         node.handle(Input::Ignored { link, turn: None, why: "a number is none", line, refusal }, Time::ZERO);
-        let mut said = Vec::new();
+        let mut sent = Vec::new();
         let mut log = Vec::new();
         while let Some(output) = node.poll_output() {
             match output {
-                Output::Send { message, .. } => said.push(message),
+                Output::Send { message, .. } => sent.push(message),
                 Output::Log { text, .. } => log.push(text),
                 _ => {}
             }
         }
-        assert_eq!(said, [refused(Some(id))]);
+        assert_eq!(sent, [refused(Some(id))]);
         assert!(log.iter().any(|text| text.contains("a number is none") && text.contains("127.0.0.1")), "{log:?}");
         for kind in ["request_help from", "response_rejected to"] {
             assert!(log.iter().any(|text| text.contains(kind) && text.ends_with("request_id r-1")), "{log:?}");

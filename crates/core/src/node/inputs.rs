@@ -1,4 +1,5 @@
-//! Routes the inputs and outputs that only `interface` knows: datagrams, processes, and what is stored beside the jobs.
+//! Routes the inputs and outputs that `interface` adds to the published ones: gossip datagrams, app processes, files,
+//! and persisted state other than jobs.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,11 +13,11 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Message, SetName};
 
 use super::Node;
-use super::gossip::Purpose;
+use super::gossip::RequestPurpose;
 
 impl Node {
-    /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing numbers and timetables.
-    /// It may jump.
+    /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing tokens and schedules. It
+    /// may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall = (unix, now);
         if let Some(values) = &mut self.values {
@@ -27,22 +28,22 @@ impl Node {
         }
     }
 
-    /// Like [`Node::handle`], for a datagram of gossip. Returns whether it was accepted.
+    /// Like [`Node::handle`], for a gossip datagram. Returns whether it was accepted.
     pub(super) fn handle_packet(&mut self, packet: Packet, now: Time) -> bool {
         self.with_gossip(now, |gossip, now| gossip.datagram(packet, now)).unwrap_or(false)
     }
 
-    /// Like [`Node::handle`]: calls this address from now on, as if it had been configured.
+    /// Like [`Node::handle`]: adds a peer at this address, as if it had been configured.
     pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
         let now = self.begin_input(now);
         self.registry.invite(address, now);
         self.settle(now);
     }
 
-    /// Like [`Node::handle`]: asks a master to which this node has no link.
+    /// Like [`Node::handle`]: sends a request to a master to which this node has no link.
     pub(super) fn ask_distant(&mut self, address: Address, question: Message, now: Time) {
         let now = self.begin_input(now);
-        self.requests.ask(address, question.body, Purpose::EventLoop(question.id), now);
+        self.requests.ask(address, question.body, RequestPurpose::EventLoop(question.id), now);
         self.settle(now);
     }
 
@@ -64,63 +65,65 @@ impl Node {
         result
     }
 
-    /// The next thing to do with a process.
+    /// The next command for the process of an app instance.
     #[inline]
     pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
-        self.keeper.as_mut()?.processes.pop_front()
+        self.instance_runner.as_mut()?.processes.pop_front()
     }
 
-    pub(super) fn process_news(&mut self, process: u64, news: ProcessNews, now: Time) {
+    pub(super) fn on_process_event(&mut self, process: u64, event: ProcessNews, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
-        if let Some(keeper) = self.keeper.as_mut().filter(|_| !self.own.stopped) {
-            keeper.heard(process, news, now);
-            self.work().book_instances(now);
+        if let Some(runner) = self.instance_runner.as_mut().filter(|_| !self.own.stopped) {
+            runner.heard(process, event, now);
+            self.worker_side().allocate_instances(now);
         }
         self.settle(now);
     }
 
-    /// The files are durable on the other master, or the push has failed. Call [`Node::settle`] afterwards.
-    pub(super) fn files_pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
+    /// Reports that pushed files are durable on the other master, or that the push failed. Call [`Node::settle`]
+    /// afterwards.
+    pub(super) fn on_files_pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
-        if let Some(copies) = &mut self.copies {
-            copies.pushed(set, to, result, now);
+        if let Some(replicator) = &mut self.replicator {
+            replicator.pushed(set, to, result, now);
         }
     }
 
-    pub(super) fn tell_worker(&mut self, now: Time, tell: impl FnOnce(&mut mutirao_worker::Worker, Time)) {
+    pub(super) fn with_worker(&mut self, now: Time, act: impl FnOnce(&mut mutirao_worker::Worker, Time)) {
         self.settle(now);
         let now = self.begin_input(now);
         if let Some(worker) = self.worker.as_mut().filter(|_| !self.own.stopped) {
-            tell(worker, now);
+            act(worker, now);
         }
         self.settle(now);
     }
 
-    pub(super) fn file_news(&mut self, attempt: &mutirao_wire::Attempt, news: super::FileNews, now: Time) {
+    pub(super) fn on_file_event(&mut self, attempt: &mutirao_wire::Attempt, event: super::FileEvent, now: Time) {
         let now = self.begin_input(now);
-        self.jobs().file_news(attempt, news, now);
+        self.jobs().on_file_event(attempt, event, now);
         self.settle(now);
     }
 
-    /// The workers of lenders are left out, because this master does not choose among them.
-    pub(super) fn cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::Content]) {
+    /// Records the contents cached by an attempt's worker. Lenders' workers are ignored, because this master does not
+    /// choose among them.
+    pub(super) fn on_cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::InputContent]) {
         if let Some((nth, worker)) = self.queue.number(&attempt.job_id).and_then(|job| self.queue.running_at(job))
             && nth == attempt.attempt
             && self.farm.is_native(worker)
         {
-            self.files.locality.note_cached(worker, contents);
+            self.files.locality.record_cached(worker, contents);
         }
     }
 
-    pub(super) fn inputs_found(&mut self, found: Vec<Vec<super::Content>>, now: Time) {
+    pub(super) fn on_inputs_found(&mut self, found: Vec<Vec<super::InputContent>>, now: Time) {
         let now = self.begin_input(now);
-        self.files.locality.answered(found);
+        self.files.locality.on_inputs_found(found);
         self.settle(now);
     }
 
-    /// The worker or neighbour on this link will not come back, so no job waits for it.
-    pub(super) fn revoked(&mut self, link: mutirao_state_machine::LinkId, now: Time) {
+    /// Drops the worker or neighbour whose token on this link was revoked. It will not return, so no job waits for it.
+    pub(super) fn on_revoked(&mut self, link: mutirao_state_machine::LinkId, now: Time) {
         let now = self.begin_input(now);
         if let Some(slots) = &mut self.slots {
             slots.revoke_link(link, now);
@@ -131,34 +134,34 @@ impl Node {
         self.settle(now);
     }
 
-    /// What to store next. Report the result to [`Node::values_stored`].
+    /// The next batch of shared values to persist. Report the result to [`Node::on_values_stored`].
     pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
         self.values.as_mut()?.poll_batch()
     }
 
-    /// Like [`Node::handle`]: the batch is durable, or has failed for this reason.
-    pub(super) fn values_stored(&mut self, result: &Result<(), String>, now: Time) {
+    /// Like [`Node::handle`]: reports whether a batch of shared values was persisted.
+    pub(super) fn on_values_stored(&mut self, result: &Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         self.value_requests().answer_writers(result, now);
         self.settle(now);
     }
 
-    /// The book, if it must be stored now. Call [`Node::book_stored`] afterwards.
-    pub(super) fn poll_book(&mut self) -> Option<Book> {
+    /// The state of generation 2026/2, if it must be persisted now. Call [`Node::on_course_state_stored`] afterwards.
+    pub(super) fn poll_course_state(&mut self) -> Option<Book> {
         self.course.poll_book(self.own.now)
     }
 
-    /// Like [`Node::handle`]: the book is durable, or could not be stored for this reason.
-    pub(super) fn book_stored(&mut self, result: Result<(), String>, now: Time) {
+    /// Like [`Node::handle`]: reports whether the state of generation 2026/2 was persisted.
+    pub(super) fn on_course_state_stored(&mut self, result: Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         self.course.stored(result, now);
         self.settle(now);
     }
 
-    /// Like [`Node::handle`]: the copy of the group is durable, or has failed for this reason.
-    pub(super) fn group_archived(&mut self, result: Result<(), String>, now: Time) {
+    /// Like [`Node::handle`]: reports whether the archive of the group was persisted.
+    pub(super) fn on_group_archived(&mut self, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(group) = &mut self.group {
             group.archived(result, now);

@@ -1,4 +1,5 @@
-//! Decides whether this master takes a new job, refuses it, or sends its client to another master.
+//! Admission control: decides whether this master accepts a new job, refuses it, or redirects the client to another
+//! master.
 
 use std::time::Duration;
 
@@ -8,31 +9,32 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
 
-use super::subjects::Intake;
+use super::subjects::JobIntake;
 
-/// After this time saturated and without borrowed workers, a node redirects clients that follow redirects.
-const NO_HELP: Duration = Duration::from_secs(5);
+/// How long a master must be saturated, with no borrowed workers, before it redirects submissions from clients that
+/// allow it.
+const REDIRECT_AFTER: Duration = Duration::from_secs(5);
 
-/// What the decision needs besides the state of the machines.
+/// The state that admission decisions need in addition to the state machines.
 #[derive(Debug, Default)]
-pub(super) struct Reception {
-    /// Whether jobs get two copies unless they say otherwise.
-    pub(super) copies_by_default: bool,
-    /// When a borrowed worker was here last.
-    pub(super) helped: Option<Time>,
+pub(super) struct IntakeState {
+    /// Whether jobs are replicated unless they specify otherwise.
+    pub(super) replicates_by_default: bool,
+    /// When this master last had borrowed workers or slots.
+    pub(super) last_borrowed: Option<Time>,
 }
 
-impl Reception {
-    /// The options with the default number of copies. `None` if that changes nothing.
+impl IntakeState {
+    /// Applies the replication default to a job's options. `None` if they are unchanged.
     #[inline]
-    pub(super) fn with_copies(&self, options: Option<&JobOptions>) -> Option<JobOptions> {
-        let applies = self.copies_by_default && options.is_none_or(|options| options.copies.is_none());
+    pub(super) fn with_default_replication(&self, options: Option<&JobOptions>) -> Option<JobOptions> {
+        let applies = self.replicates_by_default && options.is_none_or(|options| options.copies.is_none());
         applies.then(|| mutirao_wire::literal!(JobOptions { copies: Some(2), ..options.cloned().unwrap_or_default() }))
     }
 }
 
-impl Intake<'_> {
-    /// The refusal or redirect for a job. `None`: this master takes it.
+impl JobIntake<'_> {
+    /// Returns the refusal or redirect for a submission, or `None` to accept it.
     #[inline]
     pub(super) fn check(
         &mut self,
@@ -44,51 +46,54 @@ impl Intake<'_> {
         let mut error = options.and_then(|options| super::files::refusal(submit, options));
         let is_newer = || options.unwrap_or(&JobOptions::default()).newer_option(submit).is_some();
         if error.is_none() && options.is_some_and(|options| options.copies == Some(2)) {
-            error = self.copier().cannot_copy(submit, is_newer(), now);
+            error = self.replication().replication_error(submit, is_newer(), now);
         }
         if let Some(error) = error {
             return Some(Body::Error(Box::new(error)));
         }
-        // The jobs of a batch stay together, files are here already, and a local job is meant for the workers here.
+        // Never redirect a job that belongs to a batch, has already uploaded its files here, or must run on local
+        // workers.
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
-        let stays = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
+        let is_pinned = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
         // The other master might ignore a newer option.
-        let stays = stays || submit.follow && is_newer();
+        let is_pinned = is_pinned || submit.follow && is_newer();
         if self.availability().is_retiring() {
-            return self.turn_away(link, submit, stays);
+            return self.refuse_while_retiring(link, submit, is_pinned);
         }
-        let long = |since: Time| since + NO_HELP <= now;
-        let helpless = self.load.saturated_since().is_some_and(long) && self.reception.helped.is_none_or(long);
-        if !helpless || !submit.follow || stays || submit.hops >= MAX_HOPS {
+        let long = |since: Time| since + REDIRECT_AFTER <= now;
+        let is_overloaded =
+            self.load.saturated_since().is_some_and(long) && self.intake_state.last_borrowed.is_none_or(long);
+        if !is_overloaded || !submit.follow || is_pinned || submit.hops >= MAX_HOPS {
             return None;
         }
-        let better = self.availability().better_master(self.load, |at| self.comm.can_reach(link, at))?;
+        let better = self.availability().redirect_target(self.load, |at| self.outbox.can_reach(link, at))?;
         let target = better.address.clone();
-        let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
+        let reason = format!("saturated and without borrowed workers for more than {} s", REDIRECT_AFTER.as_secs());
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
     }
 
-    /// The answer to a new job. `None`: its key is known, so it is no new job. `stays`: it cannot be redirected.
-    fn turn_away(&self, link: LinkId, submit: &Submit, stays: bool) -> Option<Body> {
+    /// The refusal or redirect for a submission to a master that is drained or stopping. `None` if a job with that key
+    /// already exists. `is_pinned` means that the job cannot be redirected.
+    fn refuse_while_retiring(&self, link: LinkId, submit: &Submit, is_pinned: bool) -> Option<Body> {
         if submit.key.as_ref().is_some_and(|key| self.queue.find(&JobRef::Key(key.clone())).is_some()) {
             return None;
         }
-        let advice = match self.availability().better_master(self.load, |at| self.comm.can_reach(link, at)) {
-            Some(other) if submit.follow && !stays && submit.hops < MAX_HOPS => {
+        let advice = match self.availability().redirect_target(self.load, |at| self.outbox.can_reach(link, at)) {
+            Some(other) if submit.follow && !is_pinned && submit.hops < MAX_HOPS => {
                 return Some(Body::Redirect(Box::new(self.availability().redirect_to(&other, "SUBMIT", submit.hops))));
             }
             Some(other) => {
-                format!("submit it to {} at {}", other.presence.name, self.comm.address_for(link, other.address)?)
+                format!("submit it to {} at {}", other.presence.name, self.outbox.address_for(link, other.address)?)
             }
             None => "submit it again later".to_owned(),
         };
         let detail =
-            format!("this master is {}, and has not accepted the job; {advice}", self.availability().state_word());
+            format!("this master is {}, and has not accepted the job; {advice}", self.availability().state_name());
         Some(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail))).because(Cause::NotAccepted))
     }
 }
 
-/// The job for `{"TASK":"QUERY","USER":...}` of a client.
+/// Converts a client's `{"TASK":"QUERY","USER":...}` into a job submission.
 pub(super) fn query_job(user: &Json) -> Submit {
     let service = ServiceName::new("query").expect("a valid name");
     Submit::new(service, ServiceName::run(), Json::trusted(format!("{{\"USER\":{user}}}")))

@@ -1,7 +1,7 @@
-//! The one way into the core: [`Core`], with all its inputs and outputs.
+//! The entry point to the core: [`Core`] and its input and output types.
 //!
-//! [`Input`] and [`Output`] are part of the published library and get no new variants. [`CoreInput`] and [`CoreOutput`]
-//! wrap them, and take everything new. Both are moved for each message, so large variants are boxed.
+//! [`Input`] and [`Output`] are part of the published API and cannot gain variants, so [`CoreInput`] and [`CoreOutput`]
+//! wrap and extend them. These are moved for every message, so large variants are boxed.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -24,77 +24,80 @@ use super::Node;
 use super::startup::Startup;
 use super::view::CoreView;
 
-/// Something that happened to a node.
+/// An input to a node.
 #[derive(Clone, Debug)]
 pub enum CoreInput {
-    /// Something about links, jobs, the group or timers.
+    /// An input from the published library's set: links, jobs, the group and timers.
     Basic(Input),
-    /// No further input is waiting. The core now does what it does once for many inputs: it assigns jobs, and asks for
-    /// the writes and transfers that it has collected. Pass it before [`Core::deadline`]. More of them do no harm.
+    /// Signals that no further input is waiting. The core now does its deferred work: it assigns jobs, and requests the
+    /// writes and transfers that it has collected. Pass it before [`Core::deadline`]. Extra ones do no harm.
     Settle,
-    /// The time since 1970. A master needs it for fencing numbers, timetables and versions. It may jump.
+    /// The time since 1970. A master needs it for fencing tokens, schedules and versions. It may jump.
     WallClock(Duration),
-    /// A datagram of gossip arrived.
+    /// A gossip datagram has arrived.
     Packet(Box<Packet>),
-    /// Call this address from now on, as if it had been configured.
+    /// Add a peer at this address, as if it had been configured.
     AddPeer(Box<Address>),
-    /// Send this question to a master to which there is no link. It may be sent twice. The answer, or an error, goes to
-    /// the link of the event loop.
+    /// Send this request to a master to which there is no link. It may be sent twice. The answer or error is delivered
+    /// on the event loop's internal link.
     AskDistant(Box<(Address, Message)>),
-    /// These healthy web servers have registered here. The core tells the cluster.
+    /// The healthy web servers that are registered with this node, to be announced to the cluster.
     WebServers(Vec<WebServer>),
-    /// The batch of [`CoreOutput::StoreValues`] is durable, or has failed for this reason.
+    /// The result of [`CoreOutput::StoreValues`].
     ValuesStored(Result<(), String>),
-    /// This link of [`CoreView::watchers_behind`] has room for one more line. No output follows if there is none.
-    WatcherHasRoom(LinkId),
-    /// The book of [`CoreOutput::StoreBook`] is durable, or could not be stored for this reason.
-    BookStored(Result<(), String>),
-    /// The copy of [`CoreOutput::ArchiveGroup`] is durable, or has failed for this reason.
+    /// This link from [`CoreView::watchers_behind`] can take one more line. No output follows if there is nothing to
+    /// send.
+    WatcherWritable(LinkId),
+    /// The result of [`CoreOutput::StoreCourseState`].
+    CourseStateStored(Result<(), String>),
+    /// The result of [`CoreOutput::ArchiveGroup`].
     GroupArchived(Result<(), String>),
-    /// This node calls a peer at this port on loopback. `is_closed`: it is known not to listen for other machines.
+    /// This node connects to a peer on this loopback port. `is_closed`: the peer is known not to listen for other
+    /// machines.
     LocalPeer { port: u16, is_closed: bool },
-    /// A request of generation 2026/2 came from somebody who may not send it. The core only words the refusal.
-    Forbidden(Box<Forbidden>),
-    /// A master of another cluster has shown its token on this accepted link. Pass it before its first message.
+    /// An unauthorised request of generation 2026/2 has arrived. The core only formats the refusal.
+    Forbidden(Box<ForbiddenRequest>),
+    /// A master from another cluster has authenticated on this inbound link. Pass this before its first message.
     Neighbour(LinkId, Box<Grant>),
-    /// A further master that this worker tries when it has none.
+    /// An additional master for this worker to try while it is disconnected.
     AddMaster(Box<mutirao_wire::Address>),
-    /// From now on this master calls a neighbour at this address with this grant, or with `None` no longer.
-    CallNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
-    /// A login node would start workers for this master.
-    Announce(Box<super::Announcement>),
+    /// Connect to a neighbour at this address with this grant from now on, or stop connecting if it is `None`.
+    ConnectNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
+    /// A login node announces that it can start workers for this master.
+    Announce(Box<super::LoginAnnouncement>),
     /// The token on this link is revoked. Pass it before the link is closed.
     Revoked(LinkId),
     /// The neighbour with this name is revoked.
     NeighbourRevoked(String),
-    /// Something has happened to the process with this number.
+    /// An event from the app instance process with this number.
     Process(u64, ProcessNews),
-    /// The command of a job has printed this so far.
+    /// The output of a job's command so far.
     Progress(Box<mutirao_wire::Progress>),
     /// The command of this run has ended, and the next job may start while its outputs are delivered.
     ReleaseSlots(mutirao_state_machine::RunId),
-    /// Why a run fails. It comes before [`Input::Finished`], which has no field for that.
-    Fails(mutirao_state_machine::RunId, Cause),
-    /// The terms of this machine forbid lending this worker, or with `None` allow it again.
-    Withhold(Option<mutirao_worker::Withheld>),
-    /// The terms cover the jobs of everybody but these people, or with `None` only those of other masters.
+    /// The cause code of a failed run. Pass it before [`Input::Finished`], which has no field for it.
+    FailureCause(mutirao_state_machine::RunId, Cause),
+    /// The machine's lending policy forbids lending this worker or, with `None`, allows it again.
+    RestrictLending(Option<mutirao_worker::Withheld>),
+    /// The lending policy applies to the jobs of all users except these or, with `None`, only to other masters' jobs.
     Owners(Option<Vec<String>>),
-    /// The owner's programs leave this many cores to confined guests, or with `None` all.
+    /// The owner's programs leave this many cores free for sandboxed guests; `None` means all.
     FreeCores(Option<u32>),
-    /// The owner of this machine changes its worker.
+    /// The owner of this machine changes its worker's settings.
     Adjust(Box<mutirao_worker::Adjustment>),
-    /// When this node stops, now or later, it does not wait for jobs.
-    Hurry,
-    /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
+    /// Do not wait for running jobs during the current or next shutdown.
+    SkipGracePeriod,
+    /// A local service makes a call. Exactly one answer follows on [`super::SERVICES_LINK`].
     ServiceCall(Box<super::ServiceCall>),
-    /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
+    /// The result of [`CoreOutput::PushFiles`]. On success, the files are durable on the other master.
     FilesPushed(Box<FilePush>, Result<(), String>),
-    /// Something has happened to the files of an attempt of this master.
-    Files(Box<mutirao_wire::Attempt>, super::FileNews),
+    /// An event concerning the files of one of this master's attempts.
+    Files(Box<mutirao_wire::Attempt>, super::FileEvent),
     /// The worker of a running attempt has these contents in its cache.
-    Cached(Box<(mutirao_wire::Attempt, Vec<super::Content>)>),
-    /// The large inputs of the first jobs of [`CoreOutput::LookUpInputs`]: of at least one.
-    InputsFound(Vec<Vec<super::Content>>),
+    Cached(Box<(mutirao_wire::Attempt, Vec<super::InputContent>)>),
+    /// The large inputs of the jobs in [`CoreOutput::LookUpInputs`], in order. It may cover only the first few, but at
+    /// least one.
+    InputsFound(Vec<Vec<super::InputContent>>),
 }
 
 impl From<Input> for CoreInput {
@@ -104,96 +107,97 @@ impl From<Input> for CoreInput {
     }
 }
 
-/// Something that the event loop must do for a node.
+/// An action that the event loop must perform for the node.
 #[derive(Debug)]
 pub enum CoreOutput {
-    /// Something about links, jobs, the group or the log.
+    /// An output from the published library's set: links, jobs, the group and the log.
     Basic(Output),
-    /// Send this datagram of gossip. It may get lost. Never used without UDP.
+    /// Send this gossip datagram, on a best-effort basis. Emitted only if UDP is enabled.
     Packet(SocketAddr, Box<Packet>),
-    /// Make these shared values durable, all or none, then pass [`CoreInput::ValuesStored`].
+    /// Persist these shared values atomically, then pass [`CoreInput::ValuesStored`].
     StoreValues(Batch),
-    /// This link has read the changes of shared values too slowly, and was told so. Close it, then pass
-    /// [`Input::LinkClosed`].
+    /// The client watching shared values on this link has fallen too far behind, and has been sent an error. Close the
+    /// link, then pass [`Input::LinkClosed`].
     DropWatcher(LinkId),
-    /// Make the book of generation 2026/2 durable, then pass [`CoreInput::BookStored`].
-    StoreBook(Box<Book>),
-    /// Store the account of favours in the background. Nothing waits for it. Never used without [`Startup::favours`].
-    StoreFavours(Vec<Favours>),
-    /// Keep a durable copy of the stored group, then pass [`CoreInput::GroupArchived`].
+    /// Persist the state of generation 2026/2, then pass [`CoreInput::CourseStateStored`].
+    StoreCourseState(Box<Book>),
+    /// Save the lending credit in the background; nothing waits for it. Never used without [`Startup::credit`].
+    StoreCredit(Vec<Favours>),
+    /// Make a durable copy of the stored consensus group state, then pass [`CoreInput::GroupArchived`].
     ArchiveGroup,
     /// The restored master has caught up with its group. Its next start need not wait for the group again.
     CaughtUp,
-    /// Store in the background which masters have answered at the configured addresses, for [`Startup::occupants`].
-    StoreOccupants(Vec<(Address, Occupant)>),
-    /// Do this with the process that has this number.
+    /// Store in the background which masters have answered at the configured addresses, for
+    /// [`Startup::expected_masters`].
+    StoreExpectedMasters(Vec<(Address, Occupant)>),
+    /// Carry out this command for the app instance process with this number.
     Process(u64, ProcessOrder),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].
     PushFiles(Box<FilePush>),
-    /// Delete this set of files, unless [`CoreView::file_sets_in_use`] names it then.
+    /// Delete this file set, unless [`CoreView::file_sets_in_use`] still lists it.
     ReleaseFiles(ServiceName),
     /// Find the large inputs of these jobs, then pass [`CoreInput::InputsFound`]. Only used after [`CoreInput::Cached`].
     LookUpInputs(Vec<mutirao_wire::JobId>),
     /// Raise the time limit of this run, and its memory limit in bytes.
-    Raise(mutirao_state_machine::RunId, Duration, Option<u64>),
+    RaiseLimits(mutirao_state_machine::RunId, Duration, Option<u64>),
 }
 
-/// A request that its sender has no right to send.
+/// An unauthorised request in the course protocol.
 #[derive(Clone, Debug)]
-pub struct Forbidden {
-    /// The connection.
+pub struct ForbiddenRequest {
+    /// The link on which the request arrived.
     pub link: LinkId,
-    /// The turn of the answer, as in [`Input::Request`].
+    /// The request's sequence number on its link, as in [`Input::Request`].
     pub turn: Option<Turn>,
-    /// The id of the message.
+    /// The request's `ID`, to be echoed in the refusal.
     pub id: Option<RequestId>,
-    /// The request.
+    /// The envelope of the refused request.
     pub request: Envelope,
-    /// Why it is refused.
+    /// The reason for the refusal.
     pub error: ErrorAnswer,
 }
 
-/// A set of files on its way to another master.
+/// A transfer of a file set to another master.
 #[derive(Clone, Debug)]
 pub struct FilePush {
-    /// The set.
+    /// The file set to copy.
     pub set: SetName,
-    /// The other master.
+    /// The address of the receiving master.
     pub to: Address,
 }
 
-/// A running node, as the event loop and the simulator drive it. Only [`Core::handle`] changes it.
+/// A running node, driven by the event loop or the simulator through [`Core::handle`].
 #[derive(Debug)]
 pub struct Core {
     pub(super) node: Node,
-    /// Outputs that the node does not queue itself.
-    more: VecDeque<CoreOutput>,
-    /// How many datagrams of gossip were accepted.
+    /// Pending outputs that are not in the node's own outbox.
+    extra_outputs: VecDeque<CoreOutput>,
+    /// The number of accepted gossip datagrams.
     pub(super) accepted_packets: u64,
-    /// How many were not.
+    /// The number of rejected gossip datagrams.
     pub(super) rejected_packets: u64,
 }
 
 impl Core {
-    /// Starts a node at the time `now`. `wall` is the time since 1970. There may be outputs at once.
+    /// Starts a node at time `now`. `wall` is the time since the Unix epoch. Outputs may be available immediately.
     ///
     /// # Errors
-    /// If the settings of the group or the loans are out of range, or the stored state of the group contradicts itself.
+    /// Fails if the group or loan settings are out of range, or the stored group state is inconsistent.
     pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, String> {
         let mut node = startup.into_node(wall, now)?;
-        node.comm.has_causes = true;
+        node.outbox.has_causes = true;
         node.registry.enable_probes();
-        Ok(Core { node, more: VecDeque::new(), accepted_packets: 0, rejected_packets: 0 })
+        Ok(Core { node, extra_outputs: VecDeque::new(), accepted_packets: 0, rejected_packets: 0 })
     }
 
-    /// Processes one input. Never blocks, and never panics on external input. A `now` before the last one counts as the
-    /// last one. Outputs that were not taken yet stay in their order.
+    /// Processes one input. Never blocks, and never panics on external input. `now` is clamped so that time never goes
+    /// backwards. Outputs that have not been polled yet keep their order.
     #[inline]
     pub fn handle(&mut self, input: CoreInput, now: Time) {
         match input {
             CoreInput::Basic(input) => self.node.handle_one_of_many(input, now),
             CoreInput::Settle => self.settle(now),
-            other => self.handle_rare(other, now),
+            other => self.handle_infrequent(other, now),
         }
     }
 
@@ -203,22 +207,22 @@ impl Core {
         if let Some(output) = self.node.poll_output() {
             return Some(CoreOutput::Basic(output));
         }
-        if let Some((process, order)) = self.node.poll_process() {
-            return Some(CoreOutput::Process(process, order));
+        if let Some((process, command)) = self.node.poll_process() {
+            return Some(CoreOutput::Process(process, command));
         }
         if let Some((to, packet)) = self.node.poll_packet() {
             return Some(CoreOutput::Packet(to, Box::new(packet)));
         }
-        self.more.pop_front().or_else(|| self.node.files.locality.take_request().map(CoreOutput::LookUpInputs))
+        self.extra_outputs.pop_front().or_else(|| self.node.files.locality.take_request().map(CoreOutput::LookUpInputs))
     }
 
-    /// When to pass [`Input::Tick`] at the latest. `None` if nothing is due without another input.
+    /// The latest time at which [`Input::Tick`] must be passed. `None` if no timer is pending.
     #[inline]
     pub fn deadline(&self) -> Option<Time> {
         self.node.deadline()
     }
 
-    /// Everything that may be read of the node.
+    /// A read-only view of the node.
     #[inline]
     pub fn view(&self) -> CoreView<'_> {
         CoreView::of(self)
@@ -227,36 +231,36 @@ impl Core {
     fn settle(&mut self, now: Time) {
         self.node.settle(now);
         if let Some(batch) = self.node.poll_values_batch() {
-            self.more.push_back(CoreOutput::StoreValues(batch));
+            self.extra_outputs.push_back(CoreOutput::StoreValues(batch));
         }
-        if let Some(book) = self.node.poll_book() {
-            self.more.push_back(CoreOutput::StoreBook(Box::new(book)));
+        if let Some(state) = self.node.poll_course_state() {
+            self.extra_outputs.push_back(CoreOutput::StoreCourseState(Box::new(state)));
         }
-        if let Some(totals) = self.node.bookkeeping.to_store.take() {
-            self.more.push_back(CoreOutput::StoreFavours(totals));
+        if let Some(totals) = self.node.credit_storage.to_store.take() {
+            self.extra_outputs.push_back(CoreOutput::StoreCredit(totals));
         }
         if std::mem::take(&mut self.node.has_caught_up) {
-            self.more.push_back(CoreOutput::CaughtUp);
+            self.extra_outputs.push_back(CoreOutput::CaughtUp);
         }
         if std::mem::take(&mut self.node.must_archive_group) {
-            self.more.push_back(CoreOutput::ArchiveGroup);
+            self.extra_outputs.push_back(CoreOutput::ArchiveGroup);
         }
-        if let Some(occupants) = self.node.registry.poll_occupants() {
-            self.more.push_back(CoreOutput::StoreOccupants(occupants));
+        if let Some(expected) = self.node.registry.poll_occupants() {
+            self.extra_outputs.push_back(CoreOutput::StoreExpectedMasters(expected));
         }
         for (set, to) in self.node.files.take_file_pushes() {
-            self.more.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));
+            self.extra_outputs.push_back(CoreOutput::PushFiles(Box::new(FilePush { set, to })));
         }
         while let Some((run, timeout, memory)) = self.node.worker.as_mut().and_then(|worker| worker.poll_raised()) {
-            self.more.push_back(CoreOutput::Raise(run, timeout, memory));
+            self.extra_outputs.push_back(CoreOutput::RaiseLimits(run, timeout, memory));
         }
         for set in self.node.files.take_released_files() {
-            self.more.push_back(CoreOutput::ReleaseFiles(set));
+            self.extra_outputs.push_back(CoreOutput::ReleaseFiles(set));
         }
     }
 
-    /// Not inlined, so that the way of a job stays short.
-    fn handle_rare(&mut self, input: CoreInput, now: Time) {
+    /// Handles the infrequent inputs. Not inlined, to keep the hot path for jobs short.
+    fn handle_infrequent(&mut self, input: CoreInput, now: Time) {
         match input {
             CoreInput::Basic(_) | CoreInput::Settle => unreachable!("`handle` takes these itself"),
             CoreInput::WallClock(unix) => self.node.wall_clock(unix, now),
@@ -271,23 +275,23 @@ impl Core {
             }
             CoreInput::WebServers(servers) => self.node.announce_servers(servers, now),
             CoreInput::ValuesStored(result) => {
-                self.node.values_stored(&result, now);
-                // What has waited for this batch is the next one.
+                self.node.on_values_stored(&result, now);
+                // Settle again, so that changes which waited for this batch form the next one.
                 self.settle(now);
             }
-            CoreInput::WatcherHasRoom(link) => self.send_change(link, now),
-            CoreInput::BookStored(result) => self.node.book_stored(result, now),
-            CoreInput::GroupArchived(result) => self.node.group_archived(result, now),
-            CoreInput::LocalPeer { port, is_closed } => self.node.comm.loopback.note_peer(port, is_closed),
+            CoreInput::WatcherWritable(link) => self.send_change(link, now),
+            CoreInput::CourseStateStored(result) => self.node.on_course_state_stored(result, now),
+            CoreInput::GroupArchived(result) => self.node.on_group_archived(result, now),
+            CoreInput::LocalPeer { port, is_closed } => self.node.outbox.loopback.record_peer(port, is_closed),
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
             }
             CoreInput::AddMaster(address) => self.node.worker.iter_mut().for_each(|worker| worker.add_master(&address)),
-            CoreInput::CallNeighbour(change) => {
+            CoreInput::ConnectNeighbour(change) => {
                 self.node.slots.iter_mut().for_each(|it| it.call_neighbour(&change.0, change.1.as_ref(), now))
             }
-            CoreInput::Revoked(link) => self.node.revoked(link, now),
+            CoreInput::Revoked(link) => self.node.on_revoked(link, now),
             CoreInput::NeighbourRevoked(name) => {
                 self.node.slots.iter_mut().for_each(|slots| slots.revoke_neighbour(&name, now))
             }
@@ -301,24 +305,28 @@ impl Core {
                 self.node.worker.iter_mut().for_each(|worker| worker.release_slots(run));
                 self.node.settle(now);
             }
-            CoreInput::Fails(run, cause) => self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause)),
-            CoreInput::Withhold(withheld) => self.node.tell_worker(now, |worker, now| worker.withhold(withheld, now)),
-            CoreInput::Owners(owners) => self.node.tell_worker(now, |worker, now| worker.set_owners(owners, now)),
-            CoreInput::FreeCores(cores) => self.node.tell_worker(now, |worker, now| worker.set_free_cores(cores, now)),
-            CoreInput::Adjust(change) => self.node.tell_worker(now, |worker, now| worker.adjust(*change, now)),
-            CoreInput::Hurry => {
-                self.node.maintenance.hurry(now);
-                self.node.tell_worker(now, |worker, now| worker.hurry(now));
+            CoreInput::FailureCause(run, cause) => {
+                self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause))
             }
-            CoreInput::Announce(announcement) => self.node.own.hear(*announcement, now),
-            CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
-            CoreInput::Process(process, news) => self.node.process_news(process, news, now),
-            CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),
-            CoreInput::Cached(news) => self.node.cached(&news.0, &news.1),
-            CoreInput::InputsFound(found) => self.node.inputs_found(found, now),
+            CoreInput::RestrictLending(restriction) => {
+                self.node.with_worker(now, |worker, now| worker.withhold(restriction, now))
+            }
+            CoreInput::Owners(owners) => self.node.with_worker(now, |worker, now| worker.set_owners(owners, now)),
+            CoreInput::FreeCores(cores) => self.node.with_worker(now, |worker, now| worker.set_free_cores(cores, now)),
+            CoreInput::Adjust(change) => self.node.with_worker(now, |worker, now| worker.adjust(*change, now)),
+            CoreInput::SkipGracePeriod => {
+                self.node.maintenance.skip_grace_period(now);
+                self.node.with_worker(now, |worker, now| worker.hurry(now));
+            }
+            CoreInput::Announce(announcement) => self.node.own.record_announcement(*announcement, now),
+            CoreInput::ServiceCall(call) => self.node.on_service_call(*call, now),
+            CoreInput::Process(process, event) => self.node.on_process_event(process, event, now),
+            CoreInput::Files(attempt, event) => self.node.on_file_event(&attempt, event, now),
+            CoreInput::Cached(event) => self.node.on_cached(&event.0, &event.1),
+            CoreInput::InputsFound(found) => self.node.on_inputs_found(found, now),
             CoreInput::FilesPushed(push, result) => {
                 self.node.settle(now);
-                self.node.files_pushed(&push.set, &push.to, result, now);
+                self.node.on_files_pushed(&push.set, &push.to, result, now);
                 self.node.settle(now);
             }
         }
@@ -326,20 +334,20 @@ impl Core {
 
     fn send_change(&mut self, link: LinkId, now: Time) {
         let Some(body) = self.node.value_requests().poll_change(link, now) else { return };
-        let is_over = matches!(body, Body::Error(_));
-        self.more.push_back(CoreOutput::Basic(Output::Send { link, message: Message::plain(body) }));
-        if is_over {
-            self.more.push_back(CoreOutput::DropWatcher(link));
+        let has_ended = matches!(body, Body::Error(_));
+        self.extra_outputs.push_back(CoreOutput::Basic(Output::Send { link, message: Message::plain(body) }));
+        if has_ended {
+            self.extra_outputs.push_back(CoreOutput::DropWatcher(link));
         }
     }
 
-    fn refuse(&mut self, Forbidden { link, turn, id, request, error }: Forbidden) {
-        let message = self.node.classroom().refuse_envelope(&request, &error).map(|body| Message { id, body });
+    fn refuse(&mut self, ForbiddenRequest { link, turn, id, request, error }: ForbiddenRequest) {
+        let message = self.node.dialects().refuse_envelope(&request, &error).map(|body| Message { id, body });
         let output = match turn {
             Some(turn) => Some(Output::Answer { link, turn, message }),
             None => message.map(|message| Output::Send { link, message }),
         };
-        self.more.extend(output.map(CoreOutput::Basic));
+        self.extra_outputs.extend(output.map(CoreOutput::Basic));
     }
 }
 

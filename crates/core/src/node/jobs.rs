@@ -1,4 +1,4 @@
-//! Handles job requests of clients, and tells them about results.
+//! Handles clients' job requests, such as SUBMIT, RESULT and CANCEL, and delivers their results.
 
 use std::time::Duration;
 
@@ -12,26 +12,26 @@ use mutirao_wire::{
     Submit, Watch,
 };
 
-use super::comm::stopping;
-use super::subjects::Jobs;
-use super::waiters::{MAX_WAITERS, Until, Waiter};
+use super::outbox::stopping_error;
+use super::subjects::JobHandler;
+use super::waiters::{MAX_WAITERS, WaitUntil, Waiter};
 
-/// How long a client without a timeout of its own waits until its change is on disk. A busy disk needs less, and
-/// clients wait longer for an answer.
-const SETTLE_WITHIN: Duration = Duration::from_secs(10);
+/// How long a request without its own timeout waits for its change to be persisted. This is longer than a busy disk
+/// needs, and shorter than a client's timeout.
+const DURABILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Jobs<'_> {
-    /// Queues a job that this master takes.
+impl JobHandler<'_> {
+    /// Submits a job that has passed admission control to the queue.
     #[inline]
     pub(super) fn accept(&mut self, reply: Reply, mut submit: Submit, options: Option<&JobOptions>, now: Time) {
         if submit.wait.is_some() && self.waiters.is_full() {
-            return self.comm.reply_error(&reply, too_many_wait("SUBMIT"));
+            return self.outbox.reply_error(&reply, too_many_waiters("SUBMIT"));
         }
         let wait = submit.wait;
         let output = submit.output;
         let ignored = submit.ignored.take();
         match self.queue.submit_with(submit, options, now) {
-            Err(error) => self.comm.reply_error(&reply, error),
+            Err(error) => self.outbox.reply_error(&reply, error),
             Ok(submitted) => {
                 self.assignments.may_assign = true;
                 let (number, duplicate) = match submitted {
@@ -39,21 +39,21 @@ impl Jobs<'_> {
                     Submitted::Known(number) => (number, true),
                 };
                 let waiter = waiter(reply, JobTask::Submit, wait, output, now);
-                self.answer_when(number, Waiter { duplicate, ignored, ..waiter }, now);
+                self.answer_or_wait(number, Waiter { duplicate, ignored, ..waiter }, now);
             }
         }
     }
 
     pub(super) fn result(&mut self, reply: Reply, query: &ResultQuery, now: Time) {
-        let Some(number) = self.known(&reply, "RESULT", &query.job) else { return };
+        let Some(number) = self.find_or_refuse(&reply, "RESULT", &query.job) else { return };
         if query.wait.is_some() && self.waiters.is_full() {
-            return self.comm.reply_error(&reply, too_many_wait("RESULT"));
+            return self.outbox.reply_error(&reply, too_many_waiters("RESULT"));
         }
-        self.answer_when(number, waiter(reply, JobTask::Result, query.wait, query.output, now), now);
+        self.answer_or_wait(number, waiter(reply, JobTask::Result, query.wait, query.output, now), now);
     }
 
     pub(super) fn change_job(&mut self, reply: Reply, task: JobTask, job: &JobRef, now: Time) {
-        let Some(number) = self.known(&reply, task.as_str(), job) else { return };
+        let Some(number) = self.find_or_refuse(&reply, task.as_str(), job) else { return };
         let changed = match task {
             JobTask::Cancel => self.queue.cancel(number, now),
             JobTask::Bury => self.queue.bury(number, now),
@@ -61,36 +61,36 @@ impl Jobs<'_> {
             JobTask::Submit | JobTask::Result => Ok(()),
         };
         match changed {
-            Ok(()) => self.answer_when(number, waiter(reply, task, None, Watch::No, now), now),
-            Err(error) => self.comm.reply_error(&reply, error),
+            Ok(()) => self.answer_or_wait(number, waiter(reply, task, None, Watch::No, now), now),
+            Err(error) => self.outbox.reply_error(&reply, error),
         }
     }
 
-    pub(super) fn cancel_by(&mut self, reply: Reply, job: &JobRef, person: &str, now: Time) {
-        let Some(number) = self.known(&reply, "CANCEL", job) else { return };
-        match self.queue.cancel_by(number, person, now) {
-            Ok(()) => self.answer_when(number, waiter(reply, JobTask::Cancel, None, Watch::No, now), now),
-            Err(error) => self.comm.reply_error(&reply, error),
+    pub(super) fn cancel_by(&mut self, reply: Reply, job: &JobRef, user: &str, now: Time) {
+        let Some(number) = self.find_or_refuse(&reply, "CANCEL", job) else { return };
+        match self.queue.cancel_by(number, user, now) {
+            Ok(()) => self.answer_or_wait(number, waiter(reply, JobTask::Cancel, None, Watch::No, now), now),
+            Err(error) => self.outbox.reply_error(&reply, error),
         }
     }
 
     pub(super) fn retry(&mut self, reply: Reply, retry: &Retry, now: Time) {
-        let Some(number) = self.known(&reply, "RETRY", &retry.job) else { return };
+        let Some(number) = self.find_or_refuse(&reply, "RETRY", &retry.job) else { return };
         let waiter = Waiter { is_retry: true, ..waiter(reply, JobTask::Kick, None, Watch::No, now) };
         match self.check_retry(number, retry, now).and_then(|()| self.queue.retry(number, retry, now)) {
-            Ok(()) => self.answer_when(number, waiter, now),
-            Err(error) => self.comm.reply_error(&waiter.reply, waiter.refusal(error)),
+            Ok(()) => self.answer_or_wait(number, waiter, now),
+            Err(error) => self.outbox.reply_error(&waiter.reply, waiter.refusal(error)),
         }
     }
 
-    /// Refuses changes that another master or a foreign worker would ignore.
+    /// Refuses changes that another master or a third-party worker would ignore.
     fn check_retry(&self, number: JobNumber, retry: &Retry, now: Time) -> Result<(), ErrorAnswer> {
         let service = self.queue.view(number, now, true).and_then(|job| job.service);
-        let detail = if let Some(master) = self.copies.as_ref().and_then(|it| it.holder_without_revisions(number)) {
+        let detail = if let Some(master) = self.replicator.as_ref().and_then(|it| it.holder_without_revisions(number)) {
             format!(
                 "master {master} has a copy of the job, but is too old to change it; upgrade it, or submit a new job"
             )
-        } else if let Some(service) = service.filter(|it| retry.files.is_some() && !super::files::takes_files(it)) {
+        } else if let Some(service) = service.filter(|it| retry.files.is_some() && !super::files::supports_files(it)) {
             format!("the service `{service}` takes no FILES")
         } else {
             return Ok(());
@@ -98,8 +98,8 @@ impl Jobs<'_> {
         Err(ErrorAnswer::new("RETRY", ErrorCode::BadField, detail))
     }
 
-    /// Finds the job of a request. If there is none, sends the error.
-    fn known(&mut self, reply: &Reply, task: &str, job: &JobRef) -> Option<JobNumber> {
+    /// Looks up the job that a request refers to, and answers with an error if it does not exist.
+    fn find_or_refuse(&mut self, reply: &Reply, task: &str, job: &JobRef) -> Option<JobNumber> {
         let found = self.queue.find(job);
         if found.is_none() {
             let detail = match job {
@@ -108,16 +108,16 @@ impl Jobs<'_> {
             };
             let mut error = ErrorAnswer::new(task, ErrorCode::NotFound, detail);
             error.retry = false;
-            self.comm.reply_error(reply, error);
+            self.outbox.reply_error(reply, error);
         }
         found
     }
 
-    /// Answers now if the client's condition is met, and otherwise when it is.
+    /// Answers immediately if the client's wait condition is met, and otherwise registers it as a waiter.
     #[inline]
-    fn answer_when(&mut self, number: JobNumber, mut waiter: Waiter, now: Time) {
-        if matches!(waiter.until, Until::Ended(_)) {
-            self.comm.postpone(&mut waiter.reply);
+    fn answer_or_wait(&mut self, number: JobNumber, mut waiter: Waiter, now: Time) {
+        if matches!(waiter.until, WaitUntil::Ended(_)) {
+            self.outbox.postpone(&mut waiter.reply);
         }
         if waiter.output.is_wanted() {
             self.send_kept_output(number, &waiter);
@@ -125,16 +125,17 @@ impl Jobs<'_> {
         if self.can_answer(number, &waiter) {
             return self.answer_waiter(number, &waiter, now);
         }
-        if matches!(waiter.until, Until::Settled(_))
-            && let Some(error) = self.unstored(number, waiter.task)
+        if matches!(waiter.until, WaitUntil::Settled(_))
+            && let Some(error) = self.store_failed_error(number, waiter.task)
         {
-            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
+            return self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
         }
         self.waiters.add(number, waiter);
     }
 
-    /// The error for a job whose state the disk refuses to store. Nobody knows how long that will last.
-    fn unstored(&self, number: JobNumber, task: JobTask) -> Option<ErrorAnswer> {
+    /// The error for a job whose state cannot be written. The client is not kept waiting, because the disk failure may
+    /// last indefinitely.
+    fn store_failed_error(&self, number: JobNumber, task: JobTask) -> Option<ErrorAnswer> {
         let reason = mutirao_wire::quote(self.queue.unstored(number)?, mutirao_wire::MAX_QUOTE);
         let detail =
             format!("the disk refuses to write the result of the job: {reason}; ask again when the disk works");
@@ -142,12 +143,12 @@ impl Jobs<'_> {
     }
 
     /// The error for a job whose write takes longer than the client can wait.
-    fn too_slow(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
+    fn store_slow_error(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
         let id = self.queue.id(number);
-        let trouble = self.queue.disk_trouble(now);
-        let copying = self.copies.as_ref().filter(|_| self.queue.is_uncopied(number));
-        let trouble = trouble.or_else(|| copying?.describe(number));
-        let trouble = trouble.unwrap_or_else(|| "the disk is slow".to_owned());
+        let problem = self.queue.disk_trouble(now);
+        let copying = self.replicator.as_ref().filter(|_| self.queue.is_uncopied(number));
+        let problem = problem.or_else(|| copying?.describe(number));
+        let problem = problem.unwrap_or_else(|| "the disk is slow".to_owned());
         let accepted = self.queue.is_accepted(number);
         let state = match task {
             JobTask::Submit | JobTask::Result if accepted => {
@@ -163,20 +164,20 @@ impl Jobs<'_> {
                 format!("what was done to job {id} is not written yet, and a crash would undo it; ask for its RESULT")
             }
         };
-        let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::StoreSlow, format!("{trouble}; {state}"));
+        let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::StoreSlow, format!("{problem}; {state}"));
         error.retry = accepted || task != JobTask::Submit || self.queue.has_key(number);
         error
     }
 
-    /// After a failed write, sends errors to the clients that wait for it.
-    pub(super) fn release_unstored(&mut self) {
+    /// After a failed write, sends errors to the clients that are waiting for it.
+    pub(super) fn fail_unstored_waiters(&mut self) {
         for number in self.waiters.jobs() {
             if self.queue.unstored(number).is_none() {
                 continue;
             }
-            for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, Until::Settled(_))) {
-                if let Some(error) = self.unstored(number, waiter.task) {
-                    self.comm.reply_error(&waiter.reply, waiter.refusal(error));
+            for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, WaitUntil::Settled(_))) {
+                if let Some(error) = self.store_failed_error(number, waiter.task) {
+                    self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
                 }
             }
         }
@@ -184,14 +185,15 @@ impl Jobs<'_> {
 
     #[inline]
     fn can_answer(&self, number: JobNumber, waiter: &Waiter) -> bool {
-        // A change is reported only when it is durable. A mere query of a job waits only until the job is accepted.
-        self.queue.settled_end(number).is_some_and(|ended| ended || matches!(waiter.until, Until::Settled(_)))
+        // Report only durable states. A client that did not ask to wait for completion is answered as soon as the
+        // current state is durable.
+        self.queue.settled_end(number).is_some_and(|ended| ended || matches!(waiter.until, WaitUntil::Settled(_)))
     }
 
     #[inline]
     fn answer_waiter(&mut self, number: JobNumber, waiter: &Waiter, now: Time) {
         if waiter.duplicate
-            && let Some(error) = self.never_copied(number)
+            && let Some(error) = self.unreplicated_error(number)
         {
             return self.refuse(waiter, error, Cause::NeverCopied);
         }
@@ -199,31 +201,31 @@ impl Jobs<'_> {
         let Some(mut answer) = self.queue.shown(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
-            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
+            return self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
         };
         let job = &mut answer.job;
-        let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
-        let mut facts = None;
+        let asked = waiter.task == JobTask::Result || matches!(waiter.until, WaitUntil::Ended(_));
+        let mut codes = None;
         if job.status == JobStatus::Queued {
             if !asked {
                 // A client that has just submitted the job does not need the reason.
                 job.reason = None;
-            } else if let Some((of_wait, reason)) = self.waits().why_queued(number) {
-                facts = Some(of_wait);
+            } else if let Some((wait_codes, reason)) = self.waits().why_queued(number) {
+                codes = Some(wait_codes);
                 job.reason = Some(reason);
             }
         }
         if asked && job.status == JobStatus::Ok {
-            self.queue.result_sent(number, matches!(waiter.until, Until::Ended(_)), now);
+            self.queue.result_sent(number, matches!(waiter.until, WaitUntil::Ended(_)), now);
         }
         if job.reason.is_some() {
-            facts.get_or_insert_with(|| self.queue.cause(number).into());
+            codes.get_or_insert_with(|| self.queue.cause(number).into());
         }
-        if self.files.awaits_room(now)
-            && let Some((facts, reason)) = facts.as_mut().zip(job.reason.as_mut())
-            && matches!(facts.cause(), Cause::Running | Cause::Busy)
+        if self.files.awaits_space(now)
+            && let Some((codes, reason)) = codes.as_mut().zip(job.reason.as_mut())
+            && matches!(codes.cause(), Cause::Running | Cause::Busy)
         {
-            facts.exact = Some(Cause::DiskFull);
+            codes.exact = Some(Cause::DiskFull);
             reason.push_str("; the disk of its master is full");
         }
         if let Some(ignored) = &waiter.ignored {
@@ -231,39 +233,39 @@ impl Jobs<'_> {
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
         let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
-        self.answer_after_output(number, waiter, if let Some(facts) = facts { body.because(facts) } else { body });
+        self.answer_after_output(number, waiter, if let Some(codes) = codes { body.because(codes) } else { body });
     }
 
     fn refuse(&mut self, waiter: &Waiter, error: ErrorAnswer, cause: Cause) {
-        self.comm.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).because(cause));
+        self.outbox.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).because(cause));
     }
 
-    /// This node stops: sends errors to clients that wait for the end of a job.
+    /// Sends errors to the clients that are waiting for jobs to finish, because this node is stopping.
     pub(super) fn release_waiters(&mut self) {
         for number in self.waiters.jobs() {
-            for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, Until::Ended(_))) {
-                self.comm.reply_error(&waiter.reply, stopping(waiter.task.as_str()));
+            for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, WaitUntil::Ended(_))) {
+                self.outbox.reply_error(&waiter.reply, stopping_error(waiter.task.as_str()));
             }
         }
     }
 
-    /// Answers a client whose wait has timed out. A state that is not durable is not reported: the client waits until
-    /// it is, or until the disk counts as slow.
-    pub(super) fn on_wait_over(&mut self, (number, waiter): (JobNumber, Waiter), now: Time) {
+    /// Answers a client whose wait has timed out. If the job's state is not durable yet, the wait is extended until it
+    /// is, or until the disk is considered slow.
+    pub(super) fn on_wait_timeout(&mut self, (number, waiter): (JobNumber, Waiter), now: Time) {
         if self.queue.is_settled(number) {
             self.answer_waiter(number, &waiter, now);
-        } else if let Some(error) = self.unstored(number, waiter.task) {
-            self.comm.reply_error(&waiter.reply, waiter.refusal(error));
-        } else if self.queue.is_uncopied(number) && matches!(waiter.until, Until::Ended(_)) {
-            self.waiters.add(number, Waiter { until: Until::Settled(now + SETTLE_WITHIN), ..waiter });
+        } else if let Some(error) = self.store_failed_error(number, waiter.task) {
+            self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
+        } else if self.queue.is_uncopied(number) && matches!(waiter.until, WaitUntil::Ended(_)) {
+            self.waiters.add(number, Waiter { until: WaitUntil::Settled(now + DURABILITY_TIMEOUT), ..waiter });
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
-            self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
+            self.waiters.add(number, Waiter { until: WaitUntil::Settled(at), ..waiter });
         } else {
             let is_copying = self.queue.is_uncopied(number)
                 && self.queue.disk_trouble(now).is_none()
-                && self.copies.as_ref().is_some_and(|copies| copies.is_copying(number));
+                && self.replicator.as_ref().is_some_and(|replicator| replicator.is_copying(number));
             let cause = if is_copying { Cause::BeingCopied } else { Cause::Other };
-            self.refuse(&waiter, self.too_slow(number, waiter.task, now), cause);
+            self.refuse(&waiter, self.store_slow_error(number, waiter.task, now), cause);
         }
     }
 
@@ -276,7 +278,7 @@ impl Jobs<'_> {
             }
             Notice::Refused { number, error } => {
                 for waiter in self.waiters.take(number, |_| true) {
-                    self.comm.reply_error(&waiter.reply, waiter.refusal(error.clone()));
+                    self.outbox.reply_error(&waiter.reply, waiter.refusal(error.clone()));
                 }
             }
             Notice::Settled(number) => {
@@ -305,58 +307,59 @@ impl Jobs<'_> {
             }
             Notice::Ended { job, kind, mut detail, worker } => {
                 let describe = |worker| self.farm.describe(&worker).or_else(|| self.slots.as_ref()?.describe(&worker));
-                if let Some(known) = worker.and_then(describe) {
+                if let Some(description) = worker.and_then(describe) {
                     detail.push_str("; ");
-                    detail.push_str(&known);
+                    detail.push_str(&description);
                 }
-                self.comm.event_about(Extra::Job(job), kind, None, detail);
+                self.outbox.event_about(Extra::Job(job), kind, None, detail);
             }
         }
     }
 
     fn answer_ready_waiters(&mut self, number: JobNumber, now: Time) {
         let Some(ended) = self.queue.settled_end(number) else { return };
-        let ready = |waiter: &Waiter| ended || matches!(waiter.until, Until::Settled(_));
-        let mut told = false;
+        let ready = |waiter: &Waiter| ended || matches!(waiter.until, WaitUntil::Settled(_));
+        let mut has_answered = false;
         for waiter in self.waiters.take(number, ready) {
             self.answer_waiter(number, &waiter, now);
-            told = true;
+            has_answered = true;
         }
-        if told && ended {
+        if has_answered && ended {
             self.queue.told(number);
         }
     }
 
     /// Logs what was restored from disk. Called before the first input.
-    pub(super) fn restore_done(&mut self) {
+    pub(super) fn log_restored(&mut self) {
         let counts = self.queue.counts();
         let open = counts.queued + counts.delayed;
         let kept = counts.ok + counts.nok + counts.cancelled + counts.buried;
         if open + kept > 0 {
             let text = format!("restored {open} waiting jobs and {kept} ended ones");
-            self.comm.log(LogLevel::Info, text);
+            self.outbox.log(LogLevel::Info, text);
         }
         self.assignments.may_assign = true;
     }
 
-    /// The error for a repeated SUBMIT of a job that was restored, and may never have had its second copy.
-    fn never_copied(&self, number: JobNumber) -> Option<ErrorAnswer> {
-        let state = self.copies.as_ref().filter(|copies| copies.is_unconfirmed(number))?.describe(number)?;
+    /// The error for a repeated SUBMIT of a restored job that may never have been replicated.
+    fn unreplicated_error(&self, number: JobNumber) -> Option<ErrorAnswer> {
+        let state =
+            self.replicator.as_ref().filter(|replicator| replicator.is_unconfirmed(number))?.describe(number)?;
         let detail = format!("job {} has this KEY and goes on, but {state}; ask for its RESULT", self.queue.id(number));
         Some(ErrorAnswer::new("SUBMIT", ErrorCode::StoreFailed, detail))
     }
 }
 
-fn too_many_wait(task: &str) -> ErrorAnswer {
+fn too_many_waiters(task: &str) -> ErrorAnswer {
     let detail = format!("{MAX_WAITERS} clients wait for jobs; ask without WAIT_MS, or try again later");
     ErrorAnswer::new(task, ErrorCode::Busy, detail)
 }
 
-/// A client that waits for the end of a job, or without `wait` until its change is durable.
+/// Creates a waiter for the job to finish or, if `wait` is `None`, for its current state to become durable.
 fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, now: Time) -> Waiter {
     let until = match wait {
-        Some(wait) => Until::Ended(now + wait.min(MAX_WAIT)),
-        None => Until::Settled(now + SETTLE_WITHIN),
+        Some(wait) => WaitUntil::Ended(now + wait.min(MAX_WAIT)),
+        None => WaitUntil::Settled(now + DURABILITY_TIMEOUT),
     };
     Waiter { reply, task, is_retry: false, duplicate: false, until, output, ignored: None }
 }

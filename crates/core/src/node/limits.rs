@@ -1,19 +1,20 @@
-//! Passes the raised limits of running jobs on to their workers and lenders.
+//! Sends the raised time and memory limits of running jobs to their workers or lenders.
 //!
-//! Nothing is acknowledged. The limits are sent again until the attempt ends, which covers lost connections, restarts,
-//! commands that had not started yet, and memory that becomes free later.
+//! These messages are not acknowledged. They are resent until the attempt ends, which covers lost connections,
+//! restarts, commands that have not started yet, and memory that becomes free later.
 
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 
-use super::subjects::Raiser;
+use super::subjects::LimitSender;
 
-const REPEAT_EVERY: Duration = Duration::from_secs(2);
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Raiser<'_> {
-    /// Sends the limits of those of these jobs that need it. Returns how many are known not to get them now.
+impl LimitSender<'_> {
+    /// Sends the new limits of each listed job whose limits were raised. Returns how many jobs are known not to get
+    /// them now.
     pub(super) fn raise(&mut self, jobs: &[JobNumber], now: Time) -> u64 {
         let mut not_raised = 0;
         for (worker, limits) in jobs.iter().filter_map(|number| self.queue.raised_limits(*number)) {
@@ -23,16 +24,16 @@ impl Raiser<'_> {
         not_raised
     }
 
-    pub(super) fn raise_again(&mut self, (): (), now: Time) {
+    pub(super) fn resend_limits(&mut self, (): (), now: Time) {
         let jobs = self.queue.raised_jobs();
         self.raise(&jobs, now);
     }
 
-    /// Must follow each input.
+    /// Starts the resend timer if any job has raised limits. Must be called after each input.
     #[inline]
-    pub(super) fn plan(&mut self) {
+    pub(super) fn schedule_resend(&mut self) {
         if self.queue.has_raised_jobs() {
-            self.raise_timer.due.get_or_insert(self.own.now + REPEAT_EVERY);
+            self.raise_timer.due.get_or_insert(self.own.now + RESEND_INTERVAL);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Connects the state machine for loans with the node: passes on what other masters and the ledger say.
+//! Connects the whole-worker loans state machine to the node, passing it requests from other masters and updates from
+//! the ledger.
 
 use std::time::Duration;
 
@@ -14,18 +15,19 @@ use mutirao_wire::{
     ServerId, StatusAck, quote,
 };
 
-use super::comm::stopping;
-use super::ownership::ADOPTION;
+use super::outbox::stopping_error;
+use super::ownership::ADOPTION_REQUEST;
 use super::subjects::Lending;
-use super::work::not_a_master;
-use crate::load::Load;
+use super::worker_side::not_a_master;
+use crate::load::LoadMonitor;
 
-/// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
-/// confirm an entry before this member has applied it.
-pub(super) const CHECK_AFTER: Duration = Duration::from_secs(1);
+/// The delay between a change to the ledger's loans and reconciling with them. Changes come in bursts, and the leader
+/// may confirm an entry before this member has applied it.
+pub(super) const LEDGER_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// Whom a master asks for slots and for workers, or why it asks nobody, as a sentence without its subject.
-pub(super) fn why_asks(loans: &Loans, slots: Option<&Slots>, now: Time) -> String {
+/// Describes which masters this one asks for slots and workers, or why it asks none, worded to follow the master's
+/// name.
+pub(super) fn explain_borrowing(loans: &Loans, slots: Option<&Slots>, now: Time) -> String {
     match slots.filter(|slots| slots.policy().rule == Rule::Slots) {
         Some(slots) if loans.is_asking() => {
             format!("{}; for whole workers it {}", slots.why_asks(), loans.why_asks(now))
@@ -35,76 +37,80 @@ pub(super) fn why_asks(loans: &Loans, slots: Option<&Slots>, now: Time) -> Strin
     }
 }
 
-/// Why a master with waiting jobs asks no neighbour of the classroom, as a clause. `None` if it has none, or asks.
-pub(super) fn why_no_stranger(registry: &Registry, load: &Load) -> Option<String> {
+/// A clause explaining why a master with waiting jobs is not asking a third-party peer for workers. `None` if it has no
+/// such peer, or is asking.
+pub(super) fn why_no_third_party(registry: &Registry, load: &LoadMonitor) -> Option<String> {
     let report = load.report();
     if report.saturated || report.pending == 0 {
         return None;
     }
-    let stranger = registry.neighbours().into_iter().find(|it| it.alive && !it.native)?;
+    let third_party = registry.neighbours().into_iter().find(|it| it.alive && !it.native)?;
     let capacity = load.config().capacity;
     let rule = match report.pending > capacity {
         true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
         false => format!("only above the capacity of {capacity} waiting jobs; --capacity N lowers it"),
     };
-    Some(format!("{}, a program of the classroom, is asked for workers {rule}", quote(&stranger.name, MAX_NAME_BYTES)))
+    Some(format!(
+        "{}, a program of the classroom, is asked for workers {rule}",
+        quote(&third_party.name, MAX_NAME_BYTES)
+    ))
 }
 
 impl Lending<'_> {
     /// Handles a request about loans.
-    pub(super) fn loan_request(&mut self, reply: Reply, body: Body, now: Time) {
-        let Some(from) = self.comm.links.get(reply.link).map(|link| link.remote.ip()) else {
-            return self.comm.unanswered(&reply);
+    pub(super) fn on_loan_request(&mut self, reply: Reply, body: Body, now: Time) {
+        let Some(from) = self.outbox.links.get(reply.link).map(|link| link.remote.ip()) else {
+            return self.outbox.skip_answer(&reply);
         };
         if self.loans.is_none()
             || self.own.stopped
             || (self.availability().is_retiring() && matches!(body, Body::LoanRequest(_)))
         {
-            return self.no_loans(&reply, &body);
+            return self.refuse_loan_request(&reply, &body);
         }
-        let speaker = self.directory().speaker(reply.link);
-        // A new member proves its identity a moment after its admission, and then asks again. Until then it would get
-        // the terms of a stranger, on which neither side can end the loan in order.
+        let sender = self.directory().verified_sender(reply.link);
+        // A new member proves its identity shortly after its admission, and then asks again. Until then it would get
+        // the terms for unknown masters, under which neither side can end the loan cleanly.
         if let Body::LoanRequest(request) = &body
             && request.native.is_some()
-            && speaker.is_none()
+            && sender.is_none()
             && request.master.as_ref().is_some_and(|master| self.directory().is_member(master))
         {
-            return self.no_loans(&reply, &body);
+            return self.refuse_loan_request(&reply, &body);
         }
         match body {
             Body::LoanRequest(request) => {
-                let (known, trusted) = self.directory().borrower(&request, from, speaker);
+                let (known, trusted) = self.directory().identify_borrower(&request, from, sender);
                 if let Some(known) = &known {
                     self.registry.saw(&known.address, "asks for workers");
                 }
                 let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
-                let mut asked = Asked { reply, from, request: *request, known, trusted, candidates };
-                let is_out_of_reach = self.keep_remote_workers(&mut asked);
+                let mut incoming = Asked { reply, from, request: *request, known, trusted, candidates };
+                let is_out_of_reach = self.exclude_unreachable_workers(&mut incoming);
                 let Some(loans) = &mut self.loans else { return };
-                if is_out_of_reach { loans.refuse_unreachable(asked, now) } else { loans.asked(asked, now) }
+                if is_out_of_reach { loans.refuse_unreachable(incoming, now) } else { loans.asked(incoming, now) }
             }
             Body::Release(release) => {
                 let Some(loans) = &mut self.loans else { return };
-                loans.released(reply, speaker.as_ref(), from, *release, now);
+                loans.released(reply, sender.as_ref(), from, *release, now);
             }
             Body::Returned(returned) => {
                 let worker = returned.loan_id.is_some().then(|| returned.worker.clone());
                 let Some(loans) = &mut self.loans else { return };
-                loans.returned(speaker.as_ref(), from, *returned, reply.id.as_ref(), now);
-                // Only native masters name the loan. For others the protocol defines no answer, but a sender that sets
-                // a request ID may wait for one.
+                loans.returned(sender.as_ref(), from, *returned, reply.id.as_ref(), now);
+                // Only native masters send a loan id. The protocol defines no answer for the others, but a sender that
+                // sets a request ID may be expecting one.
                 match worker.is_some() || reply.id.is_some() {
-                    true => self.comm.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
-                    false => self.comm.unanswered(&reply),
+                    true => self.outbox.reply(&reply, Body::StatusAck(Box::new(StatusAck { worker, attempt: None }))),
+                    false => self.outbox.skip_answer(&reply),
                 }
             }
             Body::LoanAction(action) => {
-                let Some(peer) = speaker else {
+                let Some(peer) = sender else {
                     let detail = "only a native master that has identified itself on this connection may send this";
-                    return self.comm.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
+                    return self.outbox.reply_error(&reply, ErrorAnswer::new("LOANS", ErrorCode::NotAMember, detail));
                 };
-                let member = self.directory().is_fellow(&peer);
+                let member = self.directory().is_fellow_member(&peer);
                 let Some(loans) = &mut self.loans else { return };
                 match *action {
                     LoanAction::Renew { loans: ids } => loans.renew(reply, &peer, member, ids, now),
@@ -116,28 +122,30 @@ impl Lending<'_> {
                 let Some(loans) = &self.loans else { return };
                 let slots = self.slots.iter().flat_map(|slots| slots.views(now)).collect();
                 let mut answer = loans.answer_with(slots, after.as_ref(), counts, now);
-                answer.asks = why_asks(loans, self.slots.as_deref(), now);
-                answer.asks.extend(why_no_stranger(self.registry, self.load).map(|why| format!("; {why}")));
-                // A borrower that was restarted does not know whether the group agreed. The ledger does.
+                answer.asks = explain_borrowing(loans, self.slots.as_deref(), now);
+                answer.asks.extend(why_no_third_party(self.registry, self.load).map(|why| format!("; {why}")));
+                // A restarted borrower no longer knows whether the group agreed to the loan, so check the ledger.
                 if let Some(group) = &self.group {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
                     guests.for_each(|view| view.agreed = group.holds(&view.loan_id));
                 }
-                // A loan of 2026/2 shows the epoch of its messages, which teams compare with their logs.
+                // For a course protocol loan, show the epoch used in its messages, which student teams compare with
+                // their logs.
                 for record in self.course.book().lent.iter().chain(&self.course.book().borrowed) {
                     let id = record.loan.id();
                     if let Some(view) = answer.loans.iter_mut().find(|view| view.loan_id == id) {
                         view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
                     }
                 }
-                self.comm.reply(&reply, Body::LoansAnswer(Box::new(answer)));
+                self.outbox.reply(&reply, Body::LoansAnswer(Box::new(answer)));
             }
-            _ => self.comm.unanswered(&reply),
+            _ => self.outbox.skip_answer(&reply),
         }
     }
 
-    /// Before a loan can run out, renews those of the strangers that count as ALIVE. Not all of them answer heartbeats.
-    pub(super) fn renew_for_strangers(&mut self, now: Time) {
+    /// Renews the loans of third-party masters that count as ALIVE before they can expire, because not all of them
+    /// answer heartbeats.
+    pub(super) fn renew_third_party_loans(&mut self, now: Time) {
         let Some(loans) = self.loans.as_mut().filter(|loans| loans.deadline().is_some_and(|due| due <= now)) else {
             return;
         };
@@ -146,13 +154,13 @@ impl Lending<'_> {
         }
     }
 
-    /// The workers that may be lent whole to this borrower. One that gets slots takes only those that have none to
-    /// lend.
+    /// The workers that may be lent whole to this borrower. If it can borrow slots, only workers whose slots cannot be
+    /// lent qualify.
     fn candidates(&self, borrower: Option<&ServerId>) -> Vec<Candidate> {
-        let mut all: Vec<Candidate> = self.farm.own(&self.comm.links).collect();
+        let mut all: Vec<Candidate> = self.farm.own(&self.outbox.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
-        // A worker with guest jobs is not one of those that are kept.
+        // A worker that is running guests does not count towards the workers that the lender keeps.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
             it.idle &= self.farm.not_lent(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
@@ -162,11 +170,11 @@ impl Lending<'_> {
         all
     }
 
-    /// If the borrower listens only on loopback, withholds the workers that could not connect to it. Returns whether that
-    /// leaves none of the idle ones.
-    fn keep_remote_workers(&self, asked: &mut Asked) -> bool {
-        let Asked { reply, from, request, known, trusted, candidates } = asked;
-        if self.comm.host_for_remote(reply.link).is_some() {
+    /// If the borrower listens only on loopback, excludes the workers that could not connect to it. Returns whether
+    /// that excludes all idle workers.
+    fn exclude_unreachable_workers(&self, incoming: &mut Asked) -> bool {
+        let Asked { reply, from, request, known, trusted, candidates } = incoming;
+        if self.outbox.host_for_remote(reply.link).is_some() {
             let answers = known.as_ref().is_some_and(|peer| peer.native && peer.alive);
             return request.native.is_some() && !answers && request.address.as_ref().is_some_and(|it| it.is_loopback());
         }
@@ -177,60 +185,69 @@ impl Lending<'_> {
         let had_idle = candidates.iter().any(|it| it.idle);
         for it in candidates.iter_mut() {
             it.idle &= match self.farm.link_of(&it.worker) {
-                Some(link) => self.comm.can_reach(link, &target),
-                None => !self.comm.loopback.is_closed(&target) || it.address.as_ref().is_none_or(|at| at.is_loopback()),
+                Some(link) => self.outbox.can_reach(link, &target),
+                None => {
+                    !self.outbox.loopback.is_loopback_only(&target)
+                        || it.address.as_ref().is_none_or(|at| at.is_loopback())
+                }
             };
         }
         had_idle && !candidates.iter().any(|it| it.idle)
     }
 
-    /// Refuses a request because this node is a worker, is stopping, or lends nothing. Foreign masters get a refusal in
-    /// their own protocol.
-    fn no_loans(&mut self, reply: &Reply, body: &Body) {
+    /// Refuses a request because this node is a worker, is stopping, or lends nothing. Third-party masters get a
+    /// refusal in their own protocol.
+    fn refuse_loan_request(&mut self, reply: &Reply, body: &Body) {
         match body {
             Body::LoanRequest(_) => {
                 let master = Some(self.own.identity.server_id.clone());
                 let answer = LoanAnswer::Rejected { master, reason: "refused".to_owned() };
-                self.comm.reply(reply, Body::LoanAnswer(Box::new(answer)));
+                self.outbox.reply(reply, Body::LoanAnswer(Box::new(answer)));
             }
             Body::Loans { .. } | Body::LoanAction(_) => {
                 let error = if self.own.stopped {
-                    stopping("LOANS")
+                    stopping_error("LOANS")
                 } else {
                     let none =
                         || ErrorAnswer::new("LOANS", ErrorCode::NotAMaster, "this node lends and borrows no workers");
                     not_a_master(self.worker.as_deref(), "LOANS").unwrap_or_else(none)
                 };
-                self.comm.reply_error(reply, error);
+                self.outbox.reply_error(reply, error);
             }
-            _ => self.comm.unanswered(reply),
+            _ => self.outbox.skip_answer(reply),
         }
     }
 
-    /// Logs that an owner with protocol version 2025/2 confirms the return of workers. Nothing depends on it.
-    pub(super) fn release_told(&mut self, link: LinkId, id: Option<&RequestId>, answer: &ReleaseAnswer, now: Time) {
-        let Some(remote) = self.comm.links.get(link).map(|link| link.remote).filter(|_| self.loans.is_some()) else {
+    /// Logs that a lender of generation 2025/2 has confirmed the return of workers. Nothing depends on it.
+    pub(super) fn log_release_answer(
+        &mut self,
+        link: LinkId,
+        id: Option<&RequestId>,
+        answer: &ReleaseAnswer,
+        now: Time,
+    ) {
+        let Some(remote) = self.outbox.links.get(link).map(|link| link.remote).filter(|_| self.loans.is_some()) else {
             return;
         };
         let kind = if answer.completed { "release_completed" } else { "release_ack" };
         let who = answer.master.as_ref().map_or_else(|| remote.to_string(), |master| quote(master.as_str(), MAX_QUOTE));
-        self.comm.trace(false, kind, id, &who, now);
+        self.outbox.log_loan_message(false, kind, id, &who, now);
     }
 
-    /// Finds loans of this master that only the ledger knows, because they are from before a restart.
+    /// Reconciles this master's loans with the ledger, which may list loans from before a restart.
     pub(super) fn check_ledger(&mut self, (): (), now: Time) {
         let (Some(loans), Some(group)) = (&mut self.loans, &self.group) else { return };
         let own = group.loans_of(&self.own.identity.server_id);
-        // Masters outside the group do not renew leases, so the ledger cannot tell whether their borrowed workers are
-        // still on the way.
+        // Borrowers outside the group do not renew leases, so the ledger cannot show whether a worker lent to one is
+        // still away.
         let of_member: SortedSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
         let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
         loans.in_ledger(&own, here, now);
     }
 
-    /// Passes the group's answer to a loan proposal on.
-    pub(super) fn proposal_answered(&mut self, mark: u64, body: &Body, now: Time) {
+    /// Passes the group's answer to a loan proposal to the loans state machine.
+    pub(super) fn on_proposal_answer(&mut self, mark: u64, body: &Body, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let outcome = match body {
             Body::LoanDone(done) => Ok(done.index.unwrap_or_default()),
@@ -243,7 +260,7 @@ impl Lending<'_> {
             }
             _ => Err(Unagreed::Unknown("the group gave another answer".to_owned())),
         };
-        loans.agreed(Proposal(mark - ADOPTION), outcome, now);
+        loans.agreed(Proposal(mark - ADOPTION_REQUEST), outcome, now);
     }
 }
 
@@ -278,7 +295,7 @@ mod tests {
         node
     }
 
-    /// The messages to a native worker that says ALIVE on this link.
+    /// Sends a native worker's ALIVE on this link, and returns the messages that it gets back.
     fn alive_on(
         node: &mut Node,
         link: u64,
@@ -308,15 +325,15 @@ mod tests {
         let message = Message::plain(Body::WorkerAlive(Box::new(alive)));
         node.handle(Input::Message { link, message }, now);
         let outputs = std::iter::from_fn(|| node.poll_output());
-        let said = outputs.filter_map(|output| match output {
+        let sent = outputs.filter_map(|output| match output {
             Output::Send { link: to, message } if to == link => Some(message.body),
             _ => None,
         });
-        said.collect()
+        sent.collect()
     }
 
-    /// Puts the state machine in need of workers, with B as the only neighbour.
-    fn needs(loans: &mut Loans) -> Saturation {
+    /// Saturates the loans state machine so that it requests workers from its only neighbour, B.
+    fn saturate(loans: &mut Loans) -> Saturation {
         let saturated = Saturation {
             saturated: true,
             pending: 150,
@@ -343,10 +360,10 @@ mod tests {
         saturated
     }
 
-    /// A sends a request to B on a connection of its own. Returns the connection and the request ID.
-    fn asks(node: &mut Node) -> (LinkId, RequestId) {
+    /// Makes A send a loan request to B on a dedicated connection. Returns the link and the request ID.
+    fn send_request(node: &mut Node) -> (LinkId, RequestId) {
         let loans = node.loans.as_mut().unwrap();
-        needs(loans);
+        saturate(loans);
         node.carry_out_effects(Time::ZERO);
         let link = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
             Output::Open { link, .. } => Some(link),
@@ -362,8 +379,8 @@ mod tests {
         (link, mark.unwrap())
     }
 
-    /// The events about refusals, and whether the connection was closed.
-    fn told(node: &mut Node, link: LinkId) -> (Vec<String>, bool) {
+    /// Collects the LOAN_REFUSED events, and whether the link was closed.
+    fn refusals_and_close(node: &mut Node, link: LinkId) -> (Vec<String>, bool) {
         let mut refusals = Vec::new();
         let mut closed = false;
         while let Some(output) = node.poll_output() {
@@ -377,30 +394,30 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_cannot_be_read_fails_the_request_at_once_and_one_that_bears_another_mark_counts() {
+    fn an_unreadable_answer_fails_the_request_immediately_and_one_with_another_id_counts() {
         let mut node = master();
-        let (link, _) = asks(&mut node);
+        let (link, _) = send_request(&mut node);
         node.handle(Input::Stray { link, line: "hm".to_owned(), wrong: None }, Time::ZERO);
-        assert_eq!(told(&mut node, link), (Vec::new(), false), "the answer may come yet");
+        assert_eq!(refusals_and_close(&mut node, link), (Vec::new(), false), "the answer may come yet");
         let wrong = Some("a response_accepted whose `worker_details` is no list of workers");
         node.handle(Input::Stray { link, line: "{..}".to_owned(), wrong }, Time::ZERO);
-        let (refusals, closed) = told(&mut node, link);
+        let (refusals, closed) = refusals_and_close(&mut node, link);
         assert!(closed && refusals.len() == 1 && refusals[0].contains("is no list of workers: `{..}`"), "{refusals:?}");
 
         let answer = LoanAnswer::Rejected { master: Some(id("B")), reason: "high_load".to_owned() };
         let body = Body::LoanAnswer(Box::new(answer));
         for echo in [Some(None), Some(RequestId::new("another")), None] {
             let mut node = master();
-            let (link, mark) = asks(&mut node);
+            let (link, mark) = send_request(&mut node);
             let message = Message { id: echo.unwrap_or(Some(mark)), body: body.clone() };
             node.handle(Input::Message { link, message }, Time::ZERO);
-            let (refusals, closed) = told(&mut node, link);
+            let (refusals, closed) = refusals_and_close(&mut node, link);
             assert!(closed && refusals[0].contains("b refuses: high_load"), "{refusals:?}");
         }
     }
 
     #[test]
-    fn an_answer_that_comes_too_late_is_in_the_log_with_its_mark() {
+    fn a_late_answer_is_logged_with_its_request_id() {
         let mut node = master();
         let body = Body::LoanDone(Box::new(mutirao_wire::LoanDone {
             action: "RENEW".to_owned(),
@@ -421,9 +438,9 @@ mod tests {
     }
 
     /// B lends the worker `w` to A, which then no longer needs it.
-    fn promised_for_nothing(node: &mut Node, loan: &LoanId) {
+    fn promise_unneeded_worker(node: &mut Node, loan: &LoanId) {
         let loans = node.loans.as_mut().unwrap();
-        let saturated = needs(loans);
+        let saturated = saturate(loans);
         let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {
             Effect::Notice(Notice::Ask { token, .. }) => Some(token),
             _ => None,
@@ -438,23 +455,23 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_when_it_is_not_needed_any_more_is_sent_home_behind_its_welcome() {
+    fn a_worker_that_is_no_longer_needed_is_returned_right_after_its_welcome() {
         let mut node = master();
         let loan = LoanId::new("B-1").unwrap();
-        promised_for_nothing(&mut node, &loan);
-        let told = alive_on(&mut node, 2, "w", Some("B"), Some(&loan), Time::ZERO);
-        let [_, Body::Move(order)] = told.as_slice() else { panic!("{told:?}") };
+        promise_unneeded_worker(&mut node, &loan);
+        let sent = alive_on(&mut node, 2, "w", Some("B"), Some(&loan), Time::ZERO);
+        let [_, Body::Move(order)] = sent.as_slice() else { panic!("{sent:?}") };
         assert_eq!(order.kind, MoveKind::Return);
         assert_eq!(order.native.as_ref().unwrap().loan_id.as_ref(), Some(&loan));
     }
 
     #[test]
-    fn a_promised_worker_is_a_guest_whatever_it_says_and_even_if_it_comes_late() {
-        let asked = Time::ZERO;
+    fn a_promised_worker_counts_as_borrowed_whatever_it_claims_and_even_if_it_is_late() {
+        let requested_at = Time::ZERO;
         let late = Time::ZERO + Duration::from_secs(60);
-        for (owner, now) in [(None, asked), (Some("A"), asked), (None, late)] {
+        for (owner, now) in [(None, requested_at), (Some("A"), requested_at), (None, late)] {
             let mut node = master();
-            promised_for_nothing(&mut node, &LoanId::new("B-1").unwrap());
+            promise_unneeded_worker(&mut node, &LoanId::new("B-1").unwrap());
             node.handle(Input::Tick, now);
             let alive = WorkerAlive { worker: id("w"), owner: owner.map(str::to_owned), listens: None, native: None };
             let message = Message::plain(Body::WorkerAlive(Box::new(alive)));
@@ -473,7 +490,7 @@ mod tests {
         };
         comes(&mut node, 2, "own", None, None);
         assert_eq!(node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
-        // The worker has its order but has not left yet.
+        // The worker has received its move command, but has not left yet.
         let request = LoanRequest {
             master: Some(id("C")),
             name: None,
@@ -493,7 +510,7 @@ mod tests {
         assert_eq!(node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
 
         let mut node = master();
-        promised_for_nothing(&mut node, &loan);
+        promise_unneeded_worker(&mut node, &loan);
         comes(&mut node, 4, "w", Some("B"), Some(&loan));
         assert_eq!(node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 });
     }
@@ -517,7 +534,7 @@ mod tests {
         let stored = mutirao_state_machine::StoredGroup::fresh(GroupId::new("12345678").unwrap());
         node.agree(Default::default(), stored, [7; 32], 1, Time::ZERO).unwrap();
         node.lend(LoanConfig::default(), 2, 1, Time::ZERO).unwrap();
-        run(&mut node, CHECK_AFTER * 5);
+        run(&mut node, LEDGER_CHECK_DELAY * 5);
         assert_eq!(node.ledger_check.due, None);
 
         // A proposal from before the restart is committed late.
@@ -528,15 +545,15 @@ mod tests {
         node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.own.now);
         // The test has called the group directly, so the node needs a tick to carry out the effects.
         node.group.as_mut().unwrap().look_soon(node.own.now);
-        run(&mut node, CHECK_AFTER / 2);
+        run(&mut node, LEDGER_CHECK_DELAY / 2);
         assert!(node.group.as_ref().unwrap().holds(&loan_id));
-        run(&mut node, CHECK_AFTER * 5);
+        run(&mut node, LEDGER_CHECK_DELAY * 5);
         assert!(!node.group.as_ref().unwrap().holds(&loan_id));
         assert_eq!(node.ledger_check.due, None);
     }
 
     #[test]
-    fn a_guest_is_an_orphan_only_without_a_loan() {
+    fn another_masters_worker_is_an_orphan_only_without_a_loan() {
         let mut node = master();
         alive_on(&mut node, 2, "lent", Some("B"), LoanId::new("B-7").as_ref(), Time::ZERO);
         alive_on(&mut node, 4, "orphan", Some("B"), None, Time::ZERO);

@@ -1,11 +1,11 @@
-//! Sends jobs to the workers that already have their large inputs.
+//! Data locality: prefers to run jobs on workers that already have their large inputs cached.
 //!
-//! Priorities and fair share first decide whose turn it is. Locality then picks the worker, and may start a later job of
-//! the same batch and priority instead. The *cost* of a placement is the number of bytes that the worker lacks although
-//! another one has them. The earliest job with the lowest cost wins.
+//! Priorities and fair share first select the next job. Locality then picks the worker, and may substitute a later job
+//! of the same batch and priority. The *cost* of a placement is the number of input bytes that the worker lacks but
+//! another worker has. The earliest job with the lowest cost wins.
 //!
-//! The core cannot read listings, so it asks the event loop for the inputs of the next jobs. It asks nothing until a
-//! worker has a large file. Everything here is a bounded hint in memory, and a wrong hint costs one transfer.
+//! The core cannot read file listings, so it asks the event loop for the inputs of upcoming jobs, but only once some
+//! worker has cached a large file. All state here is a bounded in-memory hint; a wrong hint only costs a transfer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,67 +20,68 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobId, ServerId};
 
-use super::dispatch::demand_of_job;
-use super::prefetch::{Promises, has_own_inputs};
+use super::dispatch::requirements_of_job;
+use super::prefetch::{PrefetchPromises, has_own_inputs};
 
-/// How many jobs of a batch are compared, and for how many of them the other free workers are tried too.
+/// How many queued jobs of a batch are considered for a free slot, and for how many of those the other free workers are
+/// considered too.
 const WINDOW: usize = 256;
-const SEARCHED: usize = 16;
+const MAX_SEARCHED_JOBS: usize = 16;
 
-const MAX_COPIES: usize = 65_536;
+const MAX_CACHED_ENTRIES: usize = 65_536;
 const MAX_LOOKUPS: usize = 8192;
 
-/// The longest wait for a lookup, or for the next job of a batch that is still being submitted.
+/// How long a free slot may wait for an input lookup, or for the next job of a batch that is still being submitted.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
-/// The longest wait while jobs keep arriving.
+/// The upper bound on a free slot's total wait while new jobs keep arriving.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(2);
 
-/// Avoiding a shorter transfer is no reason to choose a busier worker.
-const WORTH_CROWDING: Duration = Duration::from_secs(1);
+/// A busier worker is chosen only if that avoids a transfer of at least this duration.
+const MIN_SAVING: Duration = Duration::from_secs(1);
 
-/// A large file, or the remaining files of a tree.
+/// A cacheable input: either one large file, or all the other files of a directory tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Content {
-    /// A part of its hash.
+pub struct InputContent {
+    /// Part of the content's hash.
     pub id: u64,
     pub bytes: u64,
 }
 
 #[derive(Clone, Debug)]
-struct Lookup {
-    asked: Time,
+struct InputLookup {
+    requested_at: Time,
     /// `None` until the event loop has answered.
-    inputs: Option<Vec<Content>>,
+    inputs: Option<Vec<InputContent>>,
 }
 
-/// The best job that is known now.
+/// The best job and worker found so far.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Choice<W> {
+pub(super) struct LocalityChoice<W> {
     pub(super) job: JobNumber,
     pub(super) worker: W,
-    /// Until when it is worth waiting for a better one.
+    /// The time until which it is worth waiting for a better job.
     pub(super) wait_until: Option<Time>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Locality {
     holders: SortedMap<u64, SortedSet<ServerId>>,
-    /// The entries of `holders`, oldest first.
-    copies: VecDeque<(u64, ServerId)>,
-    /// By [`key_of`].
-    lookups: SortedMap<u64, Lookup>,
-    unanswered: VecDeque<(u64, JobId)>,
-    is_asking: bool,
-    last_asked: Time,
-    /// The inputs of the job that was started last. Those that the next job has too are probably needed everywhere.
-    last: Vec<Content>,
-    /// Decaying sums of the bytes and the duration of fetches.
+    /// The entries of `holders` in insertion order, for eviction.
+    cached: VecDeque<(u64, ServerId)>,
+    /// The input lookups, keyed by [`inputs_key`].
+    lookups: SortedMap<u64, InputLookup>,
+    pending_lookups: VecDeque<(u64, JobId)>,
+    is_lookup_pending: bool,
+    last_lookup_at: Time,
+    /// The inputs of the most recently started job. Any that the next job shares are probably needed on every worker.
+    last_inputs: Vec<InputContent>,
+    /// Exponentially decaying totals of bytes fetched and time taken, for estimating bandwidth.
     fetched: (u64, Duration),
 }
 
-/// Jobs with the same key have the same inputs. `None` for a job without any.
-fn key_of(queue: &Queue, job: JobNumber) -> Option<u64> {
+/// A key that is equal for jobs with the same inputs. `None` for a job without inputs.
+fn inputs_key(queue: &Queue, job: JobNumber) -> Option<u64> {
     let options = queue.options_of(job)?;
     let set = options.files.as_ref()?.as_str();
     let Some(after) = &options.after else { return (!is_optional(set)).then(|| digest([set])) };
@@ -88,104 +89,106 @@ fn key_of(queue: &Queue, job: JobNumber) -> Option<u64> {
     Some(digest([set, tag.as_str()].into_iter().chain(after.take.iter().map(String::as_str))))
 }
 
-struct Where<'a>(&'a dyn Fn(&ServerId, bool) -> bool);
+struct WorkerPredicate<'a>(&'a dyn Fn(&ServerId, bool) -> bool);
 
-impl std::fmt::Debug for Where<'_> {
+impl std::fmt::Debug for WorkerPredicate<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Where")
     }
 }
 
-impl Admission for Where<'_> {
+impl Admission for WorkerPredicate<'_> {
     fn admits(&self, _: Reach, worker: &ServerId, is_borrowed: bool) -> bool {
         self.0(worker, is_borrowed)
     }
 }
 
 impl Locality {
-    /// Reports a finished transfer, from which the time of further fetches is estimated.
-    pub(super) fn note_transfer(&mut self, is_delivery: bool, bytes: u64, took: Duration) {
-        // Uploads may be much slower, so they only stand in while nothing else is known.
-        if !is_delivery || self.fetched.0 == 0 {
+    /// Updates the bandwidth estimate with a finished transfer.
+    pub(super) fn record_transfer(&mut self, is_upload: bool, bytes: u64, took: Duration) {
+        // Uploads may be much slower than downloads, so use one only if there is no other sample.
+        if !is_upload || self.fetched.0 == 0 {
             self.fetched = ((self.fetched.0 / 8 * 7).saturating_add(bytes), self.fetched.1 / 8 * 7 + took);
         }
     }
 
-    /// Zero until a transfer was measured.
+    /// The estimated time to fetch this many bytes. Zero until a transfer has been measured.
     fn time_to_fetch(&self, bytes: u64) -> Duration {
         let micros = self.fetched.1.as_micros().saturating_mul(bytes.into()).checked_div(self.fetched.0.into());
         Duration::from_micros(micros.unwrap_or(0).try_into().unwrap_or(u64::MAX))
     }
 
-    pub(super) fn note_cached(&mut self, worker: &ServerId, contents: &[Content]) {
+    pub(super) fn record_cached(&mut self, worker: &ServerId, contents: &[InputContent]) {
         for content in contents {
             if self.holders.entry(content.id).or_default().insert(worker.clone()) {
-                self.copies.push_back((content.id, worker.clone()));
+                self.cached.push_back((content.id, worker.clone()));
             }
         }
-        for (id, worker) in self.copies.drain(..self.copies.len().saturating_sub(MAX_COPIES)) {
+        for (id, worker) in self.cached.drain(..self.cached.len().saturating_sub(MAX_CACHED_ENTRIES)) {
             if self.holders.get_mut(&id).is_some_and(|holders| holders.remove(&worker) && holders.is_empty()) {
                 self.holders.remove(&id);
             }
         }
     }
 
-    /// Reports the start of a job. Its worker may have prefetched the inputs, in which case no transfer is reported.
+    /// Records that a starting job's inputs are now cached on its worker. No transfer is reported for inputs that were
+    /// prefetched.
     #[inline]
-    pub(super) fn note_start(&mut self, queue: &Queue, job: JobNumber, worker: &ServerId) {
+    pub(super) fn record_start(&mut self, queue: &Queue, job: JobNumber, worker: &ServerId) {
         if !self.lookups.is_empty()
             && let Some(inputs) = self.inputs_of(queue, job).map(Vec::from)
         {
-            self.note_cached(worker, &inputs);
-            self.last = inputs;
+            self.record_cached(worker, &inputs);
+            self.last_inputs = inputs;
         }
     }
 
-    /// The jobs whose inputs the event loop should look up. There is one such request at a time.
+    /// Takes the next jobs whose inputs the event loop should look up. Only one request is outstanding at a time.
     #[inline]
     pub(super) fn take_request(&mut self) -> Option<Vec<JobId>> {
-        if self.unanswered.is_empty() || std::mem::replace(&mut self.is_asking, true) {
+        if self.pending_lookups.is_empty() || std::mem::replace(&mut self.is_lookup_pending, true) {
             return None;
         }
-        Some(self.unanswered.iter().take(WINDOW).map(|(_, job)| job.clone()).collect())
+        Some(self.pending_lookups.iter().take(WINDOW).map(|(_, job)| job.clone()).collect())
     }
 
     /// Stores the inputs that the event loop has found, in the order in which the jobs were requested.
-    pub(super) fn answered(&mut self, found: Vec<Vec<Content>>) {
-        self.is_asking = false;
+    pub(super) fn on_inputs_found(&mut self, found: Vec<Vec<InputContent>>) {
+        self.is_lookup_pending = false;
         for inputs in found {
-            if let Some(lookup) = self.unanswered.pop_front().and_then(|(key, _)| self.lookups.get_mut(&key)) {
+            if let Some(lookup) = self.pending_lookups.pop_front().and_then(|(key, _)| self.lookups.get_mut(&key)) {
                 lookup.inputs = Some(inputs);
             }
         }
     }
 
-    fn ask(&mut self, queue: &Queue, jobs: &[JobNumber], now: Time) {
-        if self.lookups.len() >= MAX_LOOKUPS && self.unanswered.is_empty() {
+    fn request_lookups(&mut self, queue: &Queue, jobs: &[JobNumber], now: Time) {
+        if self.lookups.len() >= MAX_LOOKUPS && self.pending_lookups.is_empty() {
             self.lookups.clear();
         }
-        for (key, job) in jobs.iter().filter_map(|job| Some((key_of(queue, *job)?, *job))) {
+        for (key, job) in jobs.iter().filter_map(|job| Some((inputs_key(queue, *job)?, *job))) {
             if self.lookups.len() < MAX_LOOKUPS && !self.lookups.contains_key(&key) {
-                self.lookups.insert(key, Lookup { asked: now, inputs: None });
-                self.unanswered.push_back((key, queue.id(job)));
-                self.last_asked = now;
+                self.lookups.insert(key, InputLookup { requested_at: now, inputs: None });
+                self.pending_lookups.push_back((key, queue.id(job)));
+                self.last_lookup_at = now;
             }
         }
     }
 
-    fn inputs_of(&self, queue: &Queue, job: JobNumber) -> Option<&[Content]> {
-        self.lookups.get(&key_of(queue, job)?)?.inputs.as_deref()
+    fn inputs_of(&self, queue: &Queue, job: JobNumber) -> Option<&[InputContent]> {
+        self.lookups.get(&inputs_key(queue, job)?)?.inputs.as_deref()
     }
 
-    fn cost(&self, inputs: &[Content], worker: &ServerId) -> u64 {
-        let is_elsewhere = |content: &&Content| self.holders.get(&content.id).is_some_and(|all| !all.contains(worker));
+    fn cost(&self, inputs: &[InputContent], worker: &ServerId) -> u64 {
+        let is_elsewhere =
+            |content: &&InputContent| self.holders.get(&content.id).is_some_and(|all| !all.contains(worker));
         inputs.iter().filter(is_elsewhere).map(|content| content.bytes).sum()
     }
 
-    /// The jobs that may take the turn of `first`, beginning with it. `None` if locality has nothing to decide.
+    /// `first`, followed by the jobs that may start in its place. `None` if locality is irrelevant.
     fn candidates(
         &mut self,
-        (queue, farm, promises): (&Queue, &Farm, &Promises),
+        (queue, farm, prefetches): (&Queue, &Farm, &PrefetchPromises),
         first: JobNumber,
         worker: &ServerId,
         now: Time,
@@ -194,66 +197,69 @@ impl Locality {
             return None;
         }
         let mut jobs = vec![first];
-        match self.lookups.get(&key_of(queue, first)?).map(|lookup| &lookup.inputs) {
+        match self.lookups.get(&inputs_key(queue, first)?).map(|lookup| &lookup.inputs) {
             Some(Some(inputs)) if self.cost(inputs, worker) == 0 => return Some(jobs),
             Some(None) => return Some(jobs),
             _ => {}
         }
         if queue.options_of(first).is_some_and(has_own_inputs) {
-            jobs.extend(queue.substitutes_for(first, WINDOW).into_iter().filter(|job| !promises.is_promised(*job)));
+            jobs.extend(queue.substitutes_for(first, WINDOW).into_iter().filter(|job| !prefetches.is_promised(*job)));
         }
-        self.ask(queue, &jobs, now);
+        self.request_lookups(queue, &jobs, now);
         Some(jobs)
     }
 
-    /// How long `worker` may wait instead of starting `job` in the turn of `first`.
+    /// Until when `worker` may stay idle rather than start `job` in place of `first`.
     fn wait_until(&self, queue: &Queue, [first, job]: [JobNumber; 2], worker: &ServerId, now: Time) -> Option<Time> {
         let wait = match self.inputs_of(queue, job) {
-            // No transfer could begin before the master has read these listings either.
+            // Wait for the lookup: the transfer could not start before the master has read these listings anyway.
             None => MAX_WAIT,
             Some(inputs) if queue.options_of(job).is_some_and(has_own_inputs) => {
-                let own = Vec::from_iter(inputs.iter().copied().filter(|content| !self.last.contains(content)));
+                let own = Vec::from_iter(inputs.iter().copied().filter(|content| !self.last_inputs.contains(content)));
                 self.time_to_fetch(self.cost(&own, worker)).min(MAX_TOTAL_WAIT)
             }
             Some(_) => return None,
         };
-        let until = (self.lookups.get(&key_of(queue, first)?)?.asked + wait).min(self.last_asked + MAX_WAIT);
+        let until =
+            (self.lookups.get(&inputs_key(queue, first)?)?.requested_at + wait).min(self.last_lookup_at + MAX_WAIT);
         (now < until).then_some(until)
     }
 
-    /// The job whose inputs a busy worker should prefetch, if `first` is the next one. `None`: no preference.
-    pub(super) fn next_for(
+    /// Chooses the job whose inputs a busy worker should prefetch, given that `first` is next in the queue. `None` if
+    /// locality makes no difference.
+    pub(super) fn prefetch_choice(
         &mut self,
-        state @ (queue, ..): (&Queue, &Farm, &Promises),
+        state @ (queue, ..): (&Queue, &Farm, &PrefetchPromises),
         first: JobNumber,
         worker: &ServerId,
         now: Time,
-    ) -> Option<Choice<()>> {
+    ) -> Option<LocalityChoice<()>> {
         let jobs = self.candidates(state, first, worker, now)?;
         let cost = |job: &JobNumber| self.inputs_of(queue, *job).map_or(u64::MAX, |inputs| self.cost(inputs, worker));
         let job = jobs.into_iter().min_by_key(cost)?;
-        Some(Choice { job, worker: (), wait_until: self.wait_until(queue, [first, job], worker, now) })
+        Some(LocalityChoice { job, worker: (), wait_until: self.wait_until(queue, [first, job], worker, now) })
     }
 
-    /// What to start when it is the turn of `first`, which would go to the worker `usual`. `None`: no preference.
+    /// Chooses a job and worker by locality, given that `first` is next and would otherwise go to `default_worker`.
+    /// `None` if locality makes no difference.
     pub(super) fn place(
         &mut self,
-        state @ (queue, farm, _): (&Queue, &Farm, &Promises),
+        state @ (queue, farm, _): (&Queue, &Farm, &PrefetchPromises),
         first: JobNumber,
-        usual: WorkerKey,
+        default_worker: WorkerKey,
         now: Time,
-    ) -> Option<Choice<WorkerKey>> {
-        let id = farm.id_of(usual)?;
-        let mut best = (u64::MAX, first, usual);
+    ) -> Option<LocalityChoice<WorkerKey>> {
+        let id = farm.id_of(default_worker)?;
+        let mut best = (u64::MAX, first, default_worker);
         for (nth, job) in self.candidates(state, first, id, now)?.into_iter().enumerate() {
             let Some(inputs) = self.inputs_of(queue, job) else { break };
-            let mut next = Some(usual);
+            let mut next = Some(default_worker);
             while let Some(worker) = next.take() {
                 let cost = self.cost(inputs, farm.id_of(worker)?);
                 if cost < best.0 {
                     best = (cost, job, worker);
                 }
-                if best.0 > 0 && nth < SEARCHED {
+                if best.0 > 0 && nth < MAX_SEARCHED_JOBS {
                     next = self.cheaper_than(best.0, (queue, farm), job, id);
                 }
             }
@@ -262,27 +268,27 @@ impl Locality {
             }
         }
         let (_, job, worker) = best;
-        Some(Choice { job, worker, wait_until: self.wait_until(queue, [first, job], farm.id_of(worker)?, now) })
+        Some(LocalityChoice { job, worker, wait_until: self.wait_until(queue, [first, job], farm.id_of(worker)?, now) })
     }
 
-    /// An own worker with room on which a job costs fewer bytes than `limit`.
+    /// A local worker with free capacity that would have to fetch fewer than `limit` bytes of this job's cached inputs.
     fn cheaper_than(
         &self,
         limit: u64,
         (queue, farm): (&Queue, &Farm),
         job: JobNumber,
-        usual: &ServerId,
+        default_worker: &ServerId,
     ) -> Option<WorkerKey> {
         let inputs = self.inputs_of(queue, job)?;
-        let demand = demand_of_job(queue, job)?;
-        let may_crowd = self.time_to_fetch(limit) >= WORTH_CROWDING;
+        let demand = requirements_of_job(queue, job)?;
+        let allows_busier = self.time_to_fetch(limit) >= MIN_SAVING;
         let is_better = |worker: &ServerId, is_borrowed: bool| {
             !is_borrowed
                 && self.cost(inputs, worker) < limit
-                && (may_crowd || farm.attempts_at(worker) <= farm.attempts_at(usual))
+                && (allows_busier || farm.attempts_at(worker) <= farm.attempts_at(default_worker))
                 && demand.filter.is_none_or(|filter| filter.admits(worker, is_borrowed))
         };
-        let admission = Where(&is_better);
+        let admission = WorkerPredicate(&is_better);
         let filter = Some(Filter { admission: &admission, reach: queue.pair_of(job)?.0.reach() });
         farm.pick_for(job, &Demand { filter, ..demand }, |_| false)
     }

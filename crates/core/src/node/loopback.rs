@@ -1,8 +1,8 @@
-//! Keeps loopback addresses from reaching other machines, where they would mean the receiver itself.
+//! Rewrites loopback addresses in messages to other machines, where they would refer to the receiver itself.
 //!
-//! The state machines use the addresses that this node calls. When a message leaves for another machine, each loopback
-//! host in it is replaced by the host at which that machine has reached this one. A peer that listens only on loopback
-//! has no such address, so handlers ask [`Comm::can_reach`] before they send anybody there.
+//! The state machines use the addresses that this node connects to. When a message leaves for another machine, each
+//! loopback host in it is replaced by the host at which that machine reached this one. A peer that listens only on
+//! loopback has no such address, so handlers check [`NodeOutbox::can_reach`] before they send anybody there.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,47 +10,48 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_wire::{Address, Body, Host, MoveKind};
 
-use super::comm::Comm;
+use super::outbox::NodeOutbox;
 
-/// What is known about the listeners on this machine.
+/// Translates loopback addresses, based on how the nodes on this machine listen.
 #[derive(Debug, Default)]
-pub(super) struct Loopback {
+pub(super) struct LoopbackTranslator {
     advertised: Option<Host>,
-    /// The ports of the peers that this node calls on loopback, and whether each is closed to other machines.
+    /// The ports of this node's loopback peers, and whether each peer listens only on loopback.
     peers: SortedMap<u16, bool>,
 }
 
-/// Why other machines are not sent to this master, and the remedy.
-pub(super) fn why_closed(name: &str) -> String {
+/// The message explaining that a master listens only on loopback, and how to fix that.
+pub(super) fn loopback_only_hint(name: &str) -> String {
     format!("{name} listens only on loopback; other machines need it started with --host 0.0.0.0")
 }
 
-impl Loopback {
-    pub(super) fn new(config: &Config) -> Loopback {
-        Loopback { advertised: config.advertise.clone().map(|address| address.host), peers: SortedMap::new() }
+impl LoopbackTranslator {
+    pub(super) fn new(config: &Config) -> LoopbackTranslator {
+        LoopbackTranslator { advertised: config.advertise.clone().map(|address| address.host), peers: SortedMap::new() }
     }
 
-    pub(super) fn note_peer(&mut self, port: u16, is_closed: bool) {
+    pub(super) fn record_peer(&mut self, port: u16, is_closed: bool) {
         self.peers.insert(port, is_closed);
     }
 
-    /// The host of this machine for the other end of a connection. `None` if that is on this machine too.
+    /// The host by which the remote end of a connection reaches this machine. `None` if both ends are on this machine.
     pub(super) fn host_for_remote(&self, local: SocketAddr, remote: IpAddr) -> Option<Host> {
         let local = local.ip().to_canonical();
         let remote = remote.to_canonical();
         (!remote.is_loopback() && remote != local).then(|| self.advertised.clone().unwrap_or(Host::Ip(local)))
     }
 
-    pub(super) fn is_closed(&self, address: &Address) -> bool {
+    pub(super) fn is_loopback_only(&self, address: &Address) -> bool {
         address.is_loopback() && self.peers.get(&address.port) == Some(&true)
     }
 
-    /// This address for a machine that knows this one as `host`. `None` if it cannot connect there.
+    /// Translates `address` for a remote machine that reaches this one at `host`. `None` if the address is not
+    /// reachable from there.
     pub(super) fn external(&self, address: &Address, host: &Host) -> Option<Address> {
         let external = Address { host: host.clone(), port: address.port };
         let is_better =
             (address.is_loopback() || address.is_wildcard()) && !external.is_loopback() && !external.is_wildcard();
-        (!self.is_closed(address)).then(|| if is_better { external } else { address.clone() })
+        (!self.is_loopback_only(address)).then(|| if is_better { external } else { address.clone() })
     }
 
     fn translate(&self, body: &mut Body, host: &Host) {
@@ -59,7 +60,8 @@ impl Loopback {
                 *address = external;
             }
         };
-        // A guest may have named its home itself. That address is meant for its own machine.
+        // A borrowed worker may have supplied its home address itself, in which case it refers to the worker's own
+        // machine.
         let is_peer = |home: &&mut Address| self.peers.contains_key(&home.port);
         match body {
             Body::Redirect(redirect) => replace(&mut redirect.target),
@@ -71,13 +73,13 @@ impl Loopback {
             Body::WorkerWelcome(welcome) => {
                 welcome.failover = welcome.failover.iter().filter_map(|it| self.external(it, host)).collect();
                 if let Some(terms) = &mut welcome.terms {
-                    terms.owner_address.take_if(|home| self.is_closed(home));
+                    terms.owner_address.take_if(|home| self.is_loopback_only(home));
                     terms.owner_address.iter_mut().filter(is_peer).for_each(replace);
                 }
             }
             Body::ElectAnswer(answer) => {
-                if let Some(leader) = answer.leader.as_ref().filter(|leader| self.is_closed(&leader.address)) {
-                    answer.reason.get_or_insert(why_closed(&leader.name));
+                if let Some(leader) = answer.leader.as_ref().filter(|leader| self.is_loopback_only(&leader.address)) {
+                    answer.reason.get_or_insert(loopback_only_hint(&leader.name));
                 }
                 let members = answer.leader.iter_mut().chain(&mut answer.voters).chain(&mut answer.learners);
                 members.for_each(|member| replace(&mut member.address));
@@ -90,13 +92,13 @@ impl Loopback {
     }
 }
 
-impl Comm {
-    /// The host of this machine for the other end of a link. `None` if that is on this machine too.
+impl NodeOutbox {
+    /// The host by which the remote end of a link reaches this machine. `None` if both ends are on this machine.
     pub(super) fn host_for_remote(&self, link: LinkId) -> Option<Host> {
         self.links.get(link).and_then(|link| self.loopback.host_for_remote(link.local, link.remote.ip()))
     }
 
-    /// This address as the other end of a link must use it. `None` if it cannot connect there.
+    /// Translates `address` for use by the remote end of a link. `None` if the address is not reachable from there.
     pub(super) fn address_for(&self, link: LinkId, address: &Address) -> Option<Address> {
         self.host_for_remote(link).map_or_else(|| Some(address.clone()), |host| self.loopback.external(address, &host))
     }
@@ -108,7 +110,7 @@ impl Comm {
     /// Rewrites the loopback addresses in a message, because a receiver on another machine cannot reach them.
     #[inline]
     pub(super) fn translate(&self, link: LinkId, body: &mut Body) {
-        // The messages of jobs have no addresses, and are too frequent for a look at the link.
+        // Job messages contain no addresses, and are too frequent to justify looking up the link.
         if !matches!(body, Body::Job(_) | Body::JobAnswer(_) | Body::WorkerStatus(_) | Body::StatusAck(_))
             && let Some(host) = self.host_for_remote(link)
         {
@@ -123,14 +125,15 @@ mod tests {
 
     use super::*;
 
-    /// The line as it leaves 10.0.0.1 for `remote`. The peer on port 2 is open, and that on port 3 is closed.
+    /// Translates a message sent from 10.0.0.1 to `remote`. The local peer on port 2 is reachable from the network, and
+    /// the one on port 3 is not.
     fn sent(line: &str, remote: &str) -> String {
-        let mut comm = Comm::default();
-        comm.loopback.note_peer(2, false);
-        comm.loopback.note_peer(3, true);
-        comm.links.opened(LinkId(2), "10.0.0.1:1".parse().unwrap(), SocketAddr::new(remote.parse().unwrap(), 40_000));
+        let mut outbox = NodeOutbox::default();
+        outbox.loopback.record_peer(2, false);
+        outbox.loopback.record_peer(3, true);
+        outbox.links.opened(LinkId(2), "10.0.0.1:1".parse().unwrap(), SocketAddr::new(remote.parse().unwrap(), 40_000));
         let mut message = decode(line.as_bytes()).unwrap();
-        comm.translate(LinkId(2), &mut message.body);
+        outbox.translate(LinkId(2), &mut message.body);
         let mut out = Vec::new();
         encode(&message, &mut out);
         String::from_utf8(out).unwrap()
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_gets_back_the_home_address_that_it_has_named() {
+    fn a_borrowed_worker_gets_back_the_home_address_that_it_named() {
         let release = r#"{"type":"command_release","payload":{"original_master_address":"127.0.0.1:7"}}"#;
         assert!(sent(release, "10.0.0.9").contains("127.0.0.1:7"));
     }

@@ -1,16 +1,18 @@
-//! Drives all state machines of a node in the same way, from one table.
+//! The `node!` macro, which generates the node from a table of state machines, and the loop that carries out their
+//! effects.
 
 use mutirao_state_machine::{Effect, Output, StateMachine};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 
 use super::Node;
-use super::outgoing::mark_order;
+use super::outgoing::add_move_request_id;
 
-/// The most rounds in which the state machines may react to each other's effects after one input.
-pub(super) const ROUNDS: u32 = 1000;
+/// The maximum number of rounds in which the state machines may react to each other's effects after one input.
+pub(super) const MAX_ROUNDS: u32 = 1000;
 
-/// Declares [`Node`] from its state machines and its other fields, with the methods that visit every machine.
+/// Declares [`Node`] from its state machines and other fields, and generates the methods that iterate over all
+/// machines.
 macro_rules! node {
     (
         |$config:ident, $identity:ident, $boot:ident, $seed:ident, $now:ident|
@@ -27,7 +29,7 @@ macro_rules! node {
             $($(#[$doc])* $field: $type,)+
         }
 
-        /// The type of each field of the node, by its name. Subjects are declared with these.
+        /// Maps each node field's name to its type, so that subjects can be declared by field name alone.
         #[allow(non_camel_case_types, dead_code)]
         trait Parts {
             $(type $name;)+
@@ -46,7 +48,7 @@ macro_rules! node {
                 Node { $($name: $new,)+ $($field: machines::node!(@value $($value)?),)+ }
             }
 
-            /// The deadline of each machine that runs, by name.
+            /// The name and next deadline of each state machine. Stopped machines have no deadline.
             #[inline]
             fn deadlines(&self) -> [(&'static str, Option<Time>); Node::MACHINES] {
                 [$((stringify!($name), self.$name.deadline().filter(|_| self.runs::<$machine>()))),+]
@@ -56,7 +58,7 @@ macro_rules! node {
                 $(if self.runs::<$machine>() { self.$name.tick(now); })+
             }
 
-            fn excuse_machines(&mut self, lost: std::time::Duration, now: Time) {
+            fn compensate_for_suspend(&mut self, lost: std::time::Duration, now: Time) {
                 $(self.$name.excuse(lost, now);)+
             }
 
@@ -69,7 +71,7 @@ macro_rules! node {
                 $(self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()))||+
             }
 
-            /// Carries out the effects of one machine after the other.
+            /// Carries out the pending effects of each state machine in turn.
             fn round(&mut self, now: Time) {
                 $(while self.$name.outbox().is_some_and(|outbox| !outbox.is_empty()) {
                     if let Some(effect) = self.$name.poll_effect() {
@@ -91,14 +93,14 @@ impl Node {
 
     /// Carries out the effects of all state machines until none is left. Returns whether there were any.
     pub(super) fn carry_out_effects(&mut self, now: Time) -> bool {
-        self.follow_up(now);
-        for round in 0..ROUNDS {
+        self.run_follow_ups(now);
+        for round in 0..MAX_ROUNDS {
             if !self.has_effects() {
                 return round > 0;
             }
             self.round(now);
         }
-        // Normally a few rounds are enough. Beyond the limit, the rest waits for the next input.
+        // A few rounds are normally enough. Any effects left at the limit are deferred until the next input.
         debug_assert!(false, "the state machines of this node trigger each other without end");
         true
     }
@@ -109,24 +111,24 @@ impl Node {
             Effect::Notice(notice) => handler(self, notice, now),
             Effect::Output(Output::Send { link, mut message }) => {
                 if let Body::Move(order) = &message.body {
-                    self.classroom().precede_order(link, order);
+                    self.dialects().send_loan_before_move(link, order);
                 }
-                mark_order(self.loans.as_deref_mut(), &mut message.id, &message.body);
-                self.comm.send(link, message);
+                add_move_request_id(self.loans.as_deref_mut(), &mut message.id, &message.body);
+                self.outbox.send(link, message);
             }
-            Effect::Output(output) => self.comm.outputs.push_back(output),
+            Effect::Output(output) => self.outbox.outputs.push_back(output),
             Effect::Answer { mut reply, body } => {
-                mark_order(self.loans.as_deref_mut(), &mut reply.id, &body);
-                self.comm.reply(&reply, body);
+                add_move_request_id(self.loans.as_deref_mut(), &mut reply.id, &body);
+                self.outbox.reply(&reply, body);
             }
-            Effect::Unanswered { reply } => self.comm.unanswered(&reply),
+            Effect::Unanswered { reply } => self.outbox.skip_answer(&reply),
             Effect::Close { link } => self.close(link, now),
-            Effect::Event { kind, server_id, address, detail } => self.comm.event(kind, server_id, address, detail),
-            Effect::LogLimited { level, subject, text } => self.comm.log_limited(level, &subject, text, now),
-            Effect::Decision { about, text, folds: true } => self.comm.decisions.fold(about, text, now),
-            Effect::Decision { about, text, folds: false } => self.comm.decisions.note(about, text, now),
+            Effect::Event { kind, server_id, address, detail } => self.outbox.event(kind, server_id, address, detail),
+            Effect::LogLimited { level, subject, text } => self.outbox.log_limited(level, &subject, text, now),
+            Effect::Decision { about, text, folds: true } => self.outbox.decisions.record_coalesced(about, text, now),
+            Effect::Decision { about, text, folds: false } => self.outbox.decisions.record(about, text, now),
         }
-        self.follow_up(now);
+        self.run_follow_ups(now);
     }
 
     /// Carries out the effects of the farm before those of the other machines.
@@ -136,14 +138,14 @@ impl Node {
         }
     }
 
-    /// Does what the last handler has left to the node.
+    /// Carries out the follow-ups that the last handler deferred to the node.
     #[inline]
-    pub(super) fn follow_up(&mut self, now: Time) {
-        while let Some(next) = self.comm.follow_ups.pop_front() {
+    pub(super) fn run_follow_ups(&mut self, now: Time) {
+        while let Some(next) = self.outbox.follow_ups.pop_front() {
             self.on_follow_up(next, now);
         }
     }
 
-    /// The handler for a machine that has nothing to tell the others.
-    pub(super) fn nothing(&mut self, (): (), _: Time) {}
+    /// The notice handler for state machines whose notices need no action.
+    pub(super) fn no_handler(&mut self, (): (), _: Time) {}
 }

@@ -1,7 +1,8 @@
-//! Joins the peers that this node calls and the members of gossip to one registry, in which each change is one event.
+//! Merges the peers that this node monitors by heartbeat and the members known through gossip into one list, in which
+//! each change produces one event.
 //!
-//! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called.
-//! Above that, gossip decides, and the registry spares members their heartbeats.
+//! With up to [`FEW_MASTERS`], heartbeats determine a peer's status, and gossip only adds the masters that get none. In
+//! larger clusters gossip determines it, and members get no regular heartbeats.
 
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
@@ -14,17 +15,17 @@ use mutirao_wire::{
     Role, ServerId, ServiceName, ServiceOffer, Status,
 };
 
-use super::subjects::{Members, Peers};
+use super::subjects::{ClusterMembers, Peers};
 
-/// What the node remembers for this.
+/// The state for merging heartbeat peers and gossip members.
 #[derive(Debug, Default)]
-pub(super) struct Cluster {
-    /// Whether gossip has replaced the heartbeats between masters.
+pub(super) struct MembershipState {
+    /// Whether the cluster is large enough that gossip replaces heartbeats between masters.
     pub(super) is_large: bool,
-    /// The status of each member, as events have told it.
-    told: SortedMap<ServerId, Status>,
-    next_turn: Time,
-    /// What only heartbeats tell, as peers last heard it: whether this node leads, and the methods of its services.
+    /// Each member's status as last published in an event.
+    published: SortedMap<ServerId, Status>,
+    next_heartbeat: Time,
+    /// The last announced values that only heartbeats carry: whether this node leads, and the methods of its services.
     announced: (bool, Vec<ServiceOffer>),
 }
 
@@ -42,7 +43,7 @@ fn status_of(member: &Member) -> Status {
     }
 }
 
-impl<'a> Members<'a> {
+impl<'a> ClusterMembers<'a> {
     /// The known nodes, as `NODES` reports them, ordered by key.
     pub(super) fn entries(&self, now: Time) -> Vec<NodeEntry> {
         let mut entries = self.registry.view(now);
@@ -50,13 +51,13 @@ impl<'a> Members<'a> {
         for entry in entries.iter_mut().filter(|_| self.cluster.is_large) {
             let member = entry.server_id.as_ref().and_then(|id| self.member(id));
             if let Some(member) = member.filter(|member| status_of(member) == entry.status) {
-                let heard = gossip.contact(&member.server_id).map(|contact| now.since(contact.heard));
-                entry.last_seen = entry.last_seen.into_iter().chain(heard).min();
+                let since_contact = gossip.contact(&member.server_id).map(|contact| now.since(contact.heard));
+                entry.last_seen = entry.last_seen.into_iter().chain(since_contact).min();
                 entry.reason = self.reason_for(member, now);
             }
         }
-        // A row counts once its first call has an outcome, unless that is a failure which gossip explains. Of the nodes
-        // that have had an address, only the last is shown.
+        // A registry row counts once its first connection attempt has an outcome, unless that is a failure which gossip
+        // explains. If several nodes have used one address, only the latest is shown.
         let is_gone = |address: &Address| {
             self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
                 == Some(false)
@@ -66,21 +67,21 @@ impl<'a> Members<'a> {
                 .rows()
                 .filter(|row| row.status != Status::Unknown || (row.trouble.is_some() && !is_gone(&row.address)))
         };
-        let called: SortedSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
+        let monitored: SortedSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
         let mut taken: SortedSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
-        let mut added: Vec<&Member> = self.other_members().filter(|it| !called.contains(&it.server_id)).collect();
+        let mut added: Vec<&Member> = self.other_members().filter(|it| !monitored.contains(&it.server_id)).collect();
         added.order_by_key(|member| (!member.state.is_live(), now.since(member.since)));
         added.retain(|member| taken.insert(&member.profile.address));
         entries.retain(|row| {
-            let is_it = |it: &&Member| it.profile.address == row.address || it.server_id.as_str() == row.key;
-            row.status != Status::Unknown || !added.iter().any(is_it)
+            let is_match = |it: &&Member| it.profile.address == row.address || it.server_id.as_str() == row.key;
+            row.status != Status::Unknown || !added.iter().any(is_match)
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
         entries.order_by(|one, other| one.key.cmp(&other.key));
         for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)))
         {
-            // Without a score, no client is sent there.
+            // Clear the load score, so that no client is redirected to the drained master.
             entry.score = None;
             entry.reason = format!("{DRAINED}; {}", entry.reason);
         }
@@ -107,15 +108,15 @@ impl<'a> Members<'a> {
         Body::NodesAnswer(Box::new(NodesAnswer { server_id: self.own.identity.server_id.clone(), nodes, more }))
     }
 
-    /// Whether there are signs that a native master is gone: a suspicion, or the loss of the connection to it.
-    pub(super) fn doubts(&self, master: &ServerId) -> bool {
+    /// Whether a native master may be down, because gossip suspects it or the connection to it was lost.
+    pub(super) fn is_suspect(&self, master: &ServerId) -> bool {
         let was_connected = self.registry.rows_of(master).any(|row| row.seen.is_some());
         let is_suspected = self.member(master).is_some_and(|member| member.state != State::Alive);
         (was_connected && self.registry.native_link_to(master).is_none())
             || (is_suspected && (self.cluster.is_large || !was_connected))
     }
 
-    /// The healthy web servers of the other live masters, but for those on the loopback of another machine.
+    /// The healthy web servers registered with other live masters, except those bound to another machine's loopback.
     pub(super) fn remote_servers(self) -> impl Iterator<Item = &'a WebServer> {
         let own = self.gossip.as_ref().map(|gossip| &gossip.own().profile.address.host);
         self.other_members().filter(|member| member.state.is_live()).flat_map(move |Member { profile, .. }| {
@@ -158,7 +159,7 @@ impl<'a> Members<'a> {
             last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.heard))),
             rtt: contact.and_then(|contact| contact.rtt),
             load: Some(profile.load),
-            // Clients are redirected only to masters that this node calls.
+            // Clients are redirected only to masters that this node sends heartbeats to.
             score: None,
             learnt: Learnt::Heartbeat,
             reason: self.reason_for(member, now),
@@ -184,13 +185,13 @@ impl<'a> Members<'a> {
 }
 
 impl Peers<'_> {
-    pub(super) fn member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+    pub(super) fn on_member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
         let id = &member.server_id;
         let status = status_of(member);
         if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
-            self.note_suspicion(before, member, now);
+            self.record_suspicion(before, member, now);
         }
-        self.pass_hearsay(id, now);
+        self.sync_gossip_status(id, now);
         if before.is_some_and(|before| status_of(before) == status && before.profile.run == member.profile.run) {
             return;
         }
@@ -198,12 +199,12 @@ impl Peers<'_> {
         let reason = self.members().reason_for(member, now);
         let answered = || self.registry.rows().filter(|row| row.status != Status::Unknown);
         if let Some(row) = answered().find(|row| row.server_id.as_ref() == Some(id)) {
-            self.cluster.told.entry(id.clone()).or_insert(row.status);
+            self.cluster.published.entry(id.clone()).or_insert(row.status);
         } else if answered().all(|row| row.address != *address)
-            && self.cluster.told.insert(id.clone(), status) != Some(status)
+            && self.cluster.published.insert(id.clone(), status) != Some(status)
             && let Some((_, kind)) = EVENTS.into_iter().find(|(of, _)| *of == status)
         {
-            self.comm.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
+            self.outbox.event(kind, Some(id.clone()), Some(address.clone()), reason.clone());
         }
         if self.cluster.is_large {
             match status {
@@ -219,46 +220,48 @@ impl Peers<'_> {
         if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
             let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
             for peer in peers.iter() {
-                self.pass_hearsay(peer, now);
+                self.sync_gossip_status(peer, now);
             }
         }
     }
 
-    pub(super) fn member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
+    pub(super) fn on_member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
         let has_row =
             self.registry.rows().any(|row| row.server_id.as_ref() == Some(server_id) || row.address == profile.address);
-        if self.cluster.told.remove(server_id).is_some() && !has_row {
+        if self.cluster.published.remove(server_id).is_some() && !has_row {
             let detail = format!("gone for {} s", Seconds(self.own.config.forget));
-            self.comm.event(EventKind::PeerForgotten, Some(server_id.clone()), Some(profile.address.clone()), detail);
+            self.outbox.event(EventKind::PeerForgotten, Some(server_id.clone()), Some(profile.address.clone()), detail);
         }
     }
 
-    /// Takes note of an event about a row. Returns whether it tells something that gossip has not told.
-    pub(super) fn is_news(&mut self, kind: EventKind, peer: &ServerId) -> bool {
-        let Some(told) = self.cluster.told.get_mut(peer) else { return true };
+    /// Records a registry event about a peer. Returns whether gossip has not already published the same change.
+    pub(super) fn is_unpublished(&mut self, kind: EventKind, peer: &ServerId) -> bool {
+        let Some(published) = self.cluster.published.get_mut(peer) else { return true };
         match EVENTS.into_iter().find(|(_, of)| *of == kind) {
-            Some((status, _)) => std::mem::replace(told, status) != status,
+            Some((status, _)) => std::mem::replace(published, status) != status,
             None => kind == EventKind::PeerReplaced,
         }
     }
 
-    /// Tells the registry what gossip says about a peer.
-    pub(super) fn pass_hearsay(&mut self, peer: &ServerId, now: Time) {
+    /// Copies a peer's gossip status to the registry.
+    pub(super) fn sync_gossip_status(&mut self, peer: &ServerId, now: Time) {
         let member = self.members().member(peer).filter(|_| self.cluster.is_large);
-        let hearsay = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
-        self.registry.set_hearsay(peer, hearsay, now);
+        let status = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
+        self.registry.set_hearsay(peer, status, now);
     }
 
-    /// The other side has closed this link. If it led to a spared member, that is probed at once.
-    pub(super) fn doubt_peer_on(&mut self, link: LinkId, now: Time) {
+    /// Handles a link closed by the other side. If it led to a member that only gossip monitors, that member is probed
+    /// immediately.
+    pub(super) fn probe_peer_on(&mut self, link: LinkId, now: Time) {
         let peer = self.registry.peer_of(link).filter(|_| self.cluster.is_large && !self.own.stopped);
         if let (Some(peer), Some(gossip)) = (peer, &mut self.gossip) {
             gossip.doubt(peer, now);
         }
     }
 
-    /// Sends the heartbeats that remain in a large cluster. Called with each probe, so that they need no wake-up.
-    pub(super) fn call_spared(&mut self, now: Time) {
+    /// Sends the few heartbeats that are still needed in a large cluster. Called on each gossip probe, so that they
+    /// need no timer of their own.
+    pub(super) fn send_remaining_heartbeats(&mut self, now: Time) {
         if !self.cluster.is_large {
             return;
         }
@@ -270,8 +273,8 @@ impl Peers<'_> {
             self.cluster.announced = current;
             self.registry.hurry(now);
         }
-        if self.cluster.next_turn <= now {
-            self.cluster.next_turn = now + self.own.config.interval;
+        if self.cluster.next_heartbeat <= now {
+            self.cluster.next_heartbeat = now + self.own.config.interval;
             self.registry.call_next(now);
             // Heartbeats renew the loans between groups.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
@@ -281,8 +284,8 @@ impl Peers<'_> {
         }
     }
 
-    /// Keeps the steps of a suspicion for `WHY`, because the member itself forgets one that is refuted.
-    fn note_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+    /// Records the stages of a suspicion for `WHY`, because the member's record drops a suspicion once it is refuted.
+    fn record_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
         let name = &member.profile.name;
         let by = self.members().accuser_of(member);
         let text = match (member.state, before) {
@@ -294,6 +297,6 @@ impl Peers<'_> {
             }
             _ => return,
         };
-        self.comm.decisions.note(member.server_id.to_string(), text, now);
+        self.outbox.decisions.record(member.server_id.to_string(), text, now);
     }
 }

@@ -1,40 +1,36 @@
 //! The node: combines all state machines of the core and passes messages between them.
 //!
-//! The table below names the machines, and `machines` drives them. `routes` passes each message to its handler, and
-//! `notices` does the same for what a machine tells the others. Only this routing sees the whole [`Node`]. A handler
-//! belongs to a *subject*, which declares the fields that it reads and changes (see `subjects`). Handlers answer
-//! through `comm`, and look masters up in the `directory` and workers in the `roster`.
+//! The table below declares the state machines, and `machines` drives them. `routes` dispatches incoming messages to
+//! handlers, and `notices` dispatches notifications between machines. Only this routing code sees the whole [`Node`].
+//! Each handler belongs to a *subject*, which declares the fields that it reads and changes (see `subjects`). Handlers
+//! answer through `outbox`, and look up masters in the `directory` and workers in the `roster`.
 //!
-//! Other crates reach all this through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are those of
-//! the published library, and no others may become `pub`.
+//! Other crates use the node through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are part of the
+//! published library API; do not add more.
 
 mod apps;
 mod arrivals;
 mod availability;
-mod backlog;
 mod batches;
 mod bursts;
 mod calls;
-mod comm;
 mod commands;
 mod control;
-mod copies;
 mod course;
+mod credit;
+mod deadlines;
 mod demand;
 mod directory;
 mod dispatch;
 mod distant;
 mod drains;
-mod errands;
-mod favours;
 mod files;
-mod flood;
 mod gossip;
 mod group;
 mod guests;
+mod heartbeats;
 mod history;
 mod ignored;
-mod info;
 mod inner_calls;
 mod inputs;
 mod installations;
@@ -44,23 +40,27 @@ mod jobs;
 mod limits;
 mod loans;
 mod locality;
+mod log_limiter;
 mod loopback;
 mod machines;
 mod maintenance;
 mod members;
+mod newcomers;
 mod non_voters;
 mod notices;
+mod outbox;
 mod outgoing;
+mod output_buffers;
 mod overview;
-mod own;
-mod owners;
+mod own_state;
 mod ownership;
-mod places;
+mod peer_tasks;
+mod pending_workers;
+mod placement;
 mod prefetch;
-mod progress;
-mod prospects;
 mod readers;
 mod records;
+mod replication;
 mod report;
 mod roster;
 mod routes;
@@ -71,24 +71,24 @@ mod software;
 mod speculation;
 mod startup;
 mod statistics;
-mod strangers;
 mod subjects;
 mod third_parties;
 mod time_left;
+mod user_views;
 mod values;
 mod view;
 mod waiters;
 mod why;
-mod work;
+mod worker_side;
 
 use std::collections::VecDeque;
 
-use comm::Comm;
-pub use files::FileNews;
+use deadlines::TickMonitor;
+pub use files::FileEvent;
 pub use inner_calls::{SERVICES_LINK, ServiceCall};
-pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
-pub use locality::Content;
-use maintenance::Next;
+pub use interface::{Core, CoreInput, CoreOutput, FilePush, ForbiddenRequest};
+pub use locality::InputContent;
+use maintenance::RetirementStep;
 use mutirao_farm::calls::{CallKey, Calls};
 use mutirao_farm::farm::Farm;
 use mutirao_group::apps::Keeper;
@@ -114,40 +114,41 @@ use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, EventKind, LoadAnswer, Message};
 use mutirao_worker::Worker;
-use own::Own;
-use progress::Progress;
-pub use prospects::{Announcement, Backlog, Prospect};
+use outbox::NodeOutbox;
+use own_state::OwnState;
+pub use pending_workers::{AllocationBacklog, LoginAnnouncement, PendingWorker};
 pub use startup::Startup;
 pub use statistics::Statistics;
 pub use view::CoreView;
 use waiters::Waiters;
 
-use crate::load::Load;
-use crate::report::Reports;
+use crate::load::LoadMonitor;
+use crate::report::ReportSchedule;
 
 machines::node! {
     |config, identity, boot, seed, now|
 
-    // Each row has a state machine, how it is made, and the handler of its notices: one of the node, or one `in` a
-    // subject. Their effects are carried out in this order.
+    // Each row declares a state machine, its constructor, and the handler of its notices, which is a method of the node
+    // or (with `in`) of a subject. Effects are carried out in this order.
     machines {
-        load: Load = Load::new(config.load.clone()) => nothing,
-        /// Comes before the queue, so that a client that goes on waiting is back when its job is settled.
-        waiters: Waiters = Waiters::default() => on_wait_over in jobs,
-        comm: Comm = Comm::new(config) => nothing,
+        load: LoadMonitor = LoadMonitor::new(config.load.clone()) => no_handler,
+        /// Must precede the queue, so that a client whose wait is extended is registered again before the queue
+        /// announces that its job is durable.
+        waiters: Waiters = Waiters::default() => on_wait_timeout in jobs,
+        outbox: NodeOutbox = NodeOutbox::new(config) => no_handler,
         registry: Registry = Registry::new(config, identity.server_id.clone(), seed, now) => on_registry,
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => on_queue in jobs,
-        /// `None` until the first job with two copies.
-        copies: Option<Box<Copies>> = None => on_copies,
+        /// `None` until the first replicated job.
+        replicator: Option<Box<Copies>> = None => on_replication,
         farm: Farm = Farm::new(identity, config) => on_farm,
-        calls: Calls = Calls::default() => on_calls in caller,
-        distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in caller,
-        searches: Searches = Searches::default() => nothing,
+        calls: Calls = Calls::default() => on_calls in call_handler,
+        distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in call_handler,
+        searches: Searches = Searches::default() => no_handler,
         /// `None` on a master.
-        worker: Option<Box<Worker>> = work::machine(config, identity, seed, now) => on_worker,
-        /// `None` until the master of this worker has services.
-        keeper: Option<Box<Keeper>> = None => on_keeper in work,
-        /// `None` if this node takes no part in agreement.
+        worker: Option<Box<Worker>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
+        /// `None` until this worker's master has apps.
+        instance_runner: Option<Box<Keeper>> = None => on_instance_runner in worker_side,
+        /// `None` if this node takes no part in a consensus group.
         group: Option<Box<Group>> = None => on_group,
         /// `None` on a worker.
         loans: Option<Box<Loans>> = None => on_loans,
@@ -159,75 +160,75 @@ machines::node! {
         values: Option<Box<Values>> = None => on_values,
         course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
         /// `None` until a worker of version 1.0 registers.
-        version1: Option<Box<small_dialects::Registrations>> = None => on_offline in classroom,
-        requests: Requests<gossip::Purpose> = Requests::new(Policy::SHARED) => on_outcome,
+        version1: Option<Box<small_dialects::Version1Workers>> = None => on_offline in dialects,
+        requests: Requests<gossip::RequestPurpose> = Requests::new(Policy::SHARED) => on_outcome,
         load_polls: Requests<Address> = Requests::new(third_parties::LOAD_POLICY) => on_load_polled in peers,
         orphan_check: Timer = Timer::default() => check_orphans in ownership,
-        /// Runs while this master is drained or about to stop.
+        /// Drives the handover of work while this master is drained or shutting down.
         handover: Timer = Timer::default() => hand_over,
         ledger_check: Timer = Timer::default() => check_ledger in lending,
-        /// Wakes the node, which tells the loans its load when it settles.
-        load_report: Timer = Timer::default() => nothing,
-        /// Runs while the account of favours has changes that are not stored.
-        account_write: Timer = Timer::default() => store_account in accountant,
-        /// Runs while attempts have raised limits.
-        raise_timer: Timer = Timer::default() => raise_again in raiser,
-        /// Wakes the node while a job waits for a reader, or a reader catches up.
-        reader_timer: Timer = Timer::default() => nothing,
-        /// Wakes the node when a free slot has waited long enough for a job whose inputs it has.
-        locality_timer: Timer = Timer::default() => nothing,
-        /// `None` without a supervisor.
-        reports: Option<Box<Reports>> = config.supervisor.as_ref().map(|_| Reports::new(now).into()) => nothing,
+        /// Wakes the node, so that it reports its load to the loans state machine.
+        load_report: Timer = Timer::default() => no_handler,
+        /// Armed while the lending credit has unsaved changes.
+        credit_write: Timer = Timer::default() => store_account in accountant,
+        /// Resends raised limits to workers, while any running attempt has them.
+        raise_timer: Timer = Timer::default() => resend_limits in limit_sender,
+        /// Wakes the node while a job is blocked on a client reading its output, or such a client is catching up.
+        reader_timer: Timer = Timer::default() => no_handler,
+        /// Wakes the node when a free slot stops waiting for a job whose inputs its worker has cached.
+        locality_timer: Timer = Timer::default() => no_handler,
+        /// The schedule of status reports to the course's supervisor, if one is configured.
+        reports: Option<Box<ReportSchedule>> = config.supervisor.as_ref().map(|_| ReportSchedule::new(now).into()) => no_handler,
     }
 
-    // The state that handlers keep outside the machines. A field without a value starts with its default.
+    // Handler state that is not part of a state machine. Fields without an initialiser use their default.
     state {
-        own: Own = Own::new(config.clone(), identity.clone(), now),
-        progress: Progress = Progress::new(now + config.interval, now),
-        /// Whether work that is done once for several inputs is still to be done. See [`Node::settle`].
-        unsettled: bool,
-        /// How often a debug build has settled since it last checked the invariants.
-        unchecked: u64,
+        own: OwnState = OwnState::new(config.clone(), identity.clone(), now),
+        progress: TickMonitor = TickMonitor::new(now + config.interval, now),
+        /// Whether work that was deferred for a burst of inputs is still outstanding. See [`Node::settle`].
+        has_deferred_work: bool,
+        /// The number of invariant checks that a debug build has skipped since the last one.
+        skipped_checks: u64,
         history: History,
         throughput: statistics::Throughput,
-        ignored: ignored::Ignored,
-        cluster: members::Cluster,
-        /// Datagrams of gossip to send. `None` without UDP.
+        ignored: ignored::IgnoredLineLimiter,
+        cluster: members::MembershipState,
+        /// Outgoing gossip datagrams. `None` if UDP is not in use.
         packets: Option<VecDeque<(std::net::SocketAddr, mutirao_wire::gossip::Packet)>>,
-        value_clients: values::Clients,
-        batch_work: batches::BatchWork,
-        drains: drains::Drains,
+        value_clients: values::ValueClients,
+        batch_sync: batches::BatchSyncState,
+        drains: drains::DrainMarks,
         maintenance: maintenance::Maintenance,
-        settings: settings::Settings,
-        reception: intake::Reception,
-        assignments: dispatch::Assignments,
-        readers: readers::Readers,
-        files: files::FileWork,
-        /// When the masters that may store copies were last listed.
-        backups_seen: Option<Time>,
-        outgoing: Requests<outgoing::AnswerTo> = Requests::new(outgoing::POLICY),
-        /// The load that the loans were last told.
-        reported: demand::ReportedLoad,
-        /// Whether a request for new owners of orphans waits for the group's answer.
+        settings: settings::SettingSources,
+        intake_state: intake::IntakeState,
+        assignments: dispatch::DispatchState,
+        readers: readers::OutputReaders,
+        files: files::FileState,
+        /// When the candidate backups for replication were last listed.
+        backups_listed_at: Option<Time>,
+        outgoing: Requests<outgoing::AnswerRecipient> = Requests::new(outgoing::POLICY),
+        /// The load that was last reported to the loans state machine.
+        reported_load: demand::ReportedLoad,
+        /// Whether a proposal to adopt orphaned workers is waiting for the group's answer.
         adopting: bool,
-        permits: commands::Permits,
-        errands: errands::Errands,
-        bookkeeping: favours::Bookkeeping,
-        /// Whether [`CoreOutput::CaughtUp`] is due.
+        exec_policy: commands::ExecPolicy,
+        peer_tasks: peer_tasks::PeerTaskCounter,
+        credit_storage: credit::CreditStorage,
+        /// Whether [`CoreOutput::CaughtUp`] is waiting to be emitted.
         has_caught_up: bool,
-        /// Whether [`CoreOutput::ArchiveGroup`] is due.
+        /// Whether [`CoreOutput::ArchiveGroup`] is waiting to be emitted.
         must_archive_group: bool,
     }
 }
 
 impl Node {
-    /// Creates a node at the time `now`. All randomness comes from `seed`. Fails if the settings do not fit together.
+    /// Creates a node at time `now`. All randomness is derived from `seed`. Fails if the configuration is inconsistent.
     pub fn new(config: Config, identity: Identity, seed: u64, now: Time) -> Result<Node, ConfigError> {
         Node::restored(config, identity, 1, Vec::new(), seed, now)
     }
 
-    /// Creates a node that continues with the jobs of its last run. `boot` counts the starts with this identity and
-    /// never repeats. `jobs` are ordered by number.
+    /// Creates a node that resumes the jobs of its previous run. `boot` is this identity's boot count, which must never
+    /// repeat. `jobs` must be sorted by number.
     pub fn restored(
         config: Config,
         identity: Identity,
@@ -248,71 +249,74 @@ impl Node {
             self.queue.restore(job, now);
         }
         if self.queue.has_changed() {
-            self.copier().look_for_backups(now);
+            self.replication().refresh_backups(now);
         }
-        self.jobs().restore_done();
+        self.jobs().log_restored();
         if self.queue.pending() + self.queue.held() > 0 {
-            self.maintenance.workers_back_by = now + lost_after(self.own.config.timeout);
+            self.maintenance.reconnect_deadline = now + lost_after(self.own.config.timeout);
         }
-        self.historian().record_jobs();
+        self.history_handler().record_jobs();
     }
 
-    /// Processes one input. Never blocks, and never panics on external input. A `now` before the last one counts as the
-    /// last one.
+    /// Processes one input. Never blocks, and never panics on external input. `now` is clamped so that time never goes
+    /// backwards.
     pub fn handle(&mut self, input: Input, now: Time) {
         let ticks = matches!(input, Input::Tick);
         self.settle(now);
-        self.take(input, now);
+        self.process_input(input, now);
         self.settle(now);
         if ticks {
             self.finish_tick();
         }
     }
 
-    /// Does the work that [`Node::handle_one_of_many`] has left, and queues its outputs.
+    /// Does the work that [`Node::handle_one_of_many`] has deferred, such as assigning jobs, and queues the resulting
+    /// outputs.
     pub fn settle(&mut self, now: Time) {
-        if !self.unsettled {
+        if !self.has_deferred_work {
             return;
         }
         let now = now.max(self.own.now);
-        self.agreement().look_for_group(now);
-        self.carry_out(now);
-        self.figures().report_if_due(now);
-        self.unsettled = false;
+        self.group_handler().update_group_view(now);
+        self.run_to_quiescence(now);
+        self.status_reporter().report_if_due(now);
+        self.has_deferred_work = false;
         if cfg!(debug_assertions) {
             self.check_invariants_if_due();
         }
     }
 
-    /// Checks the invariants after each change, but less often while many jobs are open. A check visits the jobs, so
-    /// during a large batch it could otherwise keep the master from answering its workers.
+    /// Checks the invariants, less often the more unfinished jobs there are. A check scans the jobs, so running it
+    /// after every change of a large batch could make the master unresponsive to its workers.
     fn check_invariants_if_due(&mut self) {
-        const JOBS_FOR_EACH_CHANGE: u64 = 64;
-        self.unchecked += 1;
-        if self.unchecked * JOBS_FOR_EACH_CHANGE >= self.queue.pending() + self.queue.running() {
-            self.unchecked = 0;
+        const JOBS_PER_SKIPPED_CHECK: u64 = 64;
+        self.skipped_checks += 1;
+        if self.skipped_checks * JOBS_PER_SKIPPED_CHECK >= self.queue.pending() + self.queue.running() {
+            self.skipped_checks = 0;
             self.check_invariants();
         }
     }
 
-    /// Does what every input needs first. Returns its time, which never goes backwards.
+    /// Performs the preparation common to all inputs. Returns the input's time, clamped so that it never goes
+    /// backwards.
     #[inline]
     fn begin_input(&mut self, now: Time) -> Time {
         let now = now.max(self.own.now);
-        // Only the first input with a new time matters. The event loop may pass hundreds with the same time.
+        // Advance the clock only when it has changed. The event loop may pass hundreds of inputs with the same
+        // timestamp.
         if now != self.own.now {
             self.throughput.advance(now, &self.queue);
             self.advance(now);
         }
         if self.farm.has_guests() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
-            self.reception.helped = Some(now);
+            self.intake_state.last_borrowed = Some(now);
         }
-        self.queue.mute(!self.own.config.tell_ends && !self.comm.events.is_heard());
-        self.unsettled = true;
+        self.queue.mute(!self.own.config.tell_ends && !self.outbox.events.has_subscribers());
+        self.has_deferred_work = true;
         now
     }
 
-    fn take(&mut self, input: Input, now: Time) {
+    fn process_input(&mut self, input: Input, now: Time) {
         let now = self.begin_input(now);
         match input {
             Input::LinkOpened { link, .. }
@@ -349,72 +353,74 @@ impl Node {
                 self.load_polls.answered(link, message, now);
             }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
-                self.comm.links.opened(link, local, remote);
+                self.outbox.links.opened(link, local, remote);
                 if let Some(slots) = &mut self.slots {
                     slots.opened(link, now);
                 }
             }
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Slots.owns(link) => {
-                self.forget_link(link, &reason, now)
+                self.on_link_closed(link, &reason, now)
             }
             Input::LinkOpened { link, local, remote } => {
-                self.comm.links.opened(link, local, remote);
+                self.outbox.links.opened(link, local, remote);
                 let outgoing = self.outgoing.is_dialled(link);
-                let callable = self.directory().callable_on(link);
+                let callable = self.directory().reachable_address_on(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => {
                         worker.listens_at(callable);
                         worker.opened(link, now);
                     }
-                    _ if outgoing => self.lending().outgoing_opened(link, now),
+                    _ if outgoing => self.lending().on_outgoing_opened(link, now),
                     _ if link.is_outbound() => self.registry.opened(link, local, remote, now),
                     _ => {}
                 }
             }
             Input::LinkRefused { link, reason } if self.outgoing.is_dialled(link) => {
-                self.lending().outgoing_closed(link, &reason, now)
+                self.lending().on_outgoing_closed(link, &reason, now)
             }
             Input::LinkRefused { link, reason } => match &mut self.worker {
                 Some(worker) if worker.is_session(link) => worker.refused(link, &reason, now),
                 _ => self.registry.refused(link, reason, now),
             },
             Input::LinkClosed { link, reason } => {
-                self.forget_link(link, &reason, now);
-                self.peers().doubt_peer_on(link, now);
-                self.classroom().peer_hung_up(link);
+                self.on_link_closed(link, &reason, now);
+                self.peers().probe_peer_on(link, now);
+                self.dialects().on_peer_disconnected(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => worker.closed(link, &reason, now),
                     _ => self.registry.closed(link, reason, now),
                 }
             }
-            Input::Message { link, message } => self.message(link, message, now),
+            Input::Message { link, message } => self.route_message(link, message, now),
             Input::Request { link, turn, message } => {
-                self.comm.links.asked(link, Some(turn));
-                self.message(link, message, now);
-                self.comm.give_back_turn();
+                self.outbox.links.asked(link, Some(turn));
+                self.route_message(link, message, now);
+                self.outbox.release_turn();
             }
             Input::Stray { link, line, wrong: Some(why) } if self.outgoing.is_dialled(link) => {
-                self.lending().outgoing_failed(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
+                self.lending().fail_outgoing(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
             }
             Input::Stray { link, line, .. } => match &mut self.worker {
                 Some(worker) if worker.is_session(link) => worker.heard_unknown_line(now),
                 _ => self.registry.stray(link, &line, now),
             },
             Input::Ignored { link, turn, why, line, refusal } => {
-                self.comm.links.asked(link, turn);
-                self.unread().ignore(link, why, &line, refusal, now);
-                self.comm.give_back_turn();
+                self.outbox.links.asked(link, turn);
+                self.unreadable_lines().ignore(link, why, &line, refusal, now);
+                self.outbox.release_turn();
             }
-            Input::HeartbeatsAnswered { count } => self.comm.heartbeats = self.comm.heartbeats.saturating_add(count),
-            Input::Datagram { from, datagram } => self.work().datagram(from, datagram, now),
+            Input::HeartbeatsAnswered { count } => {
+                self.outbox.heartbeats = self.outbox.heartbeats.saturating_add(count)
+            }
+            Input::Datagram { from, datagram } => self.worker_side().on_datagram(from, datagram, now),
             Input::LoadSample(sample) => self.load.sample(sample),
             Input::Written { through } => self.queue.written(through, now),
             Input::WriteFailed { from, through, reason } => {
                 self.queue.write_failed(from, through, &reason, now);
-                self.jobs().release_unstored();
+                self.jobs().fail_unstored_waiters();
             }
-            Input::Reader { link, slow } => self.jobs().reader(link, slow),
-            Input::Finished { run, outcome } => self.finished(run, outcome, now),
+            Input::Reader { link, slow } => self.jobs().set_reader_slow(link, slow),
+            Input::Finished { run, outcome } => self.on_run_finished(run, outcome, now),
             Input::Printed { run, stream, data, at } => {
                 if let Some(worker) = &mut self.worker {
                     worker.printed(run, stream, data, at);
@@ -436,13 +442,13 @@ impl Node {
                     group.troubled(reason);
                 }
             }
-            Input::Reported(outcome) => self.figures().reported(outcome),
+            Input::Reported(outcome) => self.status_reporter().on_report_result(outcome),
             Input::Command(Command::Stop) => match &self.worker {
-                Some(_) => self.work().stop_worker(now),
-                None => self.begin_to_stop(now),
+                Some(_) => self.worker_side().stop_worker(now),
+                None => self.begin_shutdown(now),
             },
             Input::Tick => {
-                self.lending().renew_for_strangers(now);
+                self.lending().renew_third_party_loans(now);
                 self.tick_machines(now);
                 // Delayed jobs may be ready.
                 self.assignments.may_assign = true;
@@ -450,11 +456,11 @@ impl Node {
         }
     }
 
-    fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
+    fn on_run_finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
         match (CallKey::of_run(run), &mut self.worker) {
             (Some(call), _) => self.calls.ended(call, None, outcome, now),
             (None, Some(worker)) => {
-                if !self.comm.has_causes
+                if !self.outbox.has_causes
                     && matches!(&outcome, Outcome::Failed { detail, .. } if sentences::is_terminated(detail))
                 {
                     worker.fails(run, Cause::Terminated);
@@ -467,13 +473,13 @@ impl Node {
 
     /// The next output, or `None` if nothing is left to do.
     pub fn poll_output(&mut self) -> Option<Output> {
-        if !self.comm.has_causes
+        if !self.outbox.has_causes
             && let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } =
-                self.comm.outputs.front_mut()?
+                self.outbox.outputs.front_mut()?
         {
             message.body.take_extra();
         }
-        self.comm.outputs.pop_front()
+        self.outbox.outputs.pop_front()
     }
 
     /// The load, as `LOAD` reports it.
@@ -501,79 +507,80 @@ impl Node {
         &self.own.config
     }
 
-    /// Panics if the state contradicts itself. Called after each input in debug builds.
+    /// Panics if the node's state is inconsistent. Called automatically in debug builds.
     pub fn check_invariants(&self) {
         self.check_machines();
         assert!(self.own.started <= self.own.now);
     }
 
-    /// This master is told to stop. The second time it does so at once.
-    fn begin_to_stop(&mut self, now: Time) {
-        if !self.maintenance.begin_to_stop(now) {
+    /// Starts a graceful shutdown of this master. A second request stops it immediately.
+    fn begin_shutdown(&mut self, now: Time) {
+        if !self.maintenance.begin_shutdown(now) {
             return self.stop_now();
         }
         self.hand_over((), now);
-        self.operator().log_duties();
+        self.control_handler().log_duties();
     }
 
-    /// Takes the next steps of a master that retires.
+    /// Advances the handover of a master that is draining or stopping.
     fn hand_over(&mut self, (): (), now: Time) {
-        match self.operator().retire(now) {
-            Next::GoOn => {}
-            Next::Stop => self.stop_now(),
-            Next::StopAfterOrders => {
+        match self.control_handler().retire(now) {
+            RetirementStep::Continue => {}
+            RetirementStep::Stop => self.stop_now(),
+            RetirementStep::StopAfterMoves => {
                 self.carry_out_effects(now);
                 self.stop_now();
             }
         }
     }
 
-    /// Says goodbye to the peers. Accepted jobs still become durable before the node ends.
+    /// Stops the node and notifies its peers. Pending job writes still complete before it exits.
     fn stop_now(&mut self) {
         if self.own.stopped {
             return;
         }
-        self.comm.event(EventKind::Stopping, None, None, "this node stops".to_owned());
-        // A drained master is switched off for longer than its borrowers would wait.
-        let keeps_guests = self.bookkeeping.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
+        self.outbox.event(EventKind::Stopping, None, None, "this node stops".to_owned());
+        // Guests are not kept if the master is drained, because it will be off for longer than their borrowers would
+        // wait.
+        let keeps_guests = self.credit_storage.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
         if let Some(slots) = self.slots.as_mut().filter(|_| !keeps_guests) {
             slots.dismiss(None, "the owner of the worker stops", self.own.now);
         }
-        let links: Vec<LinkId> = self.registry.native_links().chain(self.comm.links.native()).collect();
+        let links: Vec<LinkId> = self.registry.native_links().chain(self.outbox.links.native()).collect();
         for link in links {
             let body = Body::Leave { server_id: self.own.identity.server_id.clone() };
-            self.comm.outputs.push_back(Output::Send { link, message: Message::plain(body) });
+            self.outbox.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
         if let Some(gossip) = &mut self.gossip {
             gossip.leave();
         }
-        self.classroom().release_for_shutdown();
+        self.dialects().release_for_shutdown();
         self.own.stopped = true;
         self.jobs().release_waiters();
     }
 
     /// Emits [`Output::Stopped`] once no write is pending.
-    fn end(&mut self) {
+    fn finish_stopping(&mut self) {
         if self.own.stopped
             && !self.own.ended
             && !self.queue.is_writing()
             && !self.values.as_deref().is_some_and(Values::is_writing)
         {
             self.own.ended = true;
-            self.comm.outputs.push_back(Output::Stopped);
+            self.outbox.outputs.push_back(Output::Stopped);
         }
     }
 
     /// Carries out the effects of all state machines, assigns every job that can be assigned, and acts on the new load.
-    fn carry_out(&mut self, now: Time) {
+    fn run_to_quiescence(&mut self, now: Time) {
         self.carry_out_effects(now);
-        for _ in 0..machines::ROUNDS {
-            self.copier().step_copies(now);
-            self.batches().follow(now);
+        for _ in 0..machines::MAX_ROUNDS {
+            self.replication().step_replication(now);
+            self.batches().sync(now);
             self.assignments.may_assign |= self.queue.open_gates(now);
             self.jobs().dispatch(now);
-            self.jobs().share_slots(now);
-            self.jobs().review_places(now);
+            self.jobs().fill_borrowed_slots(now);
+            self.jobs().review_placement(now);
             self.sharing().trade_slots(now);
             self.jobs().speculate(now);
             self.farm.end_of_input(now);
@@ -582,32 +589,32 @@ impl Node {
             }
         }
         let running = self.worker.as_ref().map_or_else(|| self.queue.shown_running(), |worker| worker.running());
-        self.load.queue(self.queue.pending(), running, self.farm.workers(), now);
-        self.demand().tell_loans_load(now);
-        self.demand().offer_neighbours(now);
+        self.load.record_queue(self.queue.pending(), running, self.farm.workers(), now);
+        self.demand().report_load(now);
+        self.demand().start_borrowing_round(now);
         self.carry_out_effects(now);
         if self.farm.has_guests() {
             self.orphan_check.due.get_or_insert(now);
         }
-        self.accountant().keep_account(now);
-        self.historian().record_jobs();
+        self.accountant().update_account(now);
+        self.history_handler().record_jobs();
         self.value_requests().check_value_sources();
         self.jobs().release_output();
-        self.raiser().plan();
-        self.end();
+        self.limit_sender().schedule_resend();
+        self.finish_stopping();
     }
 
-    /// Closes a link after everything sent on it is written.
+    /// Closes a link once its queued messages have been written.
     fn close(&mut self, link: LinkId, now: Time) {
-        self.forget_link(link, "closed here", now);
-        self.comm.outputs.push_back(Output::Close { link });
+        self.on_link_closed(link, "closed here", now);
+        self.outbox.outputs.push_back(Output::Close { link });
     }
 
-    fn forget_link(&mut self, link: LinkId, reason: &str, now: Time) {
-        self.comm.link_gone(link);
-        self.classroom().end_session(link, "its connection has ended", now);
-        self.classroom().unregister(link, "its connection has ended", now);
-        self.lending().outgoing_closed(link, reason, now);
+    fn on_link_closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        self.outbox.on_link_closed(link);
+        self.dialects().end_session(link, "its connection has ended", now);
+        self.dialects().unregister(link, "its connection has ended", now);
+        self.lending().on_outgoing_closed(link, reason, now);
         if let Some(worker) = self.farm.native_on(link).cloned()
             && self.farm.is_borrowed(&worker) == Some(false)
             && let Some(loans) = &mut self.loans
@@ -624,14 +631,14 @@ impl Node {
         if let Some(slots) = &mut self.slots {
             slots.closed(link, reason, now);
         }
-        if let Some(keeper) = &mut self.keeper {
-            keeper.closed(link);
+        if let Some(runner) = &mut self.instance_runner {
+            runner.closed(link);
         }
-        self.jobs().reader(link, false);
+        self.jobs().set_reader_slow(link, false);
         self.farm.closed(link, now);
         self.calls.link_gone(link, reason, now);
         self.searches.link_gone(link, now);
-        self.waiters.link_gone(link);
-        self.value_requests().values_link_gone(link);
+        self.waiters.on_link_closed(link);
+        self.value_requests().on_link_closed(link);
     }
 }

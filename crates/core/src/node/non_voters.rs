@@ -1,4 +1,4 @@
-//! Explains in the answer to `ELECT` which ALIVE peers are not members of the group, and why.
+//! Extends the answer to `ELECT` with the live peers that are not members of the consensus group, and the reasons.
 
 use mutirao_peers::peer::Peer;
 use mutirao_peers::registry::Registry;
@@ -8,7 +8,8 @@ use mutirao_wire::cause::Extra;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
 use mutirao_wire::{Body, ElectAnswer, Role, ServerId, Status};
 
-/// The answer with `NON_VOTERS`, if there are any. Unless it has a more urgent `REASON`, that names the first of them.
+/// Adds `NON_VOTERS` to the answer if there are any. Unless it already has a `REASON`, that describes the first of
+/// them.
 pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> Body {
     let members = answer.voters.iter().chain(&answer.learners);
     let mut listed: SortedSet<&ServerId> = members.map(|member| &member.server_id).collect();
@@ -28,7 +29,8 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
     let Some(NonVoter { name, address, cause, reason }) = peers.first() else {
         return Body::ElectAnswer(Box::new(answer));
     };
-    // Workers, other groups and masters without a group get no `REASON`: they are intended, or temporary.
+    // Set no `REASON` for workers, other groups or masters without a group, since those cases are intentional or
+    // temporary.
     if *cause <= NonVoterCause::ThirdParty {
         let more = if count > 1 { format!("; {count} ALIVE peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
@@ -36,7 +38,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
     Body::ElectAnswer(Box::new(answer)).with(Extra::NonVoters(NonVoters { peers }))
 }
 
-/// `None` for a master that is founding or joining the group together with this one.
+/// Explains why a peer does not vote. `None` for a master that is founding or joining the group together with this one.
 fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, String)> {
     let third_party = |reason: &str| Some((NonVoterCause::ThirdParty, reason.to_owned()));
     let Some(presence) = &peer.presence else {
@@ -46,7 +48,7 @@ fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, Stri
             return Some((NonVoterCause::HeartbeatsOnly, reason.to_owned()));
         }
         return match &peer.trouble {
-            Some(trouble) => third_party(trouble),
+            Some(error) => third_party(error),
             None => third_party("its heartbeats name no group"),
         };
     };

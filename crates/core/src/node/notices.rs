@@ -1,4 +1,5 @@
-//! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
+//! Handles the notices that concern several subjects. The node's table of state machines names the handlers of all
+//! other notices.
 
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::farm;
@@ -17,26 +18,26 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
 use super::Node;
-use super::comm::FollowUp;
-use super::gossip::Purpose;
-use super::loans::CHECK_AFTER;
-use super::outgoing::AnswerTo;
-use super::ownership::ADOPTION;
+use super::gossip::RequestPurpose;
+use super::loans::LEDGER_CHECK_DELAY;
+use super::outbox::FollowUp;
+use super::outgoing::AnswerRecipient;
+use super::ownership::ADOPTION_REQUEST;
 
 impl Node {
     pub(super) fn on_registry(&mut self, notice: registry::Notice, now: Time) {
         use registry::Notice;
         match notice {
-            Notice::Ask { link, sequence } if self.classroom().beat_in_course(link, sequence, now) => {}
+            Notice::Ask { link, sequence } if self.dialects().send_course_heartbeat(link, sequence, now) => {}
             Notice::Ask { link, sequence } => self.peers().send_heartbeat(link, sequence),
-            Notice::AskPlainly { link } if self.classroom().is_course_peer(link) => {}
+            Notice::AskPlainly { link } if self.dialects().is_course_peer(link) => {}
             Notice::AskPlainly { link } => self.peers().send_plain_heartbeat(link),
             Notice::AskHello { link } => self.peers().send_hello(link),
             Notice::AskLoad { address } => {
                 self.load_polls.send(address.clone(), Request::new(Message::plain(Body::Load), address), now)
             }
             Notice::Changed { kind, server_id, address, detail } => {
-                self.work().master_news(kind, server_id.as_ref(), &address, now);
+                self.worker_side().on_master_status(kind, server_id.as_ref(), &address, now);
                 if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =
                     (kind, &server_id, &mut self.loans)
                 {
@@ -45,22 +46,22 @@ impl Node {
                 if let (EventKind::PeerTimeout, Some(peer), Some(slots)) = (kind, &server_id, &mut self.slots) {
                     slots.peer_timeout(peer, now);
                 }
-                if server_id.as_ref().is_none_or(|peer| self.peers().is_news(kind, peer)) {
-                    self.comm.event(kind, server_id, Some(address), detail);
+                if server_id.as_ref().is_none_or(|peer| self.peers().is_unpublished(kind, peer)) {
+                    self.outbox.event(kind, server_id, Some(address), detail);
                 }
             }
         }
     }
 
-    pub(super) fn on_copies(&mut self, notice: copies::Notice, now: Time) {
+    pub(super) fn on_replication(&mut self, notice: copies::Notice, now: Time) {
         use copies::Notice;
         match notice {
             Notice::Due => {
-                self.copier().look_for_backups(now);
-                self.copier().step_copies(now);
+                self.replication().refresh_backups(now);
+                self.replication().step_replication(now);
             }
             Notice::Ask { to, request } => {
-                let purpose = Purpose::Copies(request.to.clone());
+                let purpose = RequestPurpose::Replication(request.to.clone());
                 self.requests.ask(to, Body::Copy(request), purpose, now);
             }
             Notice::Push { to, set } => self.files.push_files(set, to),
@@ -75,11 +76,11 @@ impl Node {
                     loans.left(&worker, now);
                 }
             }
-            Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
-            Notice::HangUp { worker } => self.lending().hang_up_on(worker, now),
+            Notice::Call { worker, address, order } => self.lending().connect_to_worker(worker, address, *order, now),
+            Notice::HangUp { worker } => self.lending().disconnect_worker(worker, now),
             Notice::Lost { attempt, worker, reason, loss } => {
                 self.assignments.may_assign = true;
-                if self.wait_if_silent(&attempt, &worker, loss, now) {
+                if self.wait_if_unresponsive(&attempt, &worker, loss, now) {
                     return;
                 }
                 self.queue.speculation_ended(&attempt, &worker, false, now);
@@ -95,23 +96,23 @@ impl Node {
                     return self.farm.keep_guest(worker, &attempt, &needs);
                 }
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
-                let pair = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
+                let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
                 self.farm.claimed(worker, &attempt, kept);
-                if let Some((pair, ..)) = pair.filter(|_| kept) {
-                    self.farm.book(worker, &attempt, self.queue.needs_of(pair));
+                if let Some((class, ..)) = class.filter(|_| kept) {
+                    self.farm.book(worker, &attempt, self.queue.needs_of(class));
                 }
             }
             Notice::Unnamed { worker, attempt } => {
-                if let Some((pair, ..)) =
+                if let Some((class, ..)) =
                     self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number))
                 {
-                    self.farm.name_person(worker, &attempt, self.queue.owner_of(pair));
+                    self.farm.name_person(worker, &attempt, self.queue.owner_of(class));
                 }
             }
             Notice::Ordered { attempt } => self.queue.ordered(&attempt, now),
-            Notice::Welcomed { worker, process } => self.worker_returned(&worker, process, now),
-            // A foreign worker cannot say whether it was restarted, so nothing counts against its job.
-            Notice::ForeignJoined { worker } => self.worker_returned(&worker, Process::Same, now),
+            Notice::Welcomed { worker, process } => self.on_worker_returned(&worker, process, now),
+            // A third-party worker cannot report whether it was restarted, so nothing counts against its job.
+            Notice::ForeignJoined { worker } => self.on_worker_returned(&worker, Process::Same, now),
             Notice::CallEnded { call, worker, outcome } => {
                 if let Some(call) = CallKey::of_job(&call) {
                     self.calls.ended(call, Some(worker), outcome, now);
@@ -125,15 +126,16 @@ impl Node {
             Notice::Printed(link, output) => {
                 let lender = self.slots.as_deref_mut().zip(self.farm.worker_on(link));
                 if !lender.is_some_and(|(slots, worker)| slots.guest_printed(worker, &output, now)) {
-                    self.jobs().printed(link, &output);
+                    self.jobs().on_output(link, &output);
                 }
             }
-            Notice::Gone { worker } => self.arrivals().worker_gone(&worker, now),
+            Notice::Gone { worker } => self.arrivals().on_worker_gone(&worker, now),
         }
     }
 
-    /// Returns whether an attempt that the farm has lost is waited for. A worker that is still there is not silent.
-    fn wait_if_silent(&mut self, attempt: &Attempt, worker: &ServerId, loss: Loss, now: Time) -> bool {
+    /// Starts a grace period for an attempt whose worker has timed out, and returns whether it did. A worker that is
+    /// still in the farm has not timed out.
+    fn wait_if_unresponsive(&mut self, attempt: &Attempt, worker: &ServerId, loss: Loss, now: Time) -> bool {
         if !matches!(loss, Loss::Shared | Loss::Alone) || self.farm.is_borrowed(worker).is_some() {
             return false;
         }
@@ -142,16 +144,16 @@ impl Node {
             || self.queue.wait_for(attempt, worker, silence, now)
     }
 
-    fn worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
-        if let Some(stock) = self.farm.stock_of(worker)
+    fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
+        if let Some(resources) = self.farm.stock_of(worker)
             && self.farm.is_borrowed(worker) == Some(false)
         {
-            let tag = stock.tag.clone().unwrap_or_default();
-            // Nobody learns that a worker is gone for good, so its tag must expire.
+            let tag = resources.tag.clone().unwrap_or_default();
+            // A worker's permanent departure is never announced, so publish its tag with a TTL.
             self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
         }
-        // A guest that has registered first tells its slots only now.
-        self.bookkeeping.must_count |= self.farm.has_guests();
+        // A borrowed worker that sent a registration first reports its slots only now.
+        self.credit_storage.needs_recount |= self.farm.has_guests();
         self.assignments.may_assign |= self.queue.returned(worker, process, now);
         if let Some(slots) = &mut self.slots {
             slots.stop_awaiting(Some(worker), now);
@@ -161,15 +163,15 @@ impl Node {
     pub(super) fn on_worker(&mut self, notice: mutirao_worker::Notice, now: Time) {
         use mutirao_worker::Notice;
         match notice {
-            Notice::Start(run) => self.work().run_for_master(run, now),
+            Notice::Start(run) => self.worker_side().run_for_master(run, now),
             Notice::Watch(address) => self.registry.watch(&address, now),
             Notice::Unwatch(address) => self.registry.unwatch(&address),
             Notice::Served(address) => self.registry.saw(&address, "serves this worker"),
             Notice::Pushes(address) => self.registry.keep_connection_to(&address),
-            Notice::Stands(standing) => self.course.edit().standing = standing,
+            Notice::Stands(state) => self.course.edit().standing = state,
             Notice::Say(link, envelope) => self.course.send(link, *envelope),
             Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
-            Notice::Ends => self.work().stop_worker(now),
+            Notice::Ends => self.worker_side().stop_worker(now),
             Notice::Drained => self.stop_now(),
             Notice::TaskReported(link) => self.registry.go_on(link, now),
         }
@@ -187,35 +189,35 @@ impl Node {
             }
             Notice::AskExercise(address) => {
                 let question = Body::Exercise(Box::new(ExerciseQuery { exercise: true }));
-                self.requests.ask(address.clone(), question, Purpose::Exercise(address), now);
+                self.requests.ask(address.clone(), question, RequestPurpose::Exercise(address), now);
             }
             Notice::Archive => self.must_archive_group = true,
             Notice::Itself(link) => self.registry.is_self(link, now),
             Notice::CaughtUp => self.has_caught_up = true,
             Notice::Hurry => self.registry.hurry(now),
-            Notice::Setting { name, value } => self.agreement().apply_setting(name, value),
-            Notice::Adopted(adoptions) => self.ownership().adopted(adoptions, now),
-            Notice::Answered { mark: ADOPTION, body } => self.ownership().adoption_answered(&body, now),
-            Notice::Answered { mark, body } => self.lending().proposal_answered(mark, &body, now),
-            Notice::Apps => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
-            Notice::Incident(incident) => self.historian().tell_incident(*incident),
-            Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + CHECK_AFTER),
+            Notice::Setting { name, value } => self.group_handler().apply_setting(name, value),
+            Notice::Adopted(adoptions) => self.ownership().on_adopted(adoptions, now),
+            Notice::Answered { mark: ADOPTION_REQUEST, body } => self.ownership().on_adoption_answer(&body, now),
+            Notice::Answered { mark, body } => self.lending().on_proposal_answer(mark, &body, now),
+            Notice::Apps => self.farm.links().into_iter().for_each(|link| self.request_app_reports(link, now)),
+            Notice::Incident(incident) => self.history_handler().publish_incident(*incident),
+            Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + LEDGER_CHECK_DELAY),
         }
     }
 
     pub(super) fn on_loans(&mut self, notice: loans::Notice, now: Time) {
         use loans::Notice;
-        self.bookkeeping.must_count |= matches!(notice, Notice::Changed { .. } | Notice::Stop { .. });
+        self.credit_storage.needs_recount |= matches!(notice, Notice::Changed { .. } | Notice::Stop { .. });
         match notice {
             Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
-                if self.classroom().ask_for_help(token, &to, request.load) => {}
-            Notice::Order { worker, order } if self.classroom().lend_enrolled(&worker, &order) => {}
-            Notice::Release { worker, .. } if self.classroom().release_enrolled(&worker, now) => {}
+                if self.dialects().request_help(token, &to, request.load) => {}
+            Notice::Order { worker, order } if self.dialects().lend_enrolled(&worker, &order) => {}
+            Notice::Release { worker, .. } if self.dialects().release_enrolled(&worker, now) => {}
             Notice::Notify { returned, .. }
-                if returned.loan_id.is_none() && self.classroom().was_enrolled_guest(&returned.worker) => {}
+                if returned.loan_id.is_none() && self.dialects().was_course_borrowed(&returned.worker) => {}
             Notice::Ask { token, to, link, request_id, request } => {
                 let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
-                // If this fails, the state machine learns it by the token.
+                // The error can be ignored here: it is reported to the state machine under the request's token.
                 let _ = self.lending().send_to_master(Some(token), &to, link, message, now);
             }
             Notice::Act { token, to, request_id, action } => {
@@ -231,14 +233,14 @@ impl Node {
                 let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
                 if let Err(why) = self.lending().send_to_master(None, &to, None, message, now) {
                     let text = format!("{} is not told that its worker {worker} returns: {why}", to.peer);
-                    self.comm.log(LogLevel::Warn, text);
+                    self.outbox.log(LogLevel::Warn, text);
                 }
             }
-            Notice::Drop { token } => self.lending().cancel_outgoing(&AnswerTo::Loans(token), now),
+            Notice::Drop { token } => self.lending().cancel_outgoing(&AnswerRecipient::Loans(token), now),
             Notice::Completed { link, to, answer } => {
                 let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
                 match to {
-                    _ if self.comm.links.get(link).is_some() => self.comm.send(link, message),
+                    _ if self.outbox.links.get(link).is_some() => self.outbox.send(link, message),
                     Some(peer) => {
                         let to = Party { peer, address: None };
                         let _ = self.lending().send_to_master(None, &to, None, message, now);
@@ -253,7 +255,7 @@ impl Node {
                 self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
             }
             Notice::TakeBack { worker, epoch, reason } => {
-                self.comm.log(LogLevel::Info, format!("worker {} is not lent: {reason}", self.farm.name_of(&worker)));
+                self.outbox.log(LogLevel::Info, format!("worker {} is not lent: {reason}", self.farm.name_of(&worker)));
                 self.farm.take_back(&worker, epoch, now);
             }
             Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
@@ -261,23 +263,25 @@ impl Node {
                 let Counts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
                 match (kind, worker, peer, loan) {
-                    (kind, worker, _, Some(loan)) => self.comm.event_about(Extra::Loan(loan), kind, worker, detail),
-                    (EventKind::LoanRefused, None, Some(peer), None) => self.comm.refusal(peer, detail, now),
-                    (kind, worker, peer, None) => self.comm.event(kind, worker.or(peer), None, detail),
+                    (kind, worker, _, Some(loan)) => self.outbox.event_about(Extra::Loan(loan), kind, worker, detail),
+                    (EventKind::LoanRefused, None, Some(peer), None) => {
+                        self.outbox.emit_loan_refused(peer, detail, now)
+                    }
+                    (kind, worker, peer, None) => self.outbox.event(kind, worker.or(peer), None, detail),
                 }
             }
             Notice::Trace { out, kind, request_id, peer } => {
-                self.comm.trace(out, kind, request_id.as_ref(), &peer, now)
+                self.outbox.log_loan_message(out, kind, request_id.as_ref(), &peer, now)
             }
             Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
-                (Some(group), _) => group.ask(ADOPTION + proposal.0, LoanAction::Record(record), now),
+                (Some(group), _) => group.ask(ADOPTION_REQUEST + proposal.0, LoanAction::Record(record), now),
                 (None, Some(loans)) => {
                     let why = "this master is not part of a group that agrees on loans".to_owned();
                     loans.agreed(proposal, Err(Unagreed::Never(why)), now);
                 }
                 (None, None) => {}
             },
-            // Only the welcome of a native worker has an epoch, and `carry_out_before_welcome` takes the notice for
+            // This notice only supplies the epoch for a native worker's welcome, and `carry_out_before_welcome` handles
             // that.
             Notice::AtHome { .. } => {}
         }
@@ -292,7 +296,12 @@ impl Node {
                 }
             }
             Notice::Ask { to, request, purpose } => {
-                self.requests.ask(to.clone(), Body::Gossip(Box::new(request)), Purpose::Gossip(to, purpose), now);
+                self.requests.ask(
+                    to.clone(),
+                    Body::Gossip(Box::new(request)),
+                    RequestPurpose::Gossip(to, purpose),
+                    now,
+                );
             }
             Notice::Stranger { at, stranger, member } if self.registry.rows().all(|row| row.address != at) => {
                 let text = format!(
@@ -300,16 +309,16 @@ impl Node {
                      only through a --peer",
                     stranger.tag()
                 );
-                self.comm.log(LogLevel::Warn, text);
+                self.outbox.log(LogLevel::Warn, text);
             }
-            // The registry checks the addresses that it calls.
+            // The registry itself checks the addresses that it connects to.
             Notice::Stranger { .. } => {}
             Notice::Describe => {
-                self.peers().describe(None, now);
-                self.peers().call_spared(now);
+                self.peers().update_profile(None, now);
+                self.peers().send_remaining_heartbeats(now);
             }
-            Notice::Changed { before, after } => self.peers().member_changed(before.as_deref(), &after, now),
-            Notice::Forgotten(member) => self.peers().member_forgotten(&member),
+            Notice::Changed { before, after } => self.peers().on_member_changed(before.as_deref(), &after, now),
+            Notice::Forgotten(member) => self.peers().on_member_forgotten(&member),
             Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
             Notice::ValuesDigest { at, digest } => {
                 self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now))
@@ -331,40 +340,40 @@ impl Node {
                     gossip.spread_value(note, now);
                 }
                 self.jobs().read_shares();
-                self.operator().read_marks(now);
+                self.control_handler().read_marks(now);
             }
             Notice::Ask { to, request } => {
-                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), Purpose::Values(to), now)
+                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), RequestPurpose::Values(to), now)
             }
         }
     }
 
-    pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<Purpose>, now: Time) {
+    pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<RequestPurpose>, now: Time) {
         match request.purpose {
             _ if self.own.stopped => {}
-            Purpose::EventLoop(id) => {
+            RequestPurpose::EventLoop(id) => {
                 let lost = |(_, reason)| Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::Lost, reason)));
                 let message = Message { id, body: answer.unwrap_or_else(lost) };
-                self.comm.outputs.push_back(Output::Send { link: LinkOwner::EventLoop.link(0), message });
+                self.outbox.outputs.push_back(Output::Send { link: LinkOwner::EventLoop.link(0), message });
             }
-            Purpose::Copies(partner) => self.copier().copy_answered(&partner, answer.ok(), now),
-            Purpose::Newcomer(newcomer) => {
+            RequestPurpose::Replication(partner) => self.replication().on_copy_answer(&partner, answer.ok(), now),
+            RequestPurpose::Newcomer(newcomer) => {
                 if let Ok(answer) = answer {
-                    self.peers().newcomer_answered(newcomer, answer, now);
+                    self.peers().on_newcomer_answer(newcomer, answer, now);
                 }
             }
-            Purpose::Exercise(to) => {
+            RequestPurpose::Exercise(to) => {
                 if let Some(group) = &mut self.group {
                     group.exercise_answered(&to, answer.ok(), now);
                 }
             }
-            Purpose::Values(to) => {
+            RequestPurpose::Values(to) => {
                 let answer = answer.ok().filter(|_| !self.registry.is_refused(&to));
                 if let Some(values) = &mut self.values {
                     values.answered(to, answer, now);
                 }
             }
-            Purpose::Gossip(to, purpose) => {
+            RequestPurpose::Gossip(to, purpose) => {
                 if let Some(gossip) = &mut self.gossip {
                     gossip.answered(&to, purpose, answer.map_err(|(why, _)| why), now);
                 }
@@ -374,7 +383,7 @@ impl Node {
 
     pub(super) fn on_follow_up(&mut self, next: FollowUp, now: Time) {
         match next {
-            FollowUp::Record(event, loan) => self.historian().record_event(&event, loan),
+            FollowUp::Record(event, loan) => self.history_handler().record_event(&event, loan),
             FollowUp::Close(link) => self.close(link, now),
             FollowUp::Serve(reply, request) => self.serve(reply, request, now),
             FollowUp::Resume(pending, answer) => self.course.resume(pending, answer),

@@ -1,4 +1,4 @@
-//! What is read of a node without a request, where several subjects have a part of the answer.
+//! Read-only summaries of a node that combine data from several subjects.
 
 use mutirao_group::group::GroupStanding;
 use mutirao_loans::whole::Counts;
@@ -10,7 +10,7 @@ use super::Node;
 use super::statistics::Statistics;
 
 impl Node {
-    /// The farm of a master. `None` on a worker.
+    /// A summary of a master's workers. `None` on a worker.
     pub fn farm_view(&self, now: Time) -> Option<FarmView> {
         if self.own.config.role != Role::Master {
             return None;
@@ -19,12 +19,12 @@ impl Node {
         Some(FarmView { local, lent, borrowed, workers: self.farm.view(None, now).0 })
     }
 
-    /// The role of this node in its group. `None` if it takes no part in agreement.
+    /// This node's role in its consensus group. `None` if it takes no part in one.
     pub fn group_standing(&self) -> Option<GroupStanding> {
         self.group.as_ref().map(|group| group.standing())
     }
 
-    /// A short description of the group for people. `None` if this node takes no part in agreement.
+    /// A short human-readable description of the consensus group. `None` if this node takes no part in one.
     pub fn group_summary(&self, now: Time) -> Option<String> {
         self.group.as_ref().map(|group| group.summary(now))
     }
@@ -39,7 +39,7 @@ impl Node {
         let group = self.group.as_deref();
         Statistics {
             uptime: now.since(self.own.started),
-            heartbeats: self.comm.heartbeats,
+            heartbeats: self.outbox.heartbeats,
             workers: self.roster().report(),
             jobs: self.queue.counts_by_service(),
             job_bytes: self.queue.bytes(),
@@ -53,7 +53,7 @@ impl Node {
     pub(super) fn masters(&self, now: Time) -> Vec<NodeEntry> {
         let own = NodeEntry::own(self.description().presence(LinkId::OWN));
         let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.members().entries(now)).collect();
-        // The group knows of a new leader before the next heartbeat tells of it.
+        // Take the leader from the consensus group, which learns of a change before heartbeats do.
         let group_id = all[0].group_id.clone();
         let leader = self.directory().group_presence().leader;
         for member in all.iter_mut().filter(|entry| group_id.is_some() && entry.group_id == group_id) {

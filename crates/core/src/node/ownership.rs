@@ -1,8 +1,9 @@
-//! Ownership of workers: sends orphans home, or finds new owners for them.
+//! Handles orphans, which are other masters' workers that are here without a loan: returns them to their owners, or
+//! finds them new ones.
 //!
 //! ```text
-//!   an orphan registers here          its owner is TIMEOUT for --forget-owner      the ledger has it
-//!   ───────────────────────> guest ─────────────────────────────────────────> ADOPT ─────────────> sent to its new owner
+//!   an orphan registers here          its owner is TIMEOUT for --forget-owner      committed
+//!   ──────────────────────> hosted ─────────────────────────────────────────> ADOPT ─────────────> sent to its new owner
 //!                             │ its owner is ALIVE again
 //!                             └──────────────────────────> sent home
 //! ```
@@ -15,21 +16,22 @@ use mutirao_wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Or
 
 use super::subjects::Ownership;
 
-/// Pause after the group has refused an adoption.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The retry delay after the group has refused an adoption.
+const ADOPTION_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The mark of a request to the group for new owners. There is one at a time. Higher marks are proposals of loans.
-pub(super) const ADOPTION: u64 = 1;
+/// The request number of an adoption proposal to the group; only one is pending at a time. Higher numbers identify loan
+/// proposals.
+pub(super) const ADOPTION_REQUEST: u64 = 1;
 
 impl Ownership<'_> {
-    /// Sends guests home whose owner is back. Asks the group to adopt those whose owner is gone for good.
+    /// Returns orphans whose owner is back, and asks the group to adopt those whose owner is gone for good.
     pub(super) fn check_orphans(&mut self, (): (), now: Time) {
         self.orphan_check.due = self.farm.has_guests().then(|| now + self.own.config.interval);
-        self.dismiss_drained(now);
+        self.return_drained(now);
         let mut orphans = Vec::new();
         for (worker, owner, epoch) in self.roster().orphans() {
-            match self.directory().standing_of(&owner) {
-                // A drained master keeps its workers, however long it is switched off.
+            match self.directory().peer_status(&owner) {
+                // A drained master keeps ownership of its workers, however long it stays switched off.
                 _ if self.drains.has_master(&owner) => {}
                 Some((Status::Alive, _, address)) => self.farm.send_to_owner(&worker, &owner, epoch, address, now),
                 Some((_, silent, _))
@@ -51,29 +53,29 @@ impl Ownership<'_> {
             "{count} workers here have had no owner for {span} s, the first is {worker} of {owner}: asking the group \
              for new owners"
         );
-        self.comm.log(LogLevel::Info, text);
+        self.outbox.log(LogLevel::Info, text);
         let master = self.own.identity.server_id.clone();
         if let Some(group) = &mut self.group {
-            group.ask(ADOPTION, LoanAction::Adopt { master, workers: orphans }, now);
+            group.ask(ADOPTION_REQUEST, LoanAction::Adopt { master, workers: orphans }, now);
         }
     }
 
-    /// Handles the group's answer to the request for new owners.
-    pub(super) fn adoption_answered(&mut self, body: &Body, now: Time) {
+    /// Handles the group's answer to a proposal to adopt orphaned workers.
+    pub(super) fn on_adoption_answer(&mut self, body: &Body, now: Time) {
         *self.adopting = false;
         if let Body::Error(error) = body {
-            self.orphan_check.due = self.orphan_check.due.max(Some(now + AGAIN));
+            self.orphan_check.due = self.orphan_check.due.max(Some(now + ADOPTION_RETRY_DELAY));
             let code = error.code.as_str();
             let detail = &error.detail;
-            self.comm.log(
+            self.outbox.log(
                 LogLevel::Info,
                 format!("the group has not assigned new owners to orphaned workers yet: {code}: {detail}"),
             );
         }
     }
 
-    /// The ledger has recorded new owners for these workers.
-    pub(super) fn adopted(&mut self, adoptions: Vec<Adoption>, now: Time) {
+    /// Applies the adoptions that the ledger has recorded.
+    pub(super) fn on_adopted(&mut self, adoptions: Vec<Adoption>, now: Time) {
         let own_id = self.own.identity.server_id.clone();
         for Adoption { worker, from, owner, generation } in adoptions {
             let here = self.farm.is_native(&worker);
@@ -81,8 +83,8 @@ impl Ownership<'_> {
                 continue;
             }
             let detail = format!("worker {worker} of {from} belongs to {owner} now, generation {generation}");
-            self.comm.decisions.note(worker.as_str().to_owned(), detail.clone(), now);
-            self.comm.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
+            self.outbox.decisions.record(worker.as_str().to_owned(), detail.clone(), now);
+            self.outbox.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
             if let Some(loans) = self.loans.as_mut().filter(|_| from == own_id) {
                 loans.disowned(&worker, now);
             }
@@ -98,8 +100,8 @@ impl Ownership<'_> {
         }
     }
 
-    /// Ends the loans of guests that are drained or whose owner is. They finish their jobs first.
-    fn dismiss_drained(&mut self, now: Time) {
+    /// Ends the loans of borrowed workers that are drained, or whose lender is. They finish their jobs first.
+    fn return_drained(&mut self, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let leaving = loans.guests().filter_map(|(worker, owner)| match self.drains.has_master(owner) {
             true => Some((worker.clone(), "its owner is drained")),

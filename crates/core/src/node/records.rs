@@ -1,5 +1,5 @@
-//! Answers JOBS, RECORDS, BATCHES, QUEUES and TIMELINE, and passes the shares of queues from the shared values to the
-//! queue.
+//! Answers the listing requests JOBS, RECORDS, BATCHES, QUEUES and TIMELINE. Also loads queue weights and limits from
+//! the shared key-value store.
 
 use std::ops::Bound;
 
@@ -12,17 +12,17 @@ use mutirao_wire::{
     ServiceName, Share, quote,
 };
 
-use super::subjects::{Jobs, Waits};
+use super::subjects::{JobHandler, WaitExplainer};
 
-impl Jobs<'_> {
-    pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
+impl JobHandler<'_> {
+    pub(super) fn on_records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
         let after = match request {
             Body::Records(query) => query.after.as_ref(),
             Body::Batch(query) => query.after.as_ref(),
             _ => None,
         };
-        if let Some(error) = self.cannot_list(request.task(), after) {
-            return self.comm.reply_error(reply, error);
+        if let Some(error) = self.cursor_error(request.task(), after) {
+            return self.outbox.reply_error(reply, error);
         }
         let answer = match request {
             Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
@@ -31,11 +31,11 @@ impl Jobs<'_> {
             Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
             _ => unreachable!("only requests for records are routed here"),
         };
-        self.comm.reply(reply, answer);
+        self.outbox.reply(reply, answer);
     }
 
-    /// The error for a listing after a job of another master.
-    fn cannot_list(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
+    /// The error for an `AFTER` cursor that is not one of this master's job ids.
+    fn cursor_error(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
         let after = quote(after.filter(|after| !self.queue.is_id(after))?.as_str(), 80);
         let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
         Some(ErrorAnswer::new(task, ErrorCode::BadField, detail))
@@ -46,8 +46,8 @@ impl Jobs<'_> {
         let mut page = self.queue.records(query, &name_of, now);
         for record in &mut page.jobs {
             let number = self.queue.number(&record.view.job_id);
-            if let Some((facts, why)) = number.and_then(|number| self.waits().why_queued(number)) {
-                record.sent_facts = facts;
+            if let Some((codes, why)) = number.and_then(|number| self.waits().why_queued(number)) {
+                record.sent_facts = codes;
                 record.view.reason = Some(why);
             }
         }
@@ -58,19 +58,20 @@ impl Jobs<'_> {
     pub(super) fn timeline(&mut self, reply: &Reply, query: &TimelineQuery, now: Time) {
         let name_of = |worker: &ServerId| self.history.known_name(worker);
         let answer = self.queue.timeline(query, &name_of, now);
-        self.comm.reply(reply, Body::TimelineAnswer(Box::new(answer)));
+        self.outbox.reply(reply, Body::TimelineAnswer(Box::new(answer)));
     }
 
     /// Answers JOBS.
     pub(super) fn list_jobs(&mut self, reply: &Reply, query: &JobsQuery, now: Time) {
-        if let Some(error) = self.cannot_list("JOBS", query.after.as_ref()) {
-            return self.comm.reply_error(reply, error);
+        if let Some(error) = self.cursor_error("JOBS", query.after.as_ref()) {
+            return self.outbox.reply_error(reply, error);
         }
-        let answer = listing(&self.waits(), &self.own.config.queue, None, query, now);
-        self.comm.reply(reply, Body::JobsAnswer(Box::new(answer)));
+        let answer = jobs_answer(&self.waits(), &self.own.config.queue, None, query, now);
+        self.outbox.reply(reply, Body::JobsAnswer(Box::new(answer)));
     }
 
-    /// Must be called when shared values have changed. A value that is no valid share counts as none.
+    /// Passes the queue shares from the shared values to the queue; call it whenever they have changed. Invalid shares
+    /// are ignored.
     pub(super) fn read_shares(&mut self) {
         let Some(values) = &self.values else { return };
         let records = values.table().live().range::<str, _>((Bound::Included(SHARE_PREFIX), Bound::Unbounded));
@@ -83,9 +84,9 @@ impl Jobs<'_> {
     }
 }
 
-/// The answer to JOBS. Its list has only the jobs of the owner, if one is given.
-pub(super) fn listing(
-    waits: &Waits<'_>,
+/// Builds the answer to JOBS, optionally listing only one owner's jobs.
+pub(super) fn jobs_answer(
+    waits: &WaitExplainer<'_>,
     config: &QueueConfig,
     owner: Option<&str>,
     query: &JobsQuery,
@@ -116,5 +117,5 @@ pub(super) fn listing(
     }
 }
 
-/// The most queues with a weight or a limit of their own.
+/// The maximum number of queues with their own weight or limit.
 const MAX_SHARES: usize = 1000;

@@ -1,4 +1,5 @@
-//! Reports to the supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
+//! Reports to the course's supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that
+//! moment.
 
 use mutirao_state_machine::Output;
 use mutirao_wire::time::{Seconds, Time};
@@ -6,45 +7,45 @@ use mutirao_wire::{
     EventKind, MasterReport, NeighbourReport, Permille, Role, Status, TasksReport, ThresholdsReport, quote,
 };
 
-use super::subjects::Figures;
-use crate::report::{REPORT_EVERY, ReportNews};
+use super::subjects::StatusReporter;
+use crate::report::{REPORT_INTERVAL, ReachabilityChange};
 
 /// A threshold that is never reached.
 const NEVER: Permille = Permille::MAX;
 
-/// The longest reason for a failed report, in characters. Certificate errors are long.
-const REASON: usize = 300;
+/// The maximum length of a failed report's error message. It is generous because certificate errors are long.
+const MAX_REASON_CHARS: usize = 300;
 
-impl Figures<'_> {
+impl StatusReporter<'_> {
     /// Sends a report if it is due. Called after all effects of an input, so that the figures include them.
     pub(super) fn report_if_due(&mut self, now: Time) {
         let Some(reports) = self.reports.as_mut().filter(|_| !self.own.stopped) else { return };
-        if reports.take(now) {
+        if reports.take_due(now) {
             let report = Box::new(self.report(now));
-            self.comm.outputs.push_back(Output::Report(report));
+            self.outbox.outputs.push_back(Output::Report(report));
         }
     }
 
     /// Handles the outcome of a report.
-    pub(super) fn reported(&mut self, outcome: Result<(), String>) {
+    pub(super) fn on_report_result(&mut self, outcome: Result<(), String>) {
         let Some(reports) = &mut self.reports else { return };
         let address = self.own.config.supervisor.clone();
-        match reports.told(outcome) {
+        match reports.record_result(outcome) {
             None => {}
-            Some(ReportNews::Reached) => {
-                let detail = format!("reports reach the supervisor, one every {} s", Seconds(REPORT_EVERY));
-                self.comm.event(EventKind::SupervisorReached, None, address, detail);
+            Some(ReachabilityChange::Reached) => {
+                let detail = format!("reports reach the supervisor, one every {} s", Seconds(REPORT_INTERVAL));
+                self.outbox.event(EventKind::SupervisorReached, None, address, detail);
             }
-            Some(ReportNews::Unreachable(reason)) => {
-                let reason = quote(&reason, REASON);
-                let every = Seconds(REPORT_EVERY);
+            Some(ReachabilityChange::Unreachable(reason)) => {
+                let reason = quote(&reason, MAX_REASON_CHARS);
+                let every = Seconds(REPORT_INTERVAL);
                 let detail = format!("reports do not reach the supervisor: {reason}; retrying every {every} s");
-                self.comm.event(EventKind::SupervisorUnreachable, None, address, detail);
+                self.outbox.event(EventKind::SupervisorUnreachable, None, address, detail);
             }
         }
     }
 
-    /// The report for the supervisor.
+    /// Builds the status report for the course's supervisor.
     fn report(&self, now: Time) -> MasterReport {
         let load = self.load.report();
         let config = self.load.config();
@@ -66,7 +67,8 @@ impl Figures<'_> {
     }
 
     fn neighbours_report(&self, now: Time) -> Vec<NeighbourReport> {
-        // Foreign nodes do not state their role. They count as masters, because nobody configures a worker as a peer.
+        // Third-party nodes do not state their role. They count as masters, because nobody configures a worker as a
+        // peer.
         let masters = self.registry.view(now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
         let neighbours = masters.map(|entry| NeighbourReport {
             server: entry.key,
@@ -103,7 +105,7 @@ mod tests {
     }
 
     /// A master with a supervisor, and its outputs.
-    struct World {
+    struct ReportHarness {
         node: Node,
         now: Time,
         reports: Vec<(Time, MasterReport)>,
@@ -113,12 +115,12 @@ mod tests {
         sent: Vec<(LinkId, Message)>,
     }
 
-    impl World {
-        fn new(peers: &[&str]) -> World {
+    impl ReportHarness {
+        fn new(peers: &[&str]) -> ReportHarness {
             let config = Config {
                 supervisor: Some("lab:8000".parse().unwrap()),
                 peers: peers.iter().map(|peer| peer.parse().unwrap()).collect(),
-                // Nobody times out during the test.
+                // Long enough that no peer or worker times out during the test.
                 timeout: Duration::from_secs(60),
                 forget_owner: Duration::from_secs(120),
                 queue: QueueConfig { durability: Durability::Memory, attempts: 1, ..QueueConfig::default() },
@@ -128,7 +130,7 @@ mod tests {
             let identity = Identity { server_id: ServerId::new("alpha").unwrap(), name: "a".to_owned() };
             let mut node = Node::new(config, identity, 7, at(0)).unwrap();
             node.lend(LoanConfig { keep: 0, ..LoanConfig::default() }, 1, 3, at(0)).unwrap();
-            let mut world = World {
+            let mut harness = ReportHarness {
                 node,
                 now: at(0),
                 reports: Vec::new(),
@@ -136,11 +138,11 @@ mod tests {
                 opened: Vec::new(),
                 sent: Vec::new(),
             };
-            world.give(Input::Tick);
-            world
+            harness.feed(Input::Tick);
+            harness
         }
 
-        fn give(&mut self, input: Input) {
+        fn feed(&mut self, input: Input) {
             self.node.handle(input, self.now);
             while let Some(output) = self.node.poll_output() {
                 match output {
@@ -156,28 +158,28 @@ mod tests {
         fn until(&mut self, ms: u64) {
             while let Some(due) = self.node.deadline().filter(|due| *due <= at(ms)) {
                 self.now = due;
-                self.give(Input::Tick);
+                self.feed(Input::Tick);
             }
             self.now = at(ms);
         }
 
-        fn opens(&mut self, link: LinkId, remote: &str) {
-            self.give(Input::LinkOpened { link, local: socket("10.0.0.1:9101"), remote: socket(remote) });
+        fn open_link(&mut self, link: LinkId, remote: &str) {
+            self.feed(Input::LinkOpened { link, local: socket("10.0.0.1:9101"), remote: socket(remote) });
         }
 
-        fn says(&mut self, link: LinkId, line: &str) {
+        fn receive(&mut self, link: LinkId, line: &str) {
             let message = decode(line.as_bytes()).unwrap_or_else(|error| panic!("{line}: {error:?}"));
-            self.give(Input::Message { link, message });
+            self.feed(Input::Message { link, message });
         }
 
-        /// The answer to a request without fields, on a link of its own.
+        /// Sends a request on a fresh link, and returns the answer.
         fn ask(&mut self, line: &str) -> Body {
             let link = LinkId(1000);
-            self.opens(link, "127.0.0.1:40000");
+            self.open_link(link, "127.0.0.1:40000");
             self.sent.clear();
-            self.says(link, line);
+            self.receive(link, line);
             let answer = self.sent.pop().unwrap_or_else(|| panic!("no answer to {line}"));
-            self.give(Input::LinkClosed { link, reason: "done".to_owned() });
+            self.feed(Input::LinkClosed { link, reason: "done".to_owned() });
             assert_eq!(answer.0, link);
             answer.1.body
         }
@@ -203,8 +205,8 @@ mod tests {
             }
         }
 
-        /// The attempts that were ordered on a link, in order.
-        fn ordered(&self, link: LinkId) -> Vec<Attempt> {
+        /// The attempts that were assigned on a link, in order.
+        fn assigned(&self, link: LinkId) -> Vec<Attempt> {
             let orders = self.sent.iter().filter(|(to, _)| *to == link);
             let attempt = |(_, message): &(LinkId, Message)| match &message.body {
                 Body::Job(order) => Some(order.attempt.clone()),
@@ -224,10 +226,10 @@ mod tests {
         format!(r#"{{"TASK":"SUBMIT","SERVICE":"{service}"}}"#)
     }
 
-    /// Three own workers (one with two running jobs in three slots, one lent, one silent), a guest, waiting jobs, and
-    /// two peers.
-    fn story() -> World {
-        let mut world = World::new(&["10.0.0.2:9101", "10.0.0.3:9101"]);
+    /// A master with three local workers (one running two jobs in three slots, one lent, one disconnected), a borrowed
+    /// worker, waiting jobs, and two peers.
+    fn scenario() -> ReportHarness {
+        let mut harness = ReportHarness::new(&["10.0.0.2:9101", "10.0.0.3:9101"]);
         let a1 = LinkId(2);
         let a2 = LinkId(4);
         let a3 = LinkId(6);
@@ -235,56 +237,58 @@ mod tests {
         let client = LinkId(10);
         let beta = LinkId(12);
         for (link, remote) in [(a1, 1), (a2, 2), (a3, 3), (guest, 4), (client, 5)] {
-            world.opens(link, &format!("127.0.0.1:5000{remote}"));
+            harness.open_link(link, &format!("127.0.0.1:5000{remote}"));
         }
         let sample = LoadSample { cpu: Permille::new(300), memory: Permille::new(500) };
-        world.give(Input::LoadSample(sample));
-        // The first peer answers like a foreign program. The second never answers.
-        let peer = world.opened[0];
-        world.opens(peer, "10.0.0.2:9101");
+        harness.feed(Input::LoadSample(sample));
+        // The first peer answers like a third-party program. The second never answers.
+        let peer = harness.opened[0];
+        harness.open_link(peer, "10.0.0.2:9101");
         let answer = HeartbeatAnswer { server_id: ServerId::new("beta").unwrap(), presence: None };
-        world.give(Input::Message { link: peer, message: Message::plain(Body::HeartbeatAnswer(answer)) });
-        world.until(1000);
-        world.says(a1, &native("a1", 3, "x"));
-        world.says(a2, &native("a2", 2, "query"));
-        world.says(a3, &native("a3", 4, "y"));
-        world.says(guest, r#"{"WORKER":"ALIVE","WORKER_UUID":"g1","SERVER_UUID":"gamma"}"#);
+        harness.feed(Input::Message { link: peer, message: Message::plain(Body::HeartbeatAnswer(answer)) });
+        harness.until(1000);
+        harness.receive(a1, &native("a1", 3, "x"));
+        harness.receive(a2, &native("a2", 2, "query"));
+        harness.receive(a3, &native("a3", 4, "y"));
+        harness.receive(guest, r#"{"WORKER":"ALIVE","WORKER_UUID":"g1","SERVER_UUID":"gamma"}"#);
         for _ in 0..4 {
-            world.says(client, &submit("x"));
+            harness.receive(client, &submit("x"));
         }
-        let attempts = world.ordered(a1);
+        let attempts = harness.assigned(a1);
         assert_eq!(attempts.len(), 3, "as many as it has slots");
         for (attempt, end) in attempts.iter().zip([r#""STATUS":"OK""#, r#""STATUS":"NOK","RETRY":false"#]) {
             let job = &attempt.job_id;
             let number = attempt.attempt;
-            world
-                .says(a1, &format!(r#"{{{end},"TASK":"JOB","WORKER_UUID":"a1","JOB_ID":"{job}","ATTEMPT":{number}}}"#));
+            harness.receive(
+                a1,
+                &format!(r#"{{{end},"TASK":"JOB","WORKER_UUID":"a1","JOB_ID":"{job}","ATTEMPT":{number}}}"#),
+            );
         }
-        world.until(4000);
+        harness.until(4000);
         for _ in 0..5 {
-            world.says(client, &submit("nobody"));
+            harness.receive(client, &submit("nobody"));
         }
-        world.give(Input::LinkClosed { link: a3, reason: "cut".to_owned() });
-        world.opens(beta, "10.0.0.2:60000");
+        harness.feed(Input::LinkClosed { link: a3, reason: "cut".to_owned() });
+        harness.open_link(beta, "10.0.0.2:60000");
         let request = r#"{"type":"request_help","request_id":"1","payload":{"master_id":"beta","current_load":150,"capacity":100,"workers_needed":1,"master_address":"10.0.0.2:9101"}}"#;
-        world.says(beta, request);
-        world.until(10_000);
-        world
+        harness.receive(beta, request);
+        harness.until(10_000);
+        harness
     }
 
     #[test]
-    fn the_figures_are_those_of_the_farm() {
-        let mut world = story();
-        let times: Vec<Time> = world.reports.iter().map(|(when, _)| *when).collect();
+    fn the_report_matches_the_state_of_the_farm() {
+        let mut harness = scenario();
+        let times: Vec<Time> = harness.reports.iter().map(|(when, _)| *when).collect();
         assert_eq!(times, [at(0), at(10_000)]);
-        let (_, empty) = &world.reports[0];
+        let (_, empty) = &harness.reports[0];
         assert_eq!((empty.workers.clone(), empty.tasks), (WorkersReport::default(), TasksReport::default()));
-        let (_, report) = world.reports.pop().unwrap();
+        let (_, report) = harness.reports.pop().unwrap();
         let away = |out, peer: &str| BorrowedWorker { out, peer: peer.to_owned() };
         let workers = WorkersReport {
             registered: 4,
-            // Two of six slots are busy: a1 has three, a2, which is draining, has two, and the guest has one. a3 is
-            // silent.
+            // Two of six slots are busy: a1 has three slots, the draining a2 has two, and the borrowed worker has one.
+            // a3 is disconnected.
             utilization: Permille::of(2, 6),
             alive: 3,
             idle: 1,
@@ -310,13 +314,13 @@ mod tests {
     }
 
     #[test]
-    fn the_figures_are_those_that_others_are_answered() {
-        let mut world = story();
-        let (_, report) = world.reports.pop().unwrap();
-        let load = world.node.load().load;
+    fn the_report_matches_the_answers_to_queries() {
+        let mut harness = scenario();
+        let (_, report) = harness.reports.pop().unwrap();
+        let load = harness.node.load().load;
         let tasks = report.tasks;
         assert_eq!((tasks.pending, tasks.running, report.cpu), (load.pending, load.running, load.cpu));
-        let workers = world.workers();
+        let workers = harness.workers();
         let count = |wanted: &[WorkerState]| workers.iter().filter(|it| wanted.contains(&it.status)).count() as u64;
         assert_eq!((report.workers.registered, load.workers), (workers.len() as u64, workers.len() as u64));
         assert_eq!(report.workers.idle, count(&[WorkerState::Idle]));
@@ -325,7 +329,7 @@ mod tests {
         let there = workers.iter().filter(|it| it.status != WorkerState::Away);
         let used = there.fold((0, 0), |(running, slots), it| (running + it.running, slots + it.slots.max(it.running)));
         assert_eq!(report.workers.utilization, Permille::of(u64::from(used.0), u64::from(used.1)));
-        let loans = world.loans();
+        let loans = harness.loans();
         let ways = |out| report.workers.away_from_home.iter().filter(|one| one.out == out).count() as u64;
         assert_eq!((ways(true), ways(false), report.workers.home), (loans.lent, loans.borrowed, loans.local));
         let live = loans.loans.iter().filter(|loan| loan.status != LoanState::Ended);
@@ -333,10 +337,10 @@ mod tests {
             live.map(|loan| BorrowedWorker { out: loan.out, peer: loan.peer.clone() }).collect();
         listed.sort_by_key(|one| !one.out);
         assert_eq!(report.workers.away_from_home, listed);
-        let jobs = world.jobs();
+        let jobs = harness.jobs();
         assert_eq!((tasks.completed, tasks.failed), (jobs.counts.ok, jobs.counts.nok + jobs.counts.buried));
         assert_eq!(Some(tasks.oldest), jobs.oldest);
-        let Body::NodesAnswer(nodes) = world.node.members().nodes(&NodesQuery::default(), None, world.now) else {
+        let Body::NodesAnswer(nodes) = harness.node.members().nodes(&NodesQuery::default(), None, harness.now) else {
             panic!()
         };
         let nodes: Vec<NeighbourReport> = nodes
@@ -348,56 +352,56 @@ mod tests {
     }
 
     #[test]
-    fn ends_are_counted_also_when_their_results_are_forgotten() {
-        let mut world = World::new(&[]);
-        world.node.queue = mutirao_queue::queue::Queue::new(
+    fn finished_jobs_are_counted_even_after_their_results_expire() {
+        let mut harness = ReportHarness::new(&[]);
+        harness.node.queue = mutirao_queue::queue::Queue::new(
             QueueConfig { durability: Durability::Memory, keep_results: 0, attempts: 1, ..QueueConfig::default() },
             &ServerId::new("alpha").unwrap(),
             1,
         );
         let worker = LinkId(2);
         let client = LinkId(4);
-        world.opens(worker, "127.0.0.1:50001");
-        world.opens(client, "127.0.0.1:50002");
-        world.says(worker, &native("w", 5, "x"));
-        (0..5).for_each(|_| world.says(client, &submit("x")));
-        for (nth, attempt) in world.ordered(worker).into_iter().enumerate() {
+        harness.open_link(worker, "127.0.0.1:50001");
+        harness.open_link(client, "127.0.0.1:50002");
+        harness.receive(worker, &native("w", 5, "x"));
+        (0..5).for_each(|_| harness.receive(client, &submit("x")));
+        for (nth, attempt) in harness.assigned(worker).into_iter().enumerate() {
             let end = if nth < 3 { r#""STATUS":"OK""# } else { r#""STATUS":"NOK","RETRY":false"# };
             let job = attempt.job_id;
             let number = attempt.attempt;
             let line = format!(r#"{{{end},"TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{job}","ATTEMPT":{number}}}"#);
-            world.says(worker, &line);
+            harness.receive(worker, &line);
         }
-        world.until(10_000);
-        assert_eq!(world.jobs().counts.ok, 0, "nothing is kept of those that were OK");
-        let (_, report) = world.reports.pop().unwrap();
+        harness.until(10_000);
+        assert_eq!(harness.jobs().counts.ok, 0, "nothing is kept of those that were OK");
+        let (_, report) = harness.reports.pop().unwrap();
         assert_eq!((report.tasks.completed, report.tasks.failed), (3, 2));
     }
 
     #[test]
-    fn people_hear_when_the_supervisor_is_lost_and_reached_again_and_not_every_time() {
-        let mut world = World::new(&[]);
+    fn only_changes_in_the_supervisors_reachability_produce_events() {
+        let mut harness = ReportHarness::new(&[]);
         let failed = || Input::Reported(Err("connection refused".to_owned()));
         for input in [Input::Reported(Ok(())), Input::Reported(Ok(())), failed(), failed(), failed()] {
-            world.give(input);
+            harness.feed(input);
         }
-        world.give(Input::Reported(Ok(())));
-        let kinds: Vec<EventKind> = world.events.iter().map(|event| event.kind).collect();
+        harness.feed(Input::Reported(Ok(())));
+        let kinds: Vec<EventKind> = harness.events.iter().map(|event| event.kind).collect();
         let reached = EventKind::SupervisorReached;
         let lost = EventKind::SupervisorUnreachable;
         assert_eq!(kinds, [reached, lost, reached]);
-        let event = &world.events[1];
+        let event = &harness.events[1];
         assert_eq!(event.address, Some("lab:8000".parse().unwrap()));
-        let told = "reports do not reach the supervisor: connection refused; retrying every 10.0 s";
-        assert_eq!(event.detail, told);
+        let reported = "reports do not reach the supervisor: connection refused; retrying every 10.0 s";
+        assert_eq!(event.detail, reported);
     }
 
     #[test]
-    fn a_node_that_stops_reports_no_more_and_one_without_a_supervisor_never() {
-        let mut world = World::new(&[]);
-        world.give(Input::Command(Command::Stop));
-        world.until(60_000);
-        assert_eq!(world.reports.len(), 1, "the one of the start");
+    fn no_reports_are_sent_after_stopping_or_without_a_supervisor() {
+        let mut harness = ReportHarness::new(&[]);
+        harness.feed(Input::Command(Command::Stop));
+        harness.until(60_000);
+        assert_eq!(harness.reports.len(), 1, "the one of the start");
         let identity = Identity { server_id: ServerId::new("alpha").unwrap(), name: "a".to_owned() };
         let mut node = Node::new(Config::default(), identity, 7, at(0)).unwrap();
         node.handle(Input::Tick, at(0));
@@ -420,11 +424,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cpu_threshold_of_never_is_one_that_is_not_reached() {
+    fn a_disabled_cpu_threshold_is_reported_as_unreachably_high() {
         let identity = Identity { server_id: ServerId::new("alpha").unwrap(), name: "a".to_owned() };
         let load = LoadConfig { cpu_threshold: Permille::new(0), ..LoadConfig::default() };
         let config = Config { load, ..Config::default() };
         let mut node = Node::new(config, identity, 7, at(0)).unwrap();
-        assert_eq!(node.figures().report(at(0)).thresholds.warn_cpu, Permille::MAX);
+        assert_eq!(node.status_reporter().report(at(0)).thresholds.warn_cpu, Permille::MAX);
     }
 }

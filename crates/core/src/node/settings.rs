@@ -1,4 +1,4 @@
-//! Settings of the group. They override this node's own options.
+//! Applies the settings agreed by the consensus group, which override this node's own options.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LoadConfig, LogLevel};
 use mutirao_wire::{Permille, SettingName, for_each_setting};
 
-use super::subjects::Agreement;
+use super::subjects::GroupHandler;
 
-/// What is needed to compute the options in force.
+/// The inputs from which the effective options are computed.
 #[derive(Debug, Default)]
-pub(super) struct Settings {
-    /// What the group has agreed on.
+pub(super) struct SettingSources {
+    /// The settings that the group has agreed on.
     agreed: SortedMap<SettingName, u64>,
-    /// This node's own options for loans. Its others are in its `Config`.
+    /// This node's own options for loans. Its other options are in its `Config`.
     pub(super) loan_options: LoanConfig,
-    /// Its own options for slots.
+    /// This node's own options for slot lending.
     pub(super) slot_options: SlotConfig,
 }
 
-impl Settings {
-    /// The settings for slots that follow from these for loans, and from what the group has set.
+impl SettingSources {
+    /// Derives the slot-lending policy from the loan options and the group's settings.
     pub(super) fn slot_policy(&self, loans: &LoanConfig) -> Policy {
         let is_set = |name| self.agreed.contains_key(&name);
         let mut options = self.slot_options.clone();
@@ -35,20 +35,20 @@ impl Settings {
 }
 
 /// The options of a node that the group can override.
-struct Options {
+struct OverridableOptions {
     load: LoadConfig,
     loans: LoanConfig,
-    /// A member that is gone for this long is removed.
+    /// How long a member may be unreachable before it is removed from the group.
     forget: Duration,
 }
 
 macro_rules! declare_set {
     ($( $(#[$about:meta])+ $setting:ident $form:tt => $($option:ident).+; )+) => {
-        impl Options {
-            /// Sets an option to a number that the group has agreed on: see [`SettingName::read`].
+        impl OverridableOptions {
+            /// Sets an option from the numeric encoding of a group setting; see [`SettingName::read`].
             fn set(&mut self, name: SettingName, number: u64) {
                 match name {
-                    $(SettingName::$setting => Agreed::set(&mut self.$($option).+, number)),+
+                    $(SettingName::$setting => FromSetting::set(&mut self.$($option).+, number)),+
                 }
             }
         }
@@ -56,60 +56,61 @@ macro_rules! declare_set {
 }
 for_each_setting!(declare_set);
 
-/// An option that can be set to an agreed number.
-trait Agreed {
+/// An option type that can be decoded from a group setting's numeric value.
+trait FromSetting {
     fn set(&mut self, number: u64);
 }
 
-impl Agreed for u64 {
+impl FromSetting for u64 {
     fn set(&mut self, number: u64) {
         *self = number;
     }
 }
 
-impl Agreed for u32 {
+impl FromSetting for u32 {
     fn set(&mut self, number: u64) {
         *self = u32::try_from(number).unwrap_or(u32::MAX);
     }
 }
 
 /// 0 stands for no limit.
-impl Agreed for Option<u32> {
+impl FromSetting for Option<u32> {
     fn set(&mut self, number: u64) {
         *self = Some(u32::try_from(number).unwrap_or(u32::MAX)).filter(|limit| *limit > 0);
     }
 }
 
-impl Agreed for Duration {
+impl FromSetting for Duration {
     fn set(&mut self, number: u64) {
         *self = Duration::from_millis(number);
     }
 }
 
-impl Agreed for Permille {
+impl FromSetting for Permille {
     fn set(&mut self, number: u64) {
         *self = Permille::new(number);
     }
 }
 
-impl Agreed for Lend {
-    /// A number that only a later version knows changes nothing.
+impl FromSetting for Lend {
+    /// An unknown value from a newer version leaves the option unchanged.
     fn set(&mut self, number: u64) {
         *self = usize::try_from(number).ok().and_then(|at| Lend::ALL.get(at).copied()).unwrap_or(*self);
     }
 }
 
-impl Agreement<'_> {
-    /// Applies a setting of the group. `None`: the group has none any more, and this node's own option applies again.
+impl GroupHandler<'_> {
+    /// Applies a group setting. `None` means that it was unset, so this node's own option applies again.
     pub(super) fn apply_setting(&mut self, name: SettingName, value: Option<u64>) {
         match value {
             Some(value) => drop(self.settings.agreed.insert(name, value)),
             None => drop(self.settings.agreed.remove(&name)),
         }
-        // Computed from all settings each time, so that all members get the same result whatever the order of changes
-        // and restarts.
+        // Recompute from all settings each time, so that every member gets the same result regardless of the order of
+        // changes and restarts.
         let loans = self.settings.loan_options.clone();
-        let mut options = Options { load: self.own.config.load.clone(), loans, forget: self.own.config.forget };
+        let mut options =
+            OverridableOptions { load: self.own.config.load.clone(), loans, forget: self.own.config.forget };
         for (name, number) in &self.settings.agreed {
             options.set(*name, *number);
         }
@@ -117,7 +118,7 @@ impl Agreement<'_> {
         options.load.release = options.load.release.min(options.load.capacity);
         if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {
             let what = format!("the group's setting {name} does not fit this master and is ignored: {error}");
-            return self.comm.log(LogLevel::Warn, what);
+            return self.outbox.log(LogLevel::Warn, what);
         }
         self.load.configure(options.load);
         if let Some(slots) = &mut self.slots {
@@ -141,9 +142,9 @@ mod tests {
     use mutirao_wire::{Permille, SettingName};
 
     #[test]
-    fn what_may_be_agreed_is_what_a_node_may_be_told() {
+    fn group_settings_have_the_same_limits_as_node_options() {
         // Finds the largest accepted number, bit by bit.
-        let most = |name: SettingName| {
+        let limit = |name: SettingName| {
             let bits = (0..64).rev().map(|bit| 1u64 << bit);
             bits.fold(0, |sum, bit| if name.read(&name.value(sum + bit)).is_ok() { sum + bit } else { sum })
         };
@@ -153,16 +154,16 @@ mod tests {
             hold: Duration::from_millis(hold),
             cpu_threshold: Permille::new(cpu),
         };
-        let capacity = most(SettingName::Capacity);
-        let release = most(SettingName::Release);
-        let hold = most(SettingName::Hold);
-        let cpu = most(SettingName::CpuThreshold);
+        let capacity = limit(SettingName::Capacity);
+        let release = limit(SettingName::Release);
+        let hold = limit(SettingName::Hold);
+        let cpu = limit(SettingName::CpuThreshold);
         assert!(config(capacity, release, hold, cpu).check().is_ok());
         assert!(config(capacity + 1, release, hold, cpu).check().is_err());
         assert!(config(capacity, release, hold + 1, cpu).check().is_err());
         assert_eq!(cpu, 1000);
-        let span = |name| Duration::from_millis(most(name));
-        let workers = |name| u32::try_from(most(name)).unwrap();
+        let span = |name| Duration::from_millis(limit(name));
+        let workers = |name| u32::try_from(limit(name)).unwrap();
         let loans = LoanConfig {
             keep: workers(SettingName::Keep),
             cap: Some(workers(SettingName::Cap)),

@@ -1,4 +1,5 @@
-//! This node as master and as peer in the dialects of docs/protocol/variants.md.
+//! Handles the minor classroom dialects, "version 1.0" and tasks piggybacked on heartbeats, both as a master and as a
+//! peer. See docs/protocol/variants.md.
 
 use std::time::Duration;
 
@@ -9,25 +10,26 @@ use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
 use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};
 use serde_json::{Value, json};
 
-use super::subjects::Classroom;
+use super::subjects::DialectHandler;
 
-/// The most workers whose reconnections are counted.
-const MAX_REMEMBERED: usize = 4096;
+/// The maximum number of workers whose reconnections are counted.
+const MAX_TRACKED: usize = 4096;
 
-/// The shortest time between two searches for silent workers.
-const CHECK_PAUSE: Duration = Duration::from_millis(250);
+/// The minimum interval between checks for timed-out workers.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The workers of version 1.0. A notice is the link of one that has become offline.
+/// The registered workers of the classroom dialect "version 1.0". Each notice is the link of a worker that has gone
+/// offline.
 #[derive(Debug, Default)]
-pub(super) struct Registrations {
-    /// Each registered worker, and when it becomes offline.
+pub(super) struct Version1Workers {
+    /// Each registered worker, and the time at which it times out.
     online: SortedMap<LinkId, (ServerId, Time)>,
     reconnections: SortedMap<ServerId, u64>,
     check: Option<Time>,
     out: Outbox<LinkId>,
 }
 
-impl StateMachine for Registrations {
+impl StateMachine for Version1Workers {
     type Notice = LinkId;
 
     fn deadline(&self) -> Option<Time> {
@@ -37,7 +39,7 @@ impl StateMachine for Registrations {
     fn tick(&mut self, now: Time) {
         if self.check.is_some_and(|check| check <= now) {
             self.online.iter().filter(|(_, (_, due))| *due <= now).for_each(|(link, _)| self.out.notice(*link));
-            self.check = self.online.values().map(|(_, due)| (now + CHECK_PAUSE).max(*due)).min();
+            self.check = self.online.values().map(|(_, due)| (now + MIN_CHECK_INTERVAL).max(*due)).min();
         }
     }
 
@@ -50,15 +52,15 @@ impl StateMachine for Registrations {
     }
 }
 
-impl Classroom<'_> {
-    pub(super) fn version1_says(&mut self, link: LinkId, line: &Line, now: Time) {
-        let (sender, said) = line.read();
+impl DialectHandler<'_> {
+    pub(super) fn on_version1_line(&mut self, link: LinkId, line: &Line, now: Time) {
+        let (sender, message) = line.read();
         if link.is_outbound() {
-            self.nameless_peer_answered(link, now);
+            self.on_anonymous_peer_answer(link, now);
             let remark = "it speaks version 1.0, which has no loans".to_owned();
             return self.registry.describe(link, sender.label, Some(remark));
         }
-        let answer = match said {
+        let answer = match message {
             Ok(Said::Register { worker, label }) => self.register_version1(link, worker, label, now),
             Ok(Said::Heartbeat { worker, seq }) => match self.registered_on(link) {
                 Some(known) if *known == worker => ("heartbeat_ack", json!({"status": "ok", "seq": seq})),
@@ -75,10 +77,10 @@ impl Classroom<'_> {
         let id = self.course.stamper.id();
         let unix_ms = self.course.stamper.unix_ms(now);
         let own = &self.own.identity;
-        self.comm.answer(link, None, sender.message(own.server_id.as_str(), &own.name, answer, id, unix_ms).body);
+        self.outbox.answer(link, None, sender.message(own.server_id.as_str(), &own.name, answer, id, unix_ms).body);
     }
 
-    /// The worker of version 1.0 on this link, unless a worker of another dialect has taken its id or its link.
+    /// The version 1.0 worker on this link, unless a worker using another dialect has since taken over its id or link.
     fn registered_on(&self, link: LinkId) -> Option<&ServerId> {
         let (worker, _) = self.version1.as_ref()?.online.get(&link)?;
         self.farm.worker_on(link).filter(|here| *here == worker)
@@ -91,11 +93,11 @@ impl Classroom<'_> {
                 json!({"status": "rejected", "reason": reason, "worker_id": worker.as_str(), "detail": detail});
             return ("registration_ack", payload);
         }
-        let Registrations { online, reconnections, check, .. } = &mut **self.version1.get_or_insert_default();
+        let Version1Workers { online, reconnections, check, .. } = &mut **self.version1.get_or_insert_default();
         online.insert(link, (worker.clone(), now + OFFLINE_AFTER));
         check.get_or_insert(now + OFFLINE_AFTER);
         let count = *reconnections.entry(worker.clone()).and_modify(|it| *it += u64::from(!is_repeated)).or_default();
-        if reconnections.len() > MAX_REMEMBERED {
+        if reconnections.len() > MAX_TRACKED {
             reconnections.pop_first();
         }
         let status = match count {
@@ -106,7 +108,7 @@ impl Classroom<'_> {
         accepted(status, &worker, &label, &self.own.identity.server_id, count)
     }
 
-    /// Takes a worker into the farm, or returns the `reason` and `detail` of the rejection.
+    /// Adds a version 1.0 worker to the farm, or returns the `reason` and `detail` for rejecting it.
     fn admit_version1(
         &mut self,
         link: LinkId,
@@ -114,7 +116,7 @@ impl Classroom<'_> {
         label: &str,
         now: Time,
     ) -> Result<(), (&'static str, &'static str)> {
-        let open = self.comm.links.get(link).filter(|_| self.worker.is_none() && !self.own.stopped);
+        let open = self.outbox.links.get(link).filter(|_| self.worker.is_none() && !self.own.stopped);
         let host = open.ok_or(("unavailable", "this node is a worker, or it stops; ask another"))?.remote.ip();
         if self.farm.worker_on(link).is_some() {
             return Err(("connection_already_bound", "this connection belongs to another worker; open a new one"));
@@ -131,7 +133,7 @@ impl Classroom<'_> {
 
     pub(super) fn on_offline(&mut self, link: LinkId, now: Time) {
         self.unregister(link, "it has sent no heartbeat for 15 s", now);
-        self.comm.close(link);
+        self.outbox.close(link);
     }
 
     /// Removes the worker of version 1.0 on this link, if there is one.
@@ -144,17 +146,17 @@ impl Classroom<'_> {
         }
     }
 
-    pub(super) fn piggyback_says(&mut self, link: LinkId, line: Piggyback, now: Time) {
-        let reply = self.comm.links.take(link, None);
-        let host = self.comm.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
+    pub(super) fn on_piggyback_line(&mut self, link: LinkId, line: Piggyback, now: Time) {
+        let reply = self.outbox.links.take(link, None);
+        let host = self.outbox.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
         match (line, link.is_outbound(), host) {
             (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.polls(reply, host, worker, now),
-            (Piggyback::Heartbeat(_), false, None) => self.comm.reply(&reply, Body::NoTask),
+            (Piggyback::Heartbeat(_), false, None) => self.outbox.reply(&reply, Body::NoTask),
             (Piggyback::Result(worker, result), false, Some(_)) => {
                 let worker = Some(worker);
                 let result = Some(result);
                 let status = WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true };
-                self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
+                self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
             }
             (Piggyback::Ack(task), true, _) => {
                 if let (Some(worker), Some(row)) = (&mut self.worker, self.registry.row_on(link))
@@ -162,16 +164,17 @@ impl Classroom<'_> {
                 {
                     return;
                 }
-                self.nameless_peer_answered(link, now);
-                // Each further heartbeat could take a task away from its workers.
+                self.on_anonymous_peer_answer(link, now);
+                // This peer answers heartbeats with tasks, so further heartbeats could take work meant for its real
+                // workers.
                 self.registry.gives_tasks(link);
             }
-            _ => self.comm.unanswered(&reply),
+            _ => self.outbox.skip_answer(&reply),
         }
     }
 
-    /// A peer has answered its heartbeat without an id, so its address stands for one.
-    fn nameless_peer_answered(&mut self, link: LinkId, now: Time) {
+    /// Handles a heartbeat answer that has no id, using the peer's address as its id.
+    fn on_anonymous_peer_answer(&mut self, link: LinkId, now: Time) {
         if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
             self.registry.set_course_form(link, true);
             self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);

@@ -1,5 +1,5 @@
-//! Gives slots that nobody wants to speculative attempts, and takes them back for jobs that wait. The queue decides
-//! which guests are raced, and whose result counts.
+//! Runs speculative attempts on otherwise idle slots, and preempts them when regular jobs need the slots. The queue
+//! decides which guest attempts to duplicate, and which result wins.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use mutirao_wire::ServerId;
 use mutirao_wire::slots::isolated_method;
 use mutirao_wire::time::Time;
 
-use super::dispatch::demand_of;
-use super::subjects::Jobs;
+use super::dispatch::requirements_of;
+use super::subjects::JobHandler;
 
-/// Whether a job waits that this worker could run.
-fn is_wanted(queue: &Queue, farm: &Farm, worker: &ServerId) -> bool {
-    queue.startable().any(|(pair, ..)| farm.could_take(Some(worker), &demand_of(queue, pair)))
+/// Whether any waiting job could run on this worker.
+fn has_waiting_job_for(queue: &Queue, farm: &Farm, worker: &ServerId) -> bool {
+    queue.startable().any(|(class, ..)| farm.could_take(Some(worker), &requirements_of(queue, class)))
 }
 
-impl Jobs<'_> {
+impl JobHandler<'_> {
     /// Starts speculative attempts. Call it after waiting jobs and borrowers have got their slots.
     #[inline]
     pub(super) fn speculate(&mut self, now: Time) {
@@ -27,15 +27,15 @@ impl Jobs<'_> {
         }
         for number in self.queue.guests_to_race(now) {
             self.farm.settle_loose();
-            let Some((pair, ..)) = self.queue.pair_of(number) else { continue };
-            let ordinary = demand_of(self.queue, pair);
+            let Some((class, ..)) = self.queue.pair_of(number) else { continue };
+            let ordinary = requirements_of(self.queue, class);
             let estimates = self.queue.estimates_for(number);
             let demand = Demand { method: &isolated_method(), is_local: true, estimates, ..ordinary };
             let Some(key) = self.farm.pick_for(number, &demand, |_| false) else { continue };
             let Some(worker) = self.farm.id_of(key) else { continue };
-            // The farm may pick a worker that does not know the method, and would not confine the command.
+            // The farm may pick a worker that does not know the method, and so would not sandbox the command.
             if !self.farm.lists_method(worker, demand.service, demand.method)
-                || is_wanted(self.queue, self.farm, worker)
+                || has_waiting_job_for(self.queue, self.farm, worker)
             {
                 continue;
             }
@@ -44,10 +44,10 @@ impl Jobs<'_> {
                 && let Some(order) = self.queue.speculate(number, worker, now)
             {
                 self.farm.assign_for(
-                    self.queue.owner_of(pair),
+                    self.queue.owner_of(class),
                     key,
                     &Arc::new(order),
-                    self.queue.needs_of(pair),
+                    self.queue.needs_of(class),
                     Gate::default(),
                     now,
                 );
@@ -55,11 +55,11 @@ impl Jobs<'_> {
         }
     }
 
-    /// Stops one speculative attempt whose worker a waiting job could use. Returns whether there was any.
+    /// Stops one speculative attempt on a worker that a waiting job could use. Returns whether it stopped one.
     #[inline]
-    pub(super) fn give_way(&mut self, now: Time) -> bool {
-        let in_the_way = self.queue.give_way(|queue, worker| is_wanted(queue, self.farm, worker));
-        let Some((attempt, worker)) = in_the_way else { return false };
+    pub(super) fn preempt_speculative(&mut self, now: Time) -> bool {
+        let preempted = self.queue.give_way(|queue, worker| has_waiting_job_for(queue, self.farm, worker));
+        let Some((attempt, worker)) = preempted else { return false };
         self.farm.stop_guest(&worker, &attempt, "it is speculative, and another job waits".to_owned(), now);
         true
     }

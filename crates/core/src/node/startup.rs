@@ -1,4 +1,5 @@
-//! Everything that a node gets before its first input, and the order in which its parts start.
+//! Node startup: a builder for the configuration and persisted state, and the initialisation order of the node's
+//! components.
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub struct Startup {
     boot: u32,
     seed: u64,
     jobs: Vec<StoredJob>,
-    lineage: Lineage,
+    restore_history: Lineage,
     history: Option<History>,
     values: Option<Vec<(Duration, Entry)>>,
     stop_grace: Duration,
@@ -44,7 +45,7 @@ pub struct Startup {
     may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
     instance_session: Option<Session>,
-    stock: Option<Stock>,
+    resources: Option<Stock>,
     fallback: Option<Address>,
     tag: Option<String>,
     is_lab: bool,
@@ -52,17 +53,17 @@ pub struct Startup {
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
     slots: Option<SlotConfig>,
-    favours: Option<Vec<Favours>>,
+    credit: Option<Vec<Favours>>,
     guests: Option<Vec<KeptGuest>>,
-    occupants: Vec<(Address, Occupant)>,
+    expected_masters: Vec<(Address, Occupant)>,
     course: Option<(course::Settings, Option<Book>, u64)>,
 }
 
 impl Startup {
-    /// A node that has stored nothing. `boot` counts the starts with this identity and never repeats.
+    /// Creates a builder with no persisted state. `boot` is this identity's boot count, which must never repeat.
     ///
     /// # Errors
-    /// If the settings do not fit together.
+    /// Fails if the configuration is inconsistent.
     pub fn new(config: Config, identity: Identity, boot: u32, seed: u64) -> Result<Startup, ConfigError> {
         config.check()?;
         Ok(Startup {
@@ -71,7 +72,7 @@ impl Startup {
             boot,
             seed,
             jobs: Vec::new(),
-            lineage: Lineage::default(),
+            restore_history: Lineage::default(),
             history: None,
             values: None,
             stop_grace: Duration::ZERO,
@@ -80,7 +81,7 @@ impl Startup {
             may_be_exercise: false,
             gossip: None,
             instance_session: None,
-            stock: None,
+            resources: None,
             fallback: None,
             tag: None,
             is_lab: false,
@@ -88,90 +89,92 @@ impl Startup {
             snapshot_every: None,
             loans: None,
             slots: None,
-            favours: None,
+            credit: None,
             guests: None,
-            occupants: Vec::new(),
+            expected_masters: Vec::new(),
             course: None,
         })
     }
 
-    /// Continues with the jobs of the last run, ordered by number.
+    /// Restores the jobs of the previous run. They must be sorted by number.
     pub fn jobs(&mut self, jobs: Vec<StoredJob>) {
         self.jobs = jobs;
     }
 
-    /// Says what the stored state may lack.
-    pub fn lineage(&mut self, lineage: Lineage) {
-        self.lineage = lineage;
+    /// Sets the store's history of restores, which shows what the stored state may be missing.
+    pub fn restore_history(&mut self, restore_history: Lineage) {
+        self.restore_history = restore_history;
     }
 
-    /// Continues with the history of the last run.
+    /// Restores the history of the previous run.
     pub fn history(&mut self, history: History) {
         self.history = Some(history);
     }
 
-    /// Makes a master keep shared values. It continues with these, each with the time since 1970 at which it was
-    /// stored.
+    /// Enables the shared key-value store on a master, and restores these entries. Each comes with the Unix time at
+    /// which it was stored.
     pub fn values(&mut self, values: Vec<(Duration, Entry)>) {
         self.values = Some(values);
     }
 
-    /// Lets a master go on with its jobs for this long after it is told to stop. Default zero.
+    /// Lets a master keep running its jobs for this long after it is told to stop. Default zero.
     pub fn stop_grace(&mut self, grace: Duration) {
         self.stop_grace = grace;
     }
 
-    /// Sets how many masters store a job that does not say so itself: 1 or 2. Default 1.
+    /// Sets the default number of masters that store each job: 1 (the default) or 2.
     pub fn default_copies(&mut self, copies: u32) {
         self.default_copies = copies;
     }
 
-    /// Declares whether the event loop passes on only messages that their senders may send. Then other machines may
-    /// reach this node without getting at `shell`. The event loop marks the welcome of a master as open unless that
-    /// master has proved the secret. Default `false`.
+    /// Declares whether the event loop passes on only authorised messages. If so, other machines may reach this node
+    /// without gaining access to `shell`. The event loop marks a master's welcome as open unless that master has proved
+    /// that it knows the secret. Default `false`.
     pub fn protected(&mut self, is_protected: bool) {
         self.is_protected = is_protected;
     }
 
     /// Declares that no earlier run had a secret, and that the caller carries out [`super::CoreOutput::ArchiveGroup`].
-    /// Without this call, a master never sets its group aside.
+    /// Without this call, a master never archives its group to join another.
     pub fn may_be_exercise(&mut self) {
         self.may_be_exercise = true;
     }
 
-    /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must come from the operating
-    /// system, because it keeps strangers from forging packets.
+    /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must be random data from the
+    /// operating system, because it prevents outsiders from forging packets.
     pub fn gossip(&mut self, run: u64, has_udp: bool) {
         self.gossip = Some((run, has_udp));
     }
 
-    /// Declares that the event loop can run processes under guards.
+    /// Declares that the event loop can run app instances, as processes under watchdogs.
     pub fn instances(&mut self, session: Session) {
         self.instance_session = Some(session);
     }
 
-    /// Makes a worker tell what it has beside its slots. Without this call it gets no jobs with newer options.
-    pub fn stock(&mut self, stock: Stock) {
-        self.stock = Some(stock);
+    /// Sets the resources that a worker reports in addition to its slots. Without this call it gets no jobs with newer
+    /// options.
+    pub fn resources(&mut self, resources: Stock) {
+        self.resources = Some(resources);
     }
 
-    /// Makes a master publish this tag. An empty one removes that of an earlier start.
+    /// Sets the tag that a master publishes. An empty tag removes the one from a previous run.
     pub fn tag(&mut self, tag: Option<String>) {
         self.tag = tag;
     }
 
-    /// Says whether the node belongs to a lab, whose people share the workers, and whose jobs outlast silence.
+    /// Sets whether the node belongs to a lab, where users share the workers fairly and jobs on unresponsive workers
+    /// get a grace period.
     pub fn lab(&mut self, is_lab: bool) {
         self.is_lab = is_lab;
     }
 
-    /// Names the master that a worker calls when nobody answers its discovery.
+    /// Sets the master that a worker connects to if discovery finds none.
     pub fn fallback(&mut self, master: Option<Address>) {
         self.fallback = master;
     }
 
-    /// Makes a master take part in agreement, starting from the stored state. `entropy` must come from the operating
-    /// system, because keys and challenges are derived from it.
+    /// Makes a master take part in a consensus group, starting from the stored state. `entropy` must come from the
+    /// operating system, because keys and challenges are derived from it.
     pub fn group(&mut self, settings: AgreementConfig, stored: StoredGroup, entropy: [u8; 32], seed: u64) {
         self.group = Some((settings, stored, entropy, seed));
     }
@@ -187,67 +190,69 @@ impl Startup {
         self.snapshot_every = Some(entries);
     }
 
-    /// Makes a master lend and borrow workers. `boot` is the one of [`Startup::new`]; it keeps epochs from repeating.
+    /// Enables lending and borrowing whole workers. `boot` is the boot count passed to [`Startup::new`], which keeps
+    /// epochs unique.
     pub fn loans(&mut self, settings: LoanConfig, boot: u32, seed: u64) {
         self.loans = Some((settings, boot, seed));
     }
 
-    /// Makes a master that has [`Startup::loans`] also lend and borrow slots.
+    /// Enables lending and borrowing slots. Requires [`Startup::loans`].
     pub fn slots(&mut self, settings: SlotConfig) {
         self.slots = Some(settings);
     }
 
-    /// Makes a master that has [`Startup::slots`] continue with these guest jobs, and leave its guests running when it
-    /// stops. The caller then stores what `CoreView::kept_guests` returns.
+    /// Restores these guest jobs, and makes the master leave guests running at shutdown, when the caller must persist
+    /// `CoreView::guests_to_persist`. Requires [`Startup::slots`].
     pub fn guests(&mut self, stored: Vec<KeptGuest>) {
         self.guests = Some(stored);
     }
 
-    /// Makes a master that has [`Startup::slots`] continue with this account of favours, and have it stored.
-    pub fn favours(&mut self, stored: Vec<Favours>) {
-        self.favours = Some(stored);
+    /// Restores the lending credit of a master that has [`Startup::slots`], and enables saving it.
+    pub fn credit(&mut self, stored: Vec<Favours>) {
+        self.credit = Some(stored);
     }
 
-    /// Continues with the masters that have answered at the configured addresses in earlier runs.
-    pub fn occupants(&mut self, stored: Vec<(Address, Occupant)>) {
-        self.occupants = stored;
+    /// Restores the record of which master answered at each configured peer address in earlier runs.
+    pub fn expected_masters(&mut self, stored: Vec<(Address, Occupant)>) {
+        self.expected_masters = stored;
     }
 
-    /// Says who is who in generation 2026/2, and continues with a stored book. Without one, no book is stored.
-    pub fn course(&mut self, settings: course::Settings, book: Option<Book>, seed: u64) {
-        self.course = Some((settings, book, seed));
+    /// Sets the identities for generation 2026/2, and restores its stored state. If `state` is `None`, nothing is
+    /// persisted.
+    pub fn course(&mut self, settings: course::Settings, state: Option<Book>, seed: u64) {
+        self.course = Some((settings, state, seed));
     }
 
-    /// Each part may use those that have started before it.
+    /// Builds the node and starts its parts in order. Each part may use those started before it.
     pub(super) fn into_node(self, wall: Duration, now: Time) -> Result<Node, String> {
-        let patience = if self.is_lab { Patience::Growing } else { Patience::Strict };
+        let grace_policy = if self.is_lab { Patience::Growing } else { Patience::Strict };
         let is_master = self.config.role == Role::Master;
         let mut node = Node::assemble(&self.config, &self.identity, self.boot, self.seed, now);
-        node.queue.set_lineage(self.lineage);
-        node.queue.set_patience(patience);
+        node.queue.set_lineage(self.restore_history);
+        node.queue.set_patience(grace_policy);
         node.restore_jobs(self.jobs, now);
-        node.registry.restore_occupants(self.occupants);
-        // Held jobs are examined before the shared values have started, which then say which of these marks still
-        // count.
+        node.registry.restore_occupants(self.expected_masters);
+        // Dependencies are checked before the shared values are loaded, so until then treat every batch that has a mark
+        // as still being submitted.
         for name in self.values.iter().flatten().filter_map(|(_, entry)| marked_batch(&entry.key)) {
             let mut marks = Gaps::default();
             marks.open.push(OpenMark::default());
             node.queue.set_marks(&name, marks);
-            node.batch_work.unread.insert(name);
+            node.batch_sync.unread.insert(name);
         }
         node.maintenance.grace = self.stop_grace;
-        node.permits.instance_session = self.instance_session;
-        if let Some((worker, stock)) = node.worker.as_mut().zip(self.stock) {
-            worker.set_stock(stock);
+        node.exec_policy.instance_session = self.instance_session;
+        if let Some((worker, resources)) = node.worker.as_mut().zip(self.resources) {
+            worker.set_stock(resources);
         }
         if let Some(worker) = &mut node.worker {
             worker.set_fallback(self.fallback);
-            worker.set_patience(patience);
+            worker.set_patience(grace_policy);
         }
         if let Some(history) = self.history {
             node.history = history;
         }
-        node.reception.copies_by_default = self.default_copies > 1;
+        node.intake_state.replicates_by_default = self.default_copies > 1;
         if self.is_protected {
             node.own.protected = true;
             node.farm.protect();
@@ -256,7 +261,7 @@ impl Startup {
             node.agree(settings, stored, entropy, seed, now)?;
             node.wall_clock(wall, now);
         }
-        if let Some(group) = node.group.as_mut().filter(|_| self.lineage.is_catching_up) {
+        if let Some(group) = node.group.as_mut().filter(|_| self.restore_history.is_catching_up) {
             group.restored(now);
         }
         if let Some(group) = &mut node.group {
@@ -269,18 +274,18 @@ impl Startup {
             node.lend(settings, boot, seed, now)?;
         }
         if let Some(settings) = self.slots.filter(|_| node.loans.is_some()) {
-            node.start_slots(settings, patience, now);
+            node.start_slots(settings, grace_policy, now);
         }
-        if let (Some(slots), Some(stored)) = (&mut node.slots, self.favours) {
+        if let (Some(slots), Some(stored)) = (&mut node.slots, self.credit) {
             *slots.account_mut() = Account::restored(stored);
-            node.bookkeeping.is_durable = true;
+            node.credit_storage.is_durable = true;
         }
         if let (Some(slots), Some(stored)) = (&mut node.slots, self.guests) {
             slots.restore_guests(stored, now);
-            node.bookkeeping.keeps_guests = true;
+            node.credit_storage.keeps_guests = true;
         }
-        if let Some((settings, book, seed)) = self.course {
-            node.start_course(settings, book, seed, wall, now);
+        if let Some((settings, state, seed)) = self.course {
+            node.start_course(settings, state, seed, wall, now);
         }
         if let Some((run, has_udp)) = self.gossip {
             node.start_gossip(run, has_udp, self.seed.rotate_left(48), now);
@@ -301,12 +306,12 @@ impl Startup {
 }
 
 impl Node {
-    /// Makes this master take part in agreement, starting from the stored state. Call it once, before the first input.
-    /// `entropy` must come from the operating system, because keys and challenges are derived from it.
+    /// Makes this master take part in a consensus group, starting from the stored state. Call it once, before the first
+    /// input. `entropy` must come from the operating system, because keys and challenges are derived from it.
     ///
     /// # Errors
-    /// If the settings are out of range or the stored state contradicts itself. The node then takes no part in
-    /// agreement.
+    /// If the settings are out of range or the stored state is inconsistent. The node then takes no part in a consensus
+    /// group.
     pub fn agree(
         &mut self,
         settings: AgreementConfig,
@@ -328,12 +333,12 @@ impl Node {
         self.group = Some(Box::new(group));
         self.ledger_check.due = Some(now);
         self.registry.ask_doubles();
-        self.carry_out(now);
+        self.run_to_quiescence(now);
         Ok(())
     }
 
     /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is
-    /// the one of [`Node::restored`].
+    /// the boot count passed to [`Node::restored`].
     ///
     /// # Errors
     /// If the settings are out of range. The node then lends and borrows nothing.
@@ -347,7 +352,7 @@ impl Node {
     }
 
     /// Makes this master lend and borrow slots. Call it once, after [`Node::lend`].
-    fn start_slots(&mut self, mut settings: SlotConfig, patience: Patience, now: Time) {
+    fn start_slots(&mut self, mut settings: SlotConfig, grace_policy: Patience, now: Time) {
         let config = &self.own.config;
         let default = LoadConfig::default();
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
@@ -361,7 +366,7 @@ impl Node {
             takes_starved: true,
             takes_raise: true,
             takes_needs: true,
-            // The event loop adds it, because the core makes no secrets.
+            // The event loop fills this in, because the core generates no secrets.
             files: None,
             port: self.directory().own_address().port.into(),
             timeout: config.timeout,
@@ -370,7 +375,7 @@ impl Node {
         self.settings.slot_options = settings;
         let policy = self.settings.slot_policy(&self.settings.loan_options);
         let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
-        slots.set_patience(patience);
+        slots.set_patience(grace_policy);
         if self.settings.slot_options.has_common_locale {
             self.queue.set_locale(self.settings.slot_options.locale.clone());
         }
@@ -382,9 +387,9 @@ impl Node {
         self.slots = Some(Box::new(slots));
     }
 
-    /// Makes this master take part in gossip. Call it once, before the first input. `run` must come from the operating
-    /// system, because it keeps strangers from forging packets. With `has_udp`, call [`Node::poll_packet`] after each
-    /// input.
+    /// Makes this master take part in gossip. Call it once, before the first input. `run` must be random data from the
+    /// operating system, because it prevents outsiders from forging packets. With `has_udp`, call [`Node::poll_packet`]
+    /// after each input.
     fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
         if self.worker.is_some() || self.own.identity.server_id.as_str().len() > MAX_NAME_BYTES {
             return;
@@ -407,7 +412,7 @@ impl Node {
         self.packets = has_udp.then(Default::default);
     }
 
-    /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
+    /// Starts the shared key-value store. Call it once, after [`Node::start_gossip`]. See [`SharedValues::new`].
     fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
         let values = Values::new(self.own.identity.server_id.clone(), stored, wall, now);
         if let Some(gossip) = &mut self.gossip {
@@ -416,34 +421,35 @@ impl Node {
         self.values = Some(Box::new(values));
         self.jobs().read_shares();
         self.batches().read_marks();
-        self.operator().read_marks(now);
+        self.control_handler().read_marks(now);
         self.value_requests().check_value_sources();
     }
 
-    /// Continues with a stored book, and looks for masters of this generation. Call it once, after [`Node::lend`] and
-    /// before the first input. With a book, call [`Node::poll_book`] after each input. `wall` is the time since 1970.
+    /// Restores the state of generation 2026/2, and starts probing for its masters. Call it once, after [`Node::lend`]
+    /// and before the first input. If `state` is given, call [`Node::poll_course_state`] after each input. `wall` is
+    /// the time since 1970.
     pub(super) fn start_course(
         &mut self,
         settings: Settings,
-        book: Option<Book>,
+        state: Option<Book>,
         seed: u64,
         wall: Duration,
         now: Time,
     ) {
-        let is_durable = book.is_some();
-        let book = book.unwrap_or_default();
+        let is_durable = state.is_some();
+        let state = state.unwrap_or_default();
         if let Some(worker) = &mut self.worker {
-            worker.enrol(settings.clone(), book.standing.clone(), (wall, now));
+            worker.enrol(settings.clone(), state.standing.clone(), (wall, now));
         }
-        // The masters of this generation neither take orphans nor send them home.
+        // Course protocol masters cannot host or return orphaned workers, so remove them from the failover list.
         self.farm.limit_failover(|peer| !settings.speaks(peer));
-        self.course = Course::new(settings, book, seed);
+        self.course = Course::new(settings, state, seed);
         self.course.is_durable = is_durable;
         self.course.stamper.wall = (wall, now);
         self.course.goes_on_unstored = self.worker.is_some();
         self.course.probes = Some(Default::default());
-        self.classroom().restore_lent(now);
-        self.bookkeeping.must_count = true;
+        self.dialects().restore_lent(now);
+        self.credit_storage.needs_recount = true;
         self.course.check_later(now);
     }
 }

@@ -1,5 +1,5 @@
-//! The figures of a node for monitoring. The time to read them grows with peers, workers and methods, but not with
-//! jobs.
+//! Monitoring statistics, and the answers to HELLO, WORKERS, STATS and DOCTOR. Their cost grows with the number of
+//! peers, workers and methods, but not with the number of jobs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use mutirao_wire::{
 };
 
 use super::slots::why_not_offered;
-use super::subjects::Figures;
-use crate::report::Reports;
+use super::subjects::StatusReporter;
+use crate::report::ReportSchedule;
 
-/// The figures that `Node::load` and `Node::registry` do not have.
+/// The monitoring figures that `Node::load` and `Node::registry` do not provide.
 pub struct Statistics<'a> {
     pub uptime: Duration,
     /// Heartbeats answered since the start.
@@ -33,28 +33,29 @@ pub struct Statistics<'a> {
     pub oldest_job: Duration,
     /// False while writes of jobs or of the ledger fail or are slow.
     pub disk_works: bool,
-    /// `None` if this node takes no part in agreement.
+    /// `None` if this node takes no part in a consensus group.
     pub group: Option<(ElectAnswer, LedgerAnswer)>,
 }
 
-/// The most failing workers in one answer.
+/// The maximum number of failing workers in one answer.
 const MAX_FAILING: usize = 20;
 
-/// Seconds for which the throughput is kept.
+/// The length of the throughput history, in seconds.
 const THROUGHPUT_SECONDS: usize = 300;
 
-/// How many jobs ended in each of the last seconds. It needs no timer, because jobs end only with an input.
+/// The number of jobs finished in each recent second. It needs no timer, because jobs only finish while an input is
+/// handled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Throughput {
     second: u64,
-    /// All jobs that ended before `second`.
+    /// The total number of jobs that finished before `second`.
     before: u64,
-    /// The seconds before `second`, the latest first.
+    /// The counts for the seconds before `second`, most recent first.
     past: VecDeque<u64>,
 }
 
 impl Throughput {
-    /// Closes the seconds that have passed. Call it before an input is handled.
+    /// Rolls the per-second counters forward to `now`. Call it before handling an input.
     #[inline]
     pub(super) fn advance(&mut self, now: Time, queue: &Queue) {
         let second = now.as_micros() / 1_000_000;
@@ -73,7 +74,7 @@ impl Throughput {
     }
 }
 
-impl Figures<'_> {
+impl StatusReporter<'_> {
     /// Answers STATS.
     pub(super) fn stats(&mut self, reply: &Reply, now: Time) {
         let services = self.queue.counts_by_service().iter().map(|jobs| ServiceStats {
@@ -84,18 +85,18 @@ impl Figures<'_> {
         });
         let ended = [self.throughput.current(self.queue)].into_iter().chain(self.throughput.past.clone()).collect();
         let answer = StatsAnswer { oldest: self.queue.oldest_queued(now), ended, services: services.collect() };
-        self.comm.reply(reply, Body::StatsAnswer(Box::new(answer)));
+        self.outbox.reply(reply, Body::StatsAnswer(Box::new(answer)));
     }
 
-    /// Answers STATS with `FAILING`. Each worker is named once.
+    /// Answers STATS with `FAILING`, listing each failing worker once.
     pub(super) fn failing(&mut self, reply: &Reply, now: Time) {
         let all = self.queue.failing_workers(now).chain(self.farm.quarantined());
         let by_worker: SortedMap<_, _> = all.map(|it| (it.worker.clone(), it)).collect();
         let workers = by_worker.into_values().take(MAX_FAILING).collect();
-        self.comm.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
+        self.outbox.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
     }
 
-    /// Answers DOCTOR. The event loop adds the clock and the secrets, and why it has no UDP socket.
+    /// Answers DOCTOR. The event loop fills in the clock, the secrets and, if it has no UDP socket, the reason.
     pub(super) fn doctor(&mut self, reply: &Reply) {
         let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
         let answer = DoctorAnswer {
@@ -106,19 +107,19 @@ impl Figures<'_> {
             udp: if gossip.is_none_or(|it| it.has_udp()) { UdpState::On } else { UdpState::Unanswered },
             secrets: Vec::new(),
         };
-        self.comm.reply(reply, Body::DoctorAnswer(Box::new(answer)));
+        self.outbox.reply(reply, Body::DoctorAnswer(Box::new(answer)));
     }
 
-    /// The event loop adds the free space.
+    /// Answers a query about the disk. The event loop adds the free space.
     pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
         let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
-        let files_wait = self.files.awaits_room(now);
+        let files_wait = self.files.awaits_space(now);
         let worker_is_full = self.queue.has_full_worker(now);
         let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_use();
         let answer =
             DiskAnswer { writes, free: None, files_wait, worker_is_full, kept_bytes_percent, kept_jobs_percent };
-        self.comm.reply(reply, Body::DiskAnswer(Box::new(answer)));
+        self.outbox.reply(reply, Body::DiskAnswer(Box::new(answer)));
     }
 
     pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {
@@ -134,11 +135,11 @@ impl Figures<'_> {
             line_bytes: MAX_LINE_BYTES as u64,
             secret: self.own.protected,
             uptime: now.since(self.own.started),
-            heartbeats: self.comm.heartbeats,
+            heartbeats: self.outbox.heartbeats,
             interval: self.own.config.interval,
             timeout: self.own.config.timeout,
             supervisor: self.own.config.supervisor.clone(),
-            supervisor_reached: self.reports.as_deref().and_then(Reports::reached),
+            supervisor_reached: self.reports.as_deref().and_then(ReportSchedule::reached),
         }
     }
 
@@ -152,8 +153,8 @@ impl Figures<'_> {
                 view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
             }
         }
-        let stocks = workers.iter().map(|view| self.farm.stock_of(&view.worker).cloned()).collect();
+        let resources = workers.iter().map(|view| self.farm.stock_of(&view.worker).cloned()).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
-        self.comm.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(Extra::Stocks(stocks)));
+        self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(Extra::Stocks(resources)));
     }
 }

@@ -1,13 +1,13 @@
-//! Which parts of the node each handler may touch.
+//! Declares which fields of the node each handler may read and modify.
 //!
-//! A handler is a method of a *subject*, as in `node.jobs().result(...)`. A subject stores nothing. It borrows the
-//! fields of the node that its row below names, so the row shows all that its handlers can read or change, and the
-//! compiler checks that. If a handler needs another field, add it to the row.
+//! A handler is a method of a *subject*, as in `node.jobs().result(...)`. A subject has no state of its own: it borrows
+//! the node fields listed in its row below. The row therefore shows everything that its handlers can access, and the
+//! compiler enforces this. If a handler needs another field, add it to the row.
 
 use super::{Node, Parts};
 
-/// Declares each row as a struct of references, with a method of [`Node`] that makes one. `uses` gives a subject that
-/// method of another one, whose fields must be among its own.
+/// Declares each row as a struct of references, with a method on [`Node`] that constructs it. `uses` gives a subject
+/// the constructor of another subject, whose fields must be a subset of its own.
 macro_rules! subjects {
     (
         only_read { $(
@@ -63,169 +63,170 @@ macro_rules! subjects {
 
 subjects! {
     only_read {
-        /// The masters that are in service, at one moment.
+        /// Determines which masters are currently accepting work.
         Availability as availability {
-            reads: own, comm, registry, group, drains, maintenance;
+            reads: own, outbox, registry, group, drains, maintenance;
             uses: directory;
         }
-        /// What this node says about itself.
-        Description as description {
-            reads: own, comm, load, registry, farm, group;
+        /// The description of this node that heartbeats carry.
+        SelfDescription as description {
+            reads: own, outbox, load, registry, farm, group;
             uses: directory;
         }
-        /// All known masters, including this node, at one moment.
-        Directory as directory {
-            reads: own, comm, registry, group;
+        /// Looks up the identities and addresses of masters, including this node.
+        MasterDirectory as directory {
+            reads: own, outbox, registry, group;
         }
-        /// What a master still has to do before it can be switched off.
-        Duties as duties {
-            reads: own, comm, registry, queue, copies, farm, group, loans, gossip, cluster, drains, maintenance;
+        /// The work that a master must finish before it can be switched off.
+        RemainingDuties as duties {
+            reads: own, outbox, registry, queue, replicator, farm, group, loans, gossip, cluster, drains, maintenance;
             uses: availability, members;
         }
         /// Answers WHY.
         Explainer as explainer {
-            reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, slots, gossip, cluster, drains,
+            reads: own, outbox, load, registry, queue, replicator, farm, worker, group, loans, slots, gossip, cluster, drains,
                 maintenance, history;
             uses: directory, duties, members, waits;
         }
-        /// All known nodes, whether heartbeats or gossip tell of them.
-        Members as members {
+        /// All nodes known through heartbeats or gossip.
+        ClusterMembers as members {
             reads: own, registry, gossip, cluster, drains;
         }
-        /// All workers that a master owns or hosts, at one moment.
-        Roster as roster {
-            reads: own, comm, registry, farm, group, loans, slots;
+        /// A view of all workers that this master owns or hosts.
+        WorkerRoster as roster {
+            reads: own, outbox, registry, farm, group, loans, slots;
             uses: directory;
         }
-        /// Why jobs wait.
-        Waits as waits {
+        /// Explains why jobs are waiting.
+        WaitExplainer as waits {
             reads: own, load, registry, queue, farm, loans, slots;
         }
     }
 
     change {
-        /// Keeps the account of favours.
-        Accountant as accountant {
+        /// Maintains the lending credit account.
+        CreditAccounting as accountant {
             reads: own, farm, loans;
-            changes: comm, slots, account_write, bookkeeping;
+            changes: outbox, slots, credit_write, credit_storage;
         }
-        /// Shows the group its peers, passes it their messages, and applies its settings.
-        Agreement as agreement {
+        /// Passes peer state and messages to the consensus group, and applies its settings.
+        GroupHandler as group_handler {
             reads: own, registry, farm, worker, values;
-            changes: comm, load, group, loans, slots, settings;
+            changes: outbox, load, group, loans, slots, settings;
             uses: directory;
         }
-        /// Tells the loans and the farm of workers that come and go.
+        /// Notifies the loans state machine and the farm of workers that join and leave.
         Arrivals as arrivals {
             reads: own, registry, worker, group, slots;
-            changes: comm, farm, loans;
+            changes: outbox, farm, loans;
             uses: directory, roster;
         }
-        /// Serves calls, here or elsewhere.
-        Caller as caller {
+        /// Routes calls to this node, its workers or its peers.
+        CallHandler as call_handler {
             reads: own, load, registry, group, gossip, cluster, drains, maintenance;
-            changes: comm, farm, calls, distant_calls;
+            changes: outbox, farm, calls, distant_calls;
             uses: availability, directory, members;
         }
-        /// Speaks generation 2026/2 and the smaller dialects that have steps of their own.
-        Classroom as classroom {
+        /// Implements the course protocol (generation 2026/2), and the minor dialects that need their own message
+        /// flows.
+        DialectHandler as dialects {
             reads: own, load, queue, group;
-            changes: comm, registry, farm, worker, loans, course, version1;
+            changes: outbox, registry, farm, worker, loans, course, version1;
             uses: directory;
         }
-        /// Finds the masters that may store copies, and runs the copies against the queue.
-        Copier as copier {
+        /// Chooses the masters that may store replicas, and runs the replicator against the queue.
+        ReplicationHandler as replication {
             reads: own, registry, group, drains;
-            changes: comm, queue, copies, assignments, backups_seen;
+            changes: outbox, queue, replicator, assignments, backups_listed_at;
             uses: directory;
         }
-        /// Tells the loans the load, and whom they can ask for workers.
-        Demand as demand {
-            reads: own, comm, load, registry, queue, farm, slots, group, course, drains;
-            changes: loans, load_report, reported;
+        /// Reports the load, and the masters that may be asked for workers, to the loans state machine.
+        DemandReporter as demand {
+            reads: own, outbox, load, registry, queue, farm, slots, group, course, drains;
+            changes: loans, load_report, reported_load;
             uses: directory;
         }
         /// Answers HELLO, WORKERS, STATS and DOCTOR, and reports to the supervisor.
-        Figures as figures {
+        StatusReporter as status_reporter {
             reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput, files;
-            changes: comm, reports;
+            changes: outbox, reports;
             uses: description, directory, roster;
         }
         /// Writes and searches the history.
-        Historian as historian {
+        HistoryHandler as history_handler {
             reads: own, registry, farm, worker;
-            changes: comm, queue, searches, history;
+            changes: outbox, queue, searches, history;
         }
-        /// Checks new jobs.
-        Intake as intake {
-            reads: own, load, registry, group, drains, maintenance, reception;
-            changes: comm, queue, copies, assignments, backups_seen;
-            uses: availability, copier;
+        /// Decides whether to accept, refuse or redirect new jobs.
+        JobIntake as intake {
+            reads: own, load, registry, group, drains, maintenance, intake_state;
+            changes: outbox, queue, replicator, assignments, backups_listed_at;
+            uses: availability, replication;
         }
-        /// Queues, assigns and lists jobs, and passes their output and results to the clients that wait.
-        Jobs as jobs {
-            reads: own, load, registry, copies, worker, values, drains, maintenance;
-            changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files,
+        /// Queues, assigns and lists jobs, and delivers their output and results to waiting clients.
+        JobHandler as jobs {
+            reads: own, load, registry, replicator, worker, values, drains, maintenance;
+            changes: outbox, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files,
                 locality_timer;
             uses: waits;
         }
-        /// Connects the loans with other masters and with the ledger.
+        /// Connects the whole-worker loans state machine to other masters and the ledger.
         Lending as lending {
             reads: own, load, worker, group, slots, drains, maintenance, course;
-            changes: comm, registry, farm, loans, outgoing;
+            changes: outbox, registry, farm, loans, outgoing;
             uses: availability, directory, roster;
         }
         /// Drains, resumes and stops workers and masters.
-        Operator as operator {
-            reads: own, registry, copies, gossip, cluster;
-            changes: comm, queue, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains,
+        ControlHandler as control_handler {
+            reads: own, registry, replicator, gossip, cluster;
+            changes: outbox, queue, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains,
                 maintenance;
             uses: availability, directory, duties, members, roster;
         }
-        /// Looks after guests whose owner is gone or drained.
+        /// Handles other masters' workers whose owner is gone or drained.
         Ownership as ownership {
             reads: own, registry, slots, drains;
-            changes: comm, farm, group, loans, orphan_check, adopting;
+            changes: outbox, farm, group, loans, orphan_check, adopting;
             uses: directory, roster;
         }
-        /// Exchanges heartbeats and gossip, and tells the registry and gossip what the other has learned.
+        /// Exchanges heartbeats and gossip, and keeps the registry and the gossip membership in sync.
         Peers as peers {
             reads: own, load, worker, drains;
-            changes: comm, registry, farm, group, loans, gossip, cluster, requests;
+            changes: outbox, registry, farm, group, loans, gossip, cluster, requests;
             uses: description, directory, members;
         }
-        /// Connects the slots with other masters, and offers them the free slots of the farm.
-        Sharing as sharing {
+        /// Connects the slot-lending state machine to other masters, and offers them the farm's free slots.
+        SlotSharing as sharing {
             reads: own, registry, queue, worker, group, gossip, cluster, drains, maintenance;
-            changes: comm, farm, slots;
+            changes: outbox, farm, slots;
             uses: availability, directory, members;
         }
-        /// Logs or refuses lines that cannot be read.
-        Unread as unread {
+        /// Logs or refuses incoming lines that cannot be parsed.
+        UnreadableLines as unreadable_lines {
             reads: own;
-            changes: comm, ignored;
+            changes: outbox, ignored;
         }
-        /// Changes batches, and keeps their marks among the shared values.
-        Batches as batches {
+        /// Applies changes to batches, and publishes their status in the shared key-value store.
+        BatchHandler as batches {
             reads: own, gossip;
-            changes: comm, queue, values, value_clients, batch_work, assignments, farm, slots, raise_timer;
-            uses: raiser;
+            changes: outbox, queue, values, value_clients, batch_sync, assignments, farm, slots, raise_timer;
+            uses: limit_sender;
         }
-        /// Passes raised limits on to workers and lenders.
-        Raiser as raiser {
+        /// Sends the raised limits of running jobs to workers and lenders.
+        LimitSender as limit_sender {
             reads: own;
             changes: queue, farm, slots, raise_timer;
         }
-        /// Serves the clients of the shared values.
+        /// Serves client requests to the shared key-value store.
         ValueRequests as value_requests {
             reads: own, registry, gossip, group;
-            changes: comm, values, value_clients;
+            changes: outbox, values, value_clients;
         }
-        /// A worker's side: passes the orders of its master to the worker and the keeper, and refuses commands of
-        /// others.
-        Work as work {
+        /// The worker's side: passes its master's messages to the state machines for jobs and app instances, and
+        /// refuses unauthorised commands.
+        WorkerSide as worker_side {
             reads: own;
-            changes: comm, registry, worker, keeper, permits, errands;
+            changes: outbox, registry, worker, instance_runner, exec_policy, peer_tasks;
         }
     }
 }

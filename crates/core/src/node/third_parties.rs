@@ -1,4 +1,4 @@
-//! Sends the probes of the registry to peers that may be third-party programs, and passes their answers back.
+//! Sends the registry's probes to peers that may be third-party programs, and passes the answers back to it.
 
 use mutirao_peers::registry::LoadError;
 use mutirao_state_machine::LinkId;
@@ -12,25 +12,25 @@ use super::subjects::Peers;
 
 pub(super) const LOAD_POLICY: Policy = Policy { owner: LinkOwner::LoadPolls, shares: false, patience: Some(PATIENCE) };
 
-/// The `ID` of `HELLO`, which tells its errors from those about heartbeats.
+/// The request `ID` of the `HELLO` probe, which distinguishes its errors from those about heartbeats.
 const HELLO_ID: &str = "hello";
 
-/// Whether a native node may refuse a well-formed question with this code.
+/// Whether a native node could answer a well-formed request with this error code.
 pub(super) fn is_native_refusal(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden | ErrorCode::Busy | ErrorCode::Stopping)
 }
 
 impl Peers<'_> {
     pub(super) fn send_plain_heartbeat(&mut self, link: LinkId) {
-        self.comm.send(link, Message::plain(Body::Heartbeat(Heartbeat::default())));
+        self.outbox.send(link, Message::plain(Body::Heartbeat(Heartbeat::default())));
     }
 
     pub(super) fn send_hello(&mut self, link: LinkId) {
-        self.comm.send(link, Message { id: RequestId::new(HELLO_ID), body: Body::Hello });
+        self.outbox.send(link, Message { id: RequestId::new(HELLO_ID), body: Body::Hello });
     }
 
-    /// Some programs answer a heartbeat by returning it with their own id. The name, group, load and services in such an
-    /// answer are those of this node.
+    /// Clears the fields of a heartbeat answer that merely echo this node's own. Some programs answer by sending the
+    /// heartbeat back with only the id changed.
     pub(super) fn discard_mirrored_fields(&self, link: LinkId, presence: &mut Presence) {
         let own = &self.own.identity;
         if presence.name == own.name
@@ -45,8 +45,8 @@ impl Peers<'_> {
         }
     }
 
-    /// Whether this message answers the probe `HELLO`. If so, it is handled here.
-    pub(super) fn hello_answered(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body) -> bool {
+    /// Handles a message if it answers the `HELLO` probe. Returns whether it did.
+    pub(super) fn on_hello_answer(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body) -> bool {
         let is_ours = |task: &str| id.map_or(task == "HELLO", |id| id.as_str() == HELLO_ID);
         let implementation = match body {
             Body::HelloAnswer(_) => Implementation::Native,

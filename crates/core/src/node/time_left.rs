@@ -1,4 +1,4 @@
-//! Explains why a job does not start on workers that have an end, and gives up one that is too long for all workers.
+//! Explains why a job does not start on time-limited workers, and buries a job that is too long for all of them.
 
 use mutirao_queue::queue::{AFTER_OUTLASTING, Pair};
 use mutirao_state_machine::attempts::Loss;
@@ -6,23 +6,24 @@ use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Time, exact_text, spoken};
 
-use super::dispatch::demand_of;
-use super::subjects::{Jobs, Waits};
+use super::dispatch::requirements_of;
+use super::subjects::{JobHandler, WaitExplainer};
 
-impl Jobs<'_> {
-    /// Call it after the queue has learnt of this loss.
-    pub(super) fn review_length(&mut self, attempt: &Attempt, loss: Loss, now: Time) {
+impl JobHandler<'_> {
+    /// Buries a job that has outlasted its worker if no worker will have enough time. Call it after the queue has
+    /// recorded the loss.
+    pub(super) fn bury_if_too_long(&mut self, attempt: &Attempt, loss: Loss, now: Time) {
         if matches!(loss, Loss::TimeUp { .. }) {
-            let others = self.others(attempt);
+            let others = self.alternatives_for(attempt);
             self.queue.bury_if_too_long(attempt, &others, now);
         }
     }
 }
 
-impl Waits<'_> {
-    /// Why the jobs of a pair wait, if the ends of workers keep them away.
-    pub(super) fn why_no_time(&self, pair: Pair) -> Option<(Cause, String)> {
-        let demand = demand_of(self.queue, pair);
+impl WaitExplainer<'_> {
+    /// Explains that the jobs of a class are waiting because the workers have too little time left.
+    pub(super) fn why_no_time(&self, class: Pair) -> Option<(Cause, String)> {
+        let demand = requirements_of(self.queue, class);
         let need = demand.time;
         if need.is_endless {
             return Some((Cause::Outlasted, format!("waits for a worker without an end: {AFTER_OUTLASTING}")));

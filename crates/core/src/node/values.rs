@@ -1,7 +1,7 @@
 //! Serves `PUBLISH`, `READ`, `KEYS`, `WATCH` and `REPLICATE`, and connects the shared values with gossip and the disk.
 //!
-//! The requests of a link take effect in their order, so a client reads its own writes without waiting for their
-//! answers.
+//! Requests on one link take effect in order, so a client can read its own writes without waiting for them to be
+//! acknowledged.
 
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -17,51 +17,53 @@ use mutirao_wire::shared::{
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, OPEN_PREFIX, ServerId, quote};
 
-use super::comm::stopping;
+use super::outbox::stopping_error;
 use super::subjects::ValueRequests;
 
 const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;
 const MAX_UPLOADS: usize = 128;
 
-/// A master adds no marks or tags once there are this many shared values, so that half of the room is left to users.
-pub(super) const MAX_FOR_OWN_WRITES: usize = 25_000;
+/// A master adds no marks or tags once there are this many shared values, so that half of the capacity is left to
+/// users.
+pub(super) const INTERNAL_WRITE_LIMIT: usize = 25_000;
 
-/// Requests of all links that may wait for an earlier write of their link.
+/// The maximum number of requests, over all links, that may wait for an earlier write on their link.
 const MAX_HELD: usize = 4096;
 
-/// An upload may be dropped after this long without a piece.
-const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
+/// A chunked upload may be dropped after being idle for this long.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the links are doing with shared values.
+/// The per-link state of clients that use shared values.
 #[derive(Debug, Default)]
-pub(super) struct Clients {
-    /// Who waits for each write that is not durable yet, in their order. A drain brings its own answer.
+pub(super) struct ValueClients {
+    /// The client waiting for each pending write, in order. The write of a drain mark carries its prepared answer.
     writers: VecDeque<(Option<Reply>, Option<Box<ControlAnswer>>)>,
-    /// The keys of the writes among them that this node has made itself.
-    pub(super) own_writes: SortedSet<String>,
-    pub(super) has_own_write_failed: bool,
-    /// For each link among them: the number of its writes, and its later requests.
+    /// The keys of the pending writes that this node has made itself.
+    pub(super) internal_writes: SortedSet<String>,
+    pub(super) has_internal_write_failed: bool,
+    /// For each link with pending writes: their number, and the requests queued behind them.
     writing: SortedMap<LinkId, (usize, Vec<(Reply, Body)>)>,
     held: usize,
-    /// The key, the pieces so far, and when the last one came.
+    /// Each link's upload in progress: the key, the bytes so far, and when the last piece arrived.
     uploads: SortedMap<LinkId, (String, Vec<u8>, Time)>,
-    watchers: SortedMap<LinkId, Watcher>,
+    watchers: SortedMap<LinkId, ValueWatcher>,
 }
 
-/// A position in the changes of the table. Nothing is queued, so a slow reader costs no memory.
+/// A `WATCH` client's position in the table's change sequence. Changes are not buffered per client, so a slow reader
+/// uses no memory.
 #[derive(Debug)]
-struct Watcher {
+struct ValueWatcher {
     prefix: String,
-    /// The latest change at its start. Removals up to there are not sent.
-    begun: u64,
+    /// The latest change when the watch started. Removals up to that change are not sent.
+    start_sequence: u64,
     sent: u64,
-    /// Whether it has been sent `CURRENT`.
+    /// Whether `CURRENT` has been sent to this watcher.
     is_current: bool,
 }
 
 impl ValueRequests<'_> {
-    /// Ends the wait for values if all peers are down, foreign or too old for gossip.
+    /// Stops waiting for values from peers if all of them are down, third-party or too old for gossip.
     pub(super) fn check_value_sources(&mut self) {
         if let Some(values) = self.values.as_mut().filter(|values| !values.is_ready())
             && self.gossip.as_ref().is_none_or(|gossip| gossip.members().iter().len() == 1 && !gossip.is_pulling())
@@ -71,23 +73,24 @@ impl ValueRequests<'_> {
         }
     }
 
-    /// Stores the tag of a member if it has changed. An empty one is removed.
+    /// Publishes a member's tag if it has changed, or deletes it if `tag` is empty.
     pub(super) fn publish_tag(&mut self, member: &ServerId, tag: &str, ttl: Option<Duration>, now: Time) {
         let Some(values) = self.values.as_mut() else { return };
         let key = format!("{TAG_PREFIX}{member}");
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
         let wanted = (!tag.is_empty()).then_some(tag.as_bytes());
-        if present != wanted && is_valid_key(&key) && (present.is_some() || live.len() < MAX_FOR_OWN_WRITES) {
-            // If the disk is behind, the member goes without its tag until it starts again.
-            let _: Result<(), Refusal> = self.value_clients.write_own(values, &key, wanted.map(Vec::from), ttl, now);
+        if present != wanted && is_valid_key(&key) && (present.is_some() || live.len() < INTERNAL_WRITE_LIMIT) {
+            // If the write is refused because the disk is lagging, the member has no tag until it restarts.
+            let _: Result<(), Refusal> =
+                self.value_clients.write_internal(values, &key, wanted.map(Vec::from), ttl, now);
         }
     }
 
-    pub(super) fn values_request(&mut self, reply: Reply, request: Body, now: Time) {
+    pub(super) fn on_values_request(&mut self, reply: Reply, request: Body, now: Time) {
         let task = request.task();
         if self.own.stopped {
-            return self.comm.reply_error(&reply, stopping(task));
+            return self.outbox.reply_error(&reply, stopping_error(task));
         }
         let is_lease = |name: &str| self.group.as_ref().is_some_and(|group| group.has_lease(name));
         let result = match &mut self.values {
@@ -96,22 +99,22 @@ impl ValueRequests<'_> {
         };
         match result {
             Ok(None) => {}
-            Ok(Some(answer)) => self.comm.reply(&reply, answer),
-            Err((code, detail)) => self.comm.reply_error(&reply, ErrorAnswer::new(task, code, detail)),
+            Ok(Some(answer)) => self.outbox.reply(&reply, answer),
+            Err((code, detail)) => self.outbox.reply_error(&reply, ErrorAnswer::new(task, code, detail)),
         }
     }
 
-    /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
+    /// The next line of a `WATCH`. Call it while the link is writable. After an error, close the link.
     pub(super) fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
         let values = self.values.as_ref()?;
         let watcher = self.value_clients.watchers.get_mut(&link)?;
         let table = values.table();
-        if table.lost > watcher.sent.max(watcher.begun) {
+        if table.lost > watcher.sent.max(watcher.start_sequence) {
             let detail = "this stream was read too slowly and has missed removals; watch again";
             return Some(Body::Error(Box::new(ErrorAnswer::new("WATCH", ErrorCode::Busy, detail))));
         }
         let next = table.after(watcher.sent).find(|(number, record)| {
-            record.key.starts_with(&watcher.prefix) && (record.value.is_some() || **number > watcher.begun)
+            record.key.starts_with(&watcher.prefix) && (record.value.is_some() || **number > watcher.start_sequence)
         });
         watcher.sent = next.map_or(table.latest, |(number, _)| *number);
         Some(Body::Change(Box::new(match next.map(|(_, record)| record.entry(now)) {
@@ -124,7 +127,7 @@ impl ValueRequests<'_> {
         })))
     }
 
-    pub(super) fn values_link_gone(&mut self, link: LinkId) {
+    pub(super) fn on_link_closed(&mut self, link: LinkId) {
         let clients = &mut self.value_clients;
         clients.uploads.remove(&link);
         clients.watchers.remove(&link);
@@ -134,44 +137,44 @@ impl ValueRequests<'_> {
         }
     }
 
-    /// Answers those who have waited for the last batch, and serves their later requests.
+    /// Answers the clients that waited for the last batch of writes, and serves their queued requests.
     pub(super) fn answer_writers(&mut self, result: &Result<(), String>, now: Time) {
         for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
             let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
             let Some(reply) = reply else {
-                self.value_clients.own_writes.remove(&*record.key);
-                self.value_clients.has_own_write_failed |= result.is_err();
+                self.value_clients.internal_writes.remove(&*record.key);
+                self.value_clients.has_internal_write_failed |= result.is_err();
                 continue;
             };
             if let Some(answer) = control {
-                self.comm.answer_control(&reply, answer, result.as_ref().err());
+                self.outbox.answer_control(&reply, answer, result.as_ref().err());
             } else if let Err(reason) = result {
                 let detail = format!("the value is not published: {reason}");
-                self.comm.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
+                self.outbox.reply_error(&reply, ErrorAnswer::new("PUBLISH", ErrorCode::StoreFailed, detail));
             } else {
                 let key = record.key.to_string();
                 let version = Some(record.version.clone());
-                self.comm.reply(
+                self.outbox.reply(
                     &reply,
                     Body::PublishAnswer(Box::new(Published { key, version, size: record.size() as u64 })),
                 );
             }
-            for (reply, request) in self.value_clients.written(reply.link) {
-                self.values_request(reply, request, now);
+            for (reply, request) in self.value_clients.on_written(reply.link) {
+                self.on_values_request(reply, request, now);
             }
         }
     }
 }
 
-impl Clients {
-    /// The links for which [`ValueRequests::poll_change`] may have something.
+impl ValueClients {
+    /// The links of the watchers for which [`ValueRequests::poll_change`] may have a pending change.
     pub(super) fn watchers_behind(&self, values: Option<&Values>) -> Vec<LinkId> {
         let latest = values.map_or(0, |values| values.table().latest);
         let behind = self.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
         behind.map(|(link, _)| *link).collect()
     }
 
-    /// `None`: the answer comes later.
+    /// Serves a request about shared values. `None` means that the answer comes later.
     fn serve(
         &mut self,
         values: &mut Values,
@@ -183,7 +186,7 @@ impl Clients {
         if let Some((_, held)) = self.writing.get_mut(&reply.link)
             && !(held.is_empty() && matches!(request, Body::Publish(_)))
         {
-            below(self.held, MAX_HELD, "requests wait for the disk")?;
+            check_limit(self.held, MAX_HELD, "requests wait for the disk")?;
             self.held += 1;
             held.push((reply.clone(), request));
             return Ok(None);
@@ -192,7 +195,7 @@ impl Clients {
         Ok(Some(match request {
             Body::Publish(publish) => return self.publish(values, is_lease, reply, *publish, now),
             Body::Read(mut read) => {
-                // `mutirao.open:NAME` stands for the marks of all who submit that batch.
+                // Reading `mutirao.open:NAME` falls back to the mark of any client that is still submitting that batch.
                 if read.key.starts_with(OPEN_PREFIX)
                     && !values.table().live().contains_key(read.key.as_str())
                     && let Some(mark) = keys_below(values.table(), &read.key).pop()
@@ -213,9 +216,11 @@ impl Clients {
                 if self.watchers.contains_key(&reply.link) {
                     return Err((ErrorCode::WrongState, "this connection watches already; open another".to_owned()));
                 }
-                below(self.watchers.len(), MAX_WATCHERS, "clients watch already")?;
-                self.watchers
-                    .insert(reply.link, Watcher { prefix, begun: values.table().latest, sent: 0, is_current: false });
+                check_limit(self.watchers.len(), MAX_WATCHERS, "clients watch already")?;
+                self.watchers.insert(
+                    reply.link,
+                    ValueWatcher { prefix, start_sequence: values.table().latest, sent: 0, is_current: false },
+                );
                 Body::WatchAnswer
             }
             Body::Replicate(request) => values.asked(reply.link, &request, now)?,
@@ -251,18 +256,18 @@ impl Clients {
         if is_piece {
             bytes.extend_from_slice(piece);
             if more {
-                self.uploads.retain(|_, (.., last)| now < *last + UPLOAD_PAUSE);
-                below(self.uploads.len(), MAX_UPLOADS, "values are arriving in pieces")?;
+                self.uploads.retain(|_, (.., last)| now < *last + UPLOAD_IDLE_TIMEOUT);
+                check_limit(self.uploads.len(), MAX_UPLOADS, "values are arriving in pieces")?;
                 let answer = Published { key: key.clone(), version: None, size: bytes.len() as u64 };
                 self.uploads.insert(reply.link, (key, bytes, now));
                 return Ok(Some(Body::PublishAnswer(Box::new(answer))));
             }
             value = Some(bytes.into());
         }
-        // Deleting `mutirao.open:NAME` ends the marks of all who submit that batch.
+        // Deleting `mutirao.open:NAME` also deletes the marks of all clients that are submitting that batch.
         if value.is_none() && key.starts_with(OPEN_PREFIX) {
             for mark in keys_below(values.table(), &key) {
-                self.write_own(values, &mark, None, None, now)?;
+                self.write_internal(values, &mark, None, None, now)?;
             }
         }
         values.publish_among(is_lease, &key, value, ttl, now)?;
@@ -270,8 +275,8 @@ impl Clients {
         Ok(None)
     }
 
-    /// Sets or deletes a value for which no client waits.
-    pub(super) fn write_own(
+    /// Sets or deletes a value on this node's own behalf, with no client to answer.
+    pub(super) fn write_internal(
         &mut self,
         values: &mut Values,
         key: &str,
@@ -281,18 +286,18 @@ impl Clients {
     ) -> Result<(), Refusal> {
         values.publish(key, value.map(Into::into), ttl, now)?;
         self.writers.push_back((None, None));
-        self.own_writes.insert(key.to_owned());
+        self.internal_writes.insert(key.to_owned());
         Ok(())
     }
 
-    /// Lets a request wait for the write that was just accepted.
+    /// Defers the answer to a request until the write that was just accepted is durable.
     pub(super) fn await_write(&mut self, reply: &Reply, control: Option<Box<ControlAnswer>>) {
         self.writers.push_back((Some(reply.clone()), control));
         self.writing.entry(reply.link).or_default().0 += 1;
     }
 
-    /// Counts off a write of this link. After its last one, returns the requests that have waited.
-    fn written(&mut self, link: LinkId) -> Vec<(Reply, Body)> {
+    /// Records that one of this link's writes has completed. After the last one, returns the queued requests.
+    fn on_written(&mut self, link: LinkId) -> Vec<(Reply, Body)> {
         if let Some((writes @ 2.., _)) = self.writing.get_mut(&link) {
             *writes -= 1;
             return Vec::new();
@@ -303,11 +308,11 @@ impl Clients {
     }
 }
 
-fn below(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+fn check_limit(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     if count < limit { Ok(()) } else { Err((ErrorCode::Busy, format!("{limit} {what}; try again later"))) }
 }
 
-/// The keys that begin with this one and a colon.
+/// The keys that start with `key` followed by a colon.
 pub(super) fn keys_below(table: &Table, key: &str) -> Vec<String> {
     let prefix = format!("{key}:");
     let rest = table.live().range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));

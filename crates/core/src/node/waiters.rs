@@ -1,4 +1,4 @@
-//! The clients that wait for jobs.
+//! Tracks the client requests that are waiting for a job to finish or become durable, and times them out.
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
@@ -8,39 +8,39 @@ use mutirao_state_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, JobTask, Watch};
 
-/// A client that gets its answer when a job reaches a state.
+/// A pending client request, which is answered when its job reaches a given state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Waiter {
-    /// Where the answer goes.
+    /// The handle for sending the answer.
     pub(super) reply: Reply,
-    /// The request that is answered.
+    /// The type of the request.
     pub(super) task: JobTask,
-    /// Whether it was a RETRY, which waits like a KICK.
+    /// Whether the request was a RETRY, which waits like a KICK.
     pub(super) is_retry: bool,
-    /// Whether it was a SUBMIT with a known key.
+    /// Whether the request was a SUBMIT with a known key.
     pub(super) duplicate: bool,
-    /// The state that it waits for.
-    pub(super) until: Until,
-    /// Whether it wants the output of the job.
+    /// The job state that the client waits for.
+    pub(super) until: WaitUntil,
+    /// Whether the client wants the job's output.
     pub(super) output: Watch,
-    /// A note for the answer about fields that were ignored.
+    /// A warning about ignored request fields, to include in the answer.
     pub(super) ignored: Option<String>,
 }
 
 impl Waiter {
-    /// The error with the task of its request.
+    /// Labels an error with the task of this client's request.
     pub(super) fn refusal(&self, error: ErrorAnswer) -> ErrorAnswer {
         let task = if self.is_retry { "RETRY" } else { self.task.as_str() };
         ErrorAnswer { task: task.to_owned(), ..error }
     }
 }
 
-/// What a client waits for, and until when at most.
+/// The condition that a client waits for, with its deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Until {
-    /// Its change of the job is durable.
+pub(super) enum WaitUntil {
+    /// Until the client's change to the job is durable.
     Settled(Time),
-    /// The job has ended.
+    /// Until the job has finished.
     Ended(Time),
 }
 
@@ -49,12 +49,12 @@ pub(super) enum Until {
 pub(super) struct Waiters {
     /// The row of each job in `rows`.
     by_job: Pages,
-    rows: Vec<Option<Waiting>>,
+    rows: Vec<Option<JobWaiters>>,
     /// Unused rows.
     free: Vec<u32>,
-    /// When waits time out. A job has one entry for each different time.
-    agenda: RingSet<(Time, JobNumber)>,
-    /// The jobs that clients on each link wait for, so that a closed link needs no search.
+    /// The timeouts of all waits, with one entry per job and distinct deadline.
+    deadlines: RingSet<(Time, JobNumber)>,
+    /// An index of awaited jobs by client link, for cleaning up when a link closes.
     by_link: SortedMap<LinkId, RingSet<JobNumber>>,
     count: usize,
     /// How many of the clients want the output of their job.
@@ -62,30 +62,30 @@ pub(super) struct Waiters {
     out: Outbox<(JobNumber, Waiter)>,
 }
 
-/// The clients that wait for one job. Usually only the one that submitted it.
+/// The clients waiting for one job. Usually this is just its submitter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Waiting {
+enum JobWaiters {
     One(Waiter),
     Many(Vec<Waiter>),
 }
 
-impl Waiting {
+impl JobWaiters {
     fn all(&self) -> &[Waiter] {
         match self {
-            Waiting::One(waiter) => std::slice::from_ref(waiter),
-            Waiting::Many(waiters) => waiters,
+            JobWaiters::One(waiter) => std::slice::from_ref(waiter),
+            JobWaiters::Many(waiters) => waiters,
         }
     }
 }
 
-/// Clients that wait no more, in the order in which they came.
+/// An iterator over the clients whose wait has ended, in order of arrival.
 #[derive(Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct ReadyWaiters {
     one: Option<Waiter>,
     many: std::vec::IntoIter<Waiter>,
 }
 
-impl Iterator for Taken {
+impl Iterator for ReadyWaiters {
     type Item = Waiter;
 
     fn next(&mut self) -> Option<Waiter> {
@@ -93,25 +93,25 @@ impl Iterator for Taken {
     }
 }
 
-/// The most clients that may wait at a time.
+/// The maximum number of clients that may wait at a time.
 pub(super) const MAX_WAITERS: usize = 100_000;
 
-/// Rows that stay allocated when nobody waits.
-const SMALL: usize = 1024;
+/// The row capacity that is kept allocated while there are no waiters.
+const RETAINED_ROWS: usize = 1024;
 
 impl Waiters {
     #[inline]
     pub(super) fn add(&mut self, number: JobNumber, waiter: Waiter) {
-        self.agenda.insert((waiter.until.end(), number));
+        self.deadlines.insert((waiter.until.deadline(), number));
         self.count += 1;
         self.watching += usize::from(waiter.output.is_wanted());
         self.by_link.entry(waiter.reply.link).or_default().insert(number);
-        let Some(row) = self.row(number) else { return self.place(number, Waiting::One(waiter)) };
+        let Some(row) = self.row(number) else { return self.insert_row(number, JobWaiters::One(waiter)) };
         match &mut self.rows[row as usize] {
-            Some(Waiting::Many(waiters)) => waiters.push(waiter),
+            Some(JobWaiters::Many(waiters)) => waiters.push(waiter),
             one => {
-                let Some(Waiting::One(first)) = one.take() else { return };
-                *one = Some(Waiting::Many(vec![first, waiter]));
+                let Some(JobWaiters::One(first)) = one.take() else { return };
+                *one = Some(JobWaiters::Many(vec![first, waiter]));
             }
         }
     }
@@ -121,7 +121,7 @@ impl Waiters {
     }
 
     #[inline]
-    fn place(&mut self, number: JobNumber, waiting: Waiting) {
+    fn insert_row(&mut self, number: JobNumber, waiting: JobWaiters) {
         let row = self.free.pop().unwrap_or_else(|| {
             self.rows.push(None);
             u32::try_from(self.rows.len() - 1).expect("the number of waiting clients is limited")
@@ -130,18 +130,18 @@ impl Waiters {
         self.by_job.insert(number.0, row);
     }
 
-    /// Frees the row of a job that nobody waits for any more.
+    /// Frees the row of a job that has no waiters left.
     #[inline]
-    fn vacate(&mut self, number: JobNumber, row: u32) -> Option<Waiting> {
+    fn free_row(&mut self, number: JobNumber, row: u32) -> Option<JobWaiters> {
         self.by_job.remove(number.0);
         let waiting = self.rows[row as usize].take();
         self.free.push(row);
         if self.by_job.len() == 0 {
             self.rows.clear();
             self.free.clear();
-            if self.rows.capacity() > SMALL {
-                self.rows.shrink_to(SMALL);
-                self.free.shrink_to(SMALL);
+            if self.rows.capacity() > RETAINED_ROWS {
+                self.rows.shrink_to(RETAINED_ROWS);
+                self.free.shrink_to(RETAINED_ROWS);
             }
         }
         waiting
@@ -152,14 +152,14 @@ impl Waiters {
     }
 
     /// The clients that wait for this job.
-    pub(super) fn of(&self, number: JobNumber) -> impl Iterator<Item = &Waiter> {
+    pub(super) fn for_job(&self, number: JobNumber) -> impl Iterator<Item = &Waiter> {
         let waiting = self.row(number).and_then(|row| self.rows[row as usize].as_ref());
-        waiting.map_or(&[][..], Waiting::all).iter()
+        waiting.map_or(&[][..], JobWaiters::all).iter()
     }
 
     /// Whether a client wants the output of this job.
-    pub(super) fn watch(&self, number: JobNumber) -> bool {
-        self.watching > 0 && self.of(number).any(|waiter| waiter.output.is_wanted())
+    pub(super) fn is_watched(&self, number: JobNumber) -> bool {
+        self.watching > 0 && self.for_job(number).any(|waiter| waiter.output.is_wanted())
     }
 
     /// The jobs that clients wait for.
@@ -168,72 +168,73 @@ impl Waiters {
     }
 
     /// Removes and returns the clients of a job for which `ready` is true.
-    pub(super) fn take(&mut self, number: JobNumber, ready: impl Fn(&Waiter) -> bool) -> Taken {
-        let Some(row) = self.row(number) else { return Taken::default() };
-        let Some(waiting) = &mut self.rows[row as usize] else { return Taken::default() };
+    pub(super) fn take(&mut self, number: JobNumber, ready: impl Fn(&Waiter) -> bool) -> ReadyWaiters {
+        let Some(row) = self.row(number) else { return ReadyWaiters::default() };
+        let Some(waiting) = &mut self.rows[row as usize] else { return ReadyWaiters::default() };
         match waiting {
-            Waiting::One(waiter) if !ready(waiter) => Taken::default(),
-            Waiting::One(_) => {
-                let Some(Waiting::One(waiter)) = self.vacate(number, row) else { return Taken::default() };
+            JobWaiters::One(waiter) if !ready(waiter) => ReadyWaiters::default(),
+            JobWaiters::One(_) => {
+                let Some(JobWaiters::One(waiter)) = self.free_row(number, row) else { return ReadyWaiters::default() };
                 self.count -= 1;
                 self.watching -= usize::from(waiter.output.is_wanted());
-                self.agenda.remove(&(waiter.until.end(), number));
-                self.unlist(waiter.reply.link, number);
-                Taken { one: Some(waiter), ..Taken::default() }
+                self.deadlines.remove(&(waiter.until.deadline(), number));
+                self.remove_from_link(waiter.reply.link, number);
+                ReadyWaiters { one: Some(waiter), ..ReadyWaiters::default() }
             }
-            Waiting::Many(waiters) => {
+            JobWaiters::Many(waiters) => {
                 let taken: Vec<Waiter> = waiters.extract_if(.., |waiter| ready(waiter)).collect();
-                let ends: SortedSet<Time> = waiters.iter().map(|waiter| waiter.until.end()).collect();
+                let ends: SortedSet<Time> = waiters.iter().map(|waiter| waiter.until.deadline()).collect();
                 let links: SortedSet<LinkId> = waiters.iter().map(|waiter| waiter.reply.link).collect();
                 if waiters.is_empty() {
-                    self.vacate(number, row);
+                    self.free_row(number, row);
                 }
                 self.count -= taken.len();
                 for waiter in &taken {
                     self.watching -= usize::from(waiter.output.is_wanted());
-                    if !ends.contains(&waiter.until.end()) {
-                        self.agenda.remove(&(waiter.until.end(), number));
+                    if !ends.contains(&waiter.until.deadline()) {
+                        self.deadlines.remove(&(waiter.until.deadline(), number));
                     }
                     if !links.contains(&waiter.reply.link) {
-                        self.unlist(waiter.reply.link, number);
+                        self.remove_from_link(waiter.reply.link, number);
                     }
                 }
-                Taken { one: None, many: taken.into_iter() }
+                ReadyWaiters { one: None, many: taken.into_iter() }
             }
         }
     }
 
     /// A job with a client whose wait has timed out.
     fn due(&self, now: Time) -> Option<JobNumber> {
-        self.agenda.first().filter(|(at, _)| *at <= now).map(|(_, number)| *number)
+        self.deadlines.first().filter(|(at, _)| *at <= now).map(|(_, number)| *number)
     }
 
     /// Removes the clients on a closed link.
-    pub(super) fn link_gone(&mut self, link: LinkId) {
+    pub(super) fn on_link_closed(&mut self, link: LinkId) {
         while let Some(number) = self.by_link.get(&link).and_then(RingSet::first).copied() {
             if self.take(number, |waiter| waiter.reply.link == link).next().is_none() {
                 debug_assert!(false, "a job listed at a link has a waiting client there");
-                self.unlist(link, number);
+                self.remove_from_link(link, number);
             }
         }
         self.by_link.remove(&link);
     }
 
-    /// Notes that no client on this link waits for this job any more.
-    fn unlist(&mut self, link: LinkId, number: JobNumber) {
-        // The empty set stays until the link is gone, because its client will probably wait again.
+    /// Removes a job from the per-link index, once no client on that link is waiting for it.
+    fn remove_from_link(&mut self, link: LinkId, number: JobNumber) {
+        // Keep an empty set until the link closes, because the client will probably wait again.
         self.by_link.get_mut(&link).map(|jobs| jobs.remove(&number));
     }
 }
 
 impl StateMachine for Waiters {
-    /// The wait of this client has timed out.
+    /// A waiter that has timed out, with its job.
     type Notice = (JobNumber, Waiter);
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn tick(&mut self, now: Time) {
         while let Some(number) = self.due(now) {
-            self.take(number, |waiter| waiter.until.end() <= now).for_each(|waiter| self.out.notice((number, waiter)));
+            self.take(number, |waiter| waiter.until.deadline() <= now)
+                .for_each(|waiter| self.out.notice((number, waiter)));
         }
     }
 
@@ -243,7 +244,7 @@ impl StateMachine for Waiters {
 
     /// When the next wait times out.
     fn deadline(&self) -> Option<Time> {
-        self.agenda.first().map(|(at, _)| *at)
+        self.deadlines.first().map(|(at, _)| *at)
     }
 
     fn check_invariants(&self) {
@@ -251,7 +252,7 @@ impl StateMachine for Waiters {
             assert_eq!(self.by_job.len() + self.free.len(), self.rows.len(), "each row is taken or free");
             let all = || {
                 let numbers = self.by_job.iter().map(|(number, _)| JobNumber(number));
-                numbers.flat_map(|number| self.of(number).map(move |one| (number, one)))
+                numbers.flat_map(|number| self.for_job(number).map(move |one| (number, one)))
             };
             assert_eq!(self.count, all().count());
             assert_eq!(self.watching, all().filter(|(_, waiter)| waiter.output.is_wanted()).count());
@@ -262,16 +263,19 @@ impl StateMachine for Waiters {
             let mut listed: Vec<_> = listed.collect();
             listed.order();
             assert_eq!(waits, listed, "each wait is listed at its link");
-            for (at, number) in self.agenda.iter() {
-                assert!(self.of(*number).any(|waiter| waiter.until.end() == *at), "each timeout belongs to a client");
+            for (at, number) in self.deadlines.iter() {
+                assert!(
+                    self.for_job(*number).any(|waiter| waiter.until.deadline() == *at),
+                    "each timeout belongs to a client"
+                );
             }
         }
     }
 }
 
-impl Until {
-    fn end(self) -> Time {
-        let (Until::Settled(at) | Until::Ended(at)) = self;
+impl WaitUntil {
+    fn deadline(self) -> Time {
+        let (WaitUntil::Settled(at) | WaitUntil::Ended(at)) = self;
         at
     }
 }
@@ -280,7 +284,7 @@ impl Until {
 mod tests {
     use super::*;
 
-    fn waiter(link: u64, until: Until) -> Waiter {
+    fn waiter(link: u64, until: WaitUntil) -> Waiter {
         let reply = Reply { link: LinkId(link), id: None, turn: None };
         Waiter {
             reply,
@@ -294,16 +298,16 @@ mod tests {
     }
 
     #[test]
-    fn waits_end_by_the_job_by_the_time_and_by_the_link() {
+    fn a_wait_ends_on_completion_timeout_or_disconnection() {
         let mut waiters = Waiters::default();
         let job = JobNumber(1);
         let end = Time::from_micros(5);
-        waiters.add(job, waiter(2, Until::Ended(end)));
-        waiters.add(job, waiter(4, Until::Ended(end)));
-        waiters.add(job, waiter(6, Until::Settled(Time::from_micros(3))));
+        waiters.add(job, waiter(2, WaitUntil::Ended(end)));
+        waiters.add(job, waiter(4, WaitUntil::Ended(end)));
+        waiters.add(job, waiter(6, WaitUntil::Settled(Time::from_micros(3))));
         assert_eq!((waiters.due(Time::from_micros(2)), waiters.due(Time::from_micros(3))), (None, Some(job)));
-        assert_eq!(waiters.take(job, |waiter| matches!(waiter.until, Until::Settled(_))).count(), 1);
-        waiters.link_gone(LinkId(2));
+        assert_eq!(waiters.take(job, |waiter| matches!(waiter.until, WaitUntil::Settled(_))).count(), 1);
+        waiters.on_link_closed(LinkId(2));
         waiters.check_invariants();
         assert_eq!(
             (waiters.deadline(), waiters.due(Time::from_micros(4)), waiters.due(end)),
@@ -314,18 +318,18 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_thousand_who_wait_are_all_answered_or_leave_and_nothing_of_them_stays() {
+    fn a_hundred_thousand_waiters_are_answered_or_leave_without_leaking_state() {
         let mut waiters = Waiters::default();
         let end = Time::from_micros(5);
         for link in 0..MAX_WAITERS as u64 {
-            waiters.add(JobNumber(1), waiter(link, Until::Ended(end)));
+            waiters.add(JobNumber(1), waiter(link, WaitUntil::Ended(end)));
         }
         assert!(waiters.is_full());
         assert_eq!(waiters.take(JobNumber(1), |_| true).count(), MAX_WAITERS);
         for link in 0..MAX_WAITERS as u64 {
-            waiters.add(JobNumber(link), waiter(link, Until::Ended(end)));
+            waiters.add(JobNumber(link), waiter(link, WaitUntil::Ended(end)));
         }
-        (0..MAX_WAITERS as u64).for_each(|link| waiters.link_gone(LinkId(link)));
+        (0..MAX_WAITERS as u64).for_each(|link| waiters.on_link_closed(LinkId(link)));
         assert_eq!(waiters, Waiters::default());
     }
 }

@@ -58,7 +58,7 @@ impl LabBatchNames {
         match body {
             Body::SubmitWith(with) => {
                 resolve_job(&resolver, &mut with.options)?;
-                if let Some(rival) = node.rival_for_key(with) {
+                if let Some(rival) = node.conflicting_key_owner(with) {
                     let detail = format!("a job of {rival} has this key, and may be other work; choose another key");
                     return Err(ErrorAnswer::new("SUBMIT", ErrorCode::WrongState, detail));
                 }
@@ -116,7 +116,7 @@ impl LabBatchNames {
             Body::TimelineAnswer(page) => page.kinds.iter_mut().flat_map(|kind| &mut kind.batch).for_each(show),
             Body::BatchesAnswer(page) => {
                 if let [batch] = &mut page.batches[..] {
-                    batch.namesakes = node.namesakes_of(&batch.name);
+                    batch.namesakes = node.same_named_batches(&batch.name);
                 }
                 for batch in &mut page.batches {
                     batch.is_own = Some(resolver.owns(&batch.name));

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
-use mutirao_core::{CoreInput, CoreView, Forbidden};
+use mutirao_core::{CoreInput, CoreView, ForbiddenRequest};
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
 use mutirao_wire::cause::Extra;
@@ -234,7 +234,7 @@ impl AccessGate<'_> {
             }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
-                let forbidden = Forbidden { link, turn, id: requester.id, request: (**request).clone(), error };
+                let forbidden = ForbiddenRequest { link, turn, id: requester.id, request: (**request).clone(), error };
                 return AccessVerdict::Replace(CoreInput::Forbidden(Box::new(forbidden)));
             }
             (Err(error), _) => Err(error),

@@ -87,7 +87,7 @@ pub(super) fn authorise(
             WhyQuery::Job(job) => resolve_own_job(user, job, node)?,
             _ => rights.require(permission)?,
         },
-        Body::Jobs(query) => return Ok(Some(Body::JobsAnswer(Box::new(node.jobs_of(user.name(), query, now))))),
+        Body::Jobs(query) => return Ok(Some(Body::JobsAnswer(Box::new(node.user_jobs(user.name(), query, now))))),
         Body::Records(query) => {
             query.owner = Some(user.name().to_owned());
             query.batch = stored(&query.batch)?;
@@ -137,7 +137,7 @@ pub(super) fn authorise(
         Body::Lease(request) if !user.has_lease(&request.name) => return Err(user.outside(&request.name)),
         Body::Lease(request) => {
             let acquires = matches!(request.action, LeaseAction::Acquire { .. });
-            if acquires && node.has_enough_leases(&request.name, |name| user.has_lease(name)) {
+            if acquires && node.is_at_lease_quota(&request.name, |name| user.has_lease(name)) {
                 return Err(quota_error(ErrorCode::Busy, "leases"));
             }
         }
@@ -173,7 +173,7 @@ fn authorise_job(
         }
     }
     let is_repeated = || submit.key.clone().is_some_and(|key| node.method_of(&JobRef::Key(key)).is_some());
-    if node.has_enough_jobs(user.name(), submit, options) && !is_repeated() {
+    if node.is_at_job_quota(user.name(), submit, options) && !is_repeated() {
         return Err(quota_error(ErrorCode::QueueFull, "jobs"));
     }
     Ok(())
@@ -184,7 +184,7 @@ fn authorise_retry(user: &UserClaims, retry: &mut Retry, node: CoreView<'_>) -> 
     retry.files = retry.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     let Some((service, method)) = node.method_of(&retry.job) else { return Ok(()) };
     let submit = Submit::new(service.clone(), method.clone(), Json::null());
-    if node.has_enough_jobs(user.name(), &submit, &retry.applied_to(node.options_of(&retry.job))) {
+    if node.is_at_job_quota(user.name(), &submit, &retry.applied_to(node.options_of(&retry.job))) {
         return Err(quota_error(ErrorCode::QueueFull, "jobs"));
     }
     Ok(())
@@ -228,7 +228,7 @@ fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
     let open_batch = |key: &str| user.shown_name(&marked_batch(key)?);
     let is_own = |key: &str| user.has_value(key) || open_batch(key).is_some();
     let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
-    if size.is_some_and(|size| node.has_enough_values(&publish.key, size, is_own)) {
+    if size.is_some_and(|size| node.is_at_value_quota(&publish.key, size, is_own)) {
         return Err(quota_error(ErrorCode::QueueFull, "values"));
     }
     Ok(())

@@ -218,7 +218,7 @@ impl DashboardPublisher<'_> {
     /// Lists this node, followed by the masters in its registry.
     fn known_masters(&self) -> Vec<Known> {
         let is_suspect = |entry: &NodeEntry| match (entry.role, &entry.server_id) {
-            (Some(_), Some(native)) => self.core.view().doubts(native),
+            (Some(_), Some(native)) => self.core.view().is_suspect(native),
             // Third-party masters may disconnect after each answer, so only a missed heartbeat makes them suspect.
             _ => entry.last_seen.is_some_and(|ago| ago > self.core.view().config().interval * 3 / 2 + POLL_INTERVAL),
         };

@@ -75,13 +75,13 @@ impl NodeStores {
         let values = ValueSaver::open(master_dir, startup)?;
         let (credit, account) = master_dir.and_then(CreditStore::open).unzip();
         if let Some(account) = account {
-            startup.favours(account);
+            startup.credit(account);
         }
         if let Some(dir) = master_dir {
             startup.guests(mutirao_store::guests::take(dir));
         }
         let (peers, expected) = master_dir.map(PeersStore::open).unzip();
-        startup.occupants(expected.unwrap_or_default());
+        startup.expected_masters(expected.unwrap_or_default());
         // Without a state directory, a stored group lives in the embedding program's store, which cannot be archived.
         if master_dir.map_or(!startup.has_stored_group(), |dir| !mutirao_store::group::was_protected(dir)) {
             startup.may_be_exercise();
@@ -133,7 +133,7 @@ impl NodeStores {
         core: &mut CoreDriver,
         scheduler: &mut LoopScheduler,
     ) {
-        let may_wait = is_end_of_command(&write) && core.view().waiting_lanes().next().is_some();
+        let may_wait = is_end_of_command(&write) && core.view().waiting_classes().next().is_some();
         match &mut self.jobs {
             Some(jobs) => {
                 jobs.push(ticket, write);
@@ -197,7 +197,9 @@ impl NodeStores {
         let Some(dir) = self.dir.clone() else { return };
         scheduler.in_background(
             move || mutirao_store::course::save(&dir, &state),
-            |reactor, result| reactor.pass_core_input(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
+            |reactor, result| {
+                reactor.pass_core_input(CoreInput::CourseStateStored(result.map_err(|error| error.to_string())))
+            },
         );
     }
 
@@ -223,7 +225,7 @@ impl NodeStores {
 
     pub(crate) fn store_guests(&mut self, node: CoreView<'_>) {
         if let Some(dir) = &self.dir {
-            self.guests.save(dir, node.kept_guests());
+            self.guests.save(dir, node.guests_to_persist());
         }
     }
 
@@ -240,11 +242,13 @@ impl NodeStores {
         }
         // Drop the background writer first, so that it cannot overwrite this final save.
         self.guests = GuestWriter::default();
-        if let Some(Err(error)) = self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.kept_guests())) {
+        if let Some(Err(error)) =
+            self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.guests_to_persist()))
+        {
             log::warn!(target: crate::LOG, "the jobs of other masters that run here will start again: {error}");
         }
-        if node.has_unsaved_favours() {
-            self.store_credit(node.favours());
+        if node.has_unsaved_credit() {
+            self.store_credit(node.credit());
         }
     }
 

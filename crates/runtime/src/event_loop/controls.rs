@@ -56,7 +56,7 @@ impl NodeControls {
         self.0.run_on_loop(move |reactor| {
             let (grant, login) = terms.unzip();
             reactor.gate().set_login(&address, login);
-            reactor.pass_core_input(CoreInput::CallNeighbour(Box::new((address, grant))));
+            reactor.pass_core_input(CoreInput::ConnectNeighbour(Box::new((address, grant))));
         });
     }
 

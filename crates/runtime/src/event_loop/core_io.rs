@@ -113,7 +113,7 @@ impl Reactor {
         for link in self.core.view().watchers_behind() {
             let Some(slot) = self.sockets.connections.find(link) else { continue };
             while self.sockets.can_take_changes(slot) {
-                self.core.node.handle(CoreInput::WatcherHasRoom(link), self.scheduler.now);
+                self.core.node.handle(CoreInput::WatcherWritable(link), self.scheduler.now);
                 if !self.perform_all() {
                     break;
                 }
@@ -157,8 +157,8 @@ impl Reactor {
                         self.writer().disconnect_later(slot, "read the changes of shared values too slowly");
                     }
                 }
-                CoreOutput::StoreBook(state) => self.disk.store_course_state(state, &self.scheduler),
-                CoreOutput::StoreFavours(totals) => {
+                CoreOutput::StoreCourseState(state) => self.disk.store_course_state(state, &self.scheduler),
+                CoreOutput::StoreCredit(totals) => {
                     self.disk.store_credit(totals);
                     // The lending credit changes for as long as guests run, so store the guests with it in case of a
                     // crash.
@@ -168,13 +168,13 @@ impl Reactor {
                 }
                 CoreOutput::ArchiveGroup => self.disk.archive_group(&self.scheduler),
                 CoreOutput::CaughtUp => self.disk.record_caught_up(),
-                CoreOutput::StoreOccupants(expected) => {
+                CoreOutput::StoreExpectedMasters(expected) => {
                     if let Some(store) = &mut self.disk.peers {
                         store.save(expected);
                     }
                 }
                 CoreOutput::Process(process, command) => self.command_process(process, command),
-                CoreOutput::Raise(run, timeout, memory) => {
+                CoreOutput::RaiseLimits(run, timeout, memory) => {
                     self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
                 }
                 CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),

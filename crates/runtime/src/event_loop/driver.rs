@@ -36,7 +36,7 @@ pub(super) fn startup(
     let Settings { boot, seed, .. } = *settings;
     let mut startup = Startup::new(settings.config.clone(), settings.identity.clone(), boot, seed)?;
     startup.jobs(take(&mut settings.stored));
-    startup.lineage(storage.restore_history);
+    startup.restore_history(storage.restore_history);
     startup.stop_grace(settings.stop_grace);
     startup.default_copies(storage.replicas);
     if let Some(stored) = settings.stored_group.take() {
@@ -59,7 +59,7 @@ pub(super) fn startup(
         resources.terms = protocols.lending_policy.is_some();
         resources.owners = protocols.lending_policy.as_ref().and_then(|policy| policy.owners.clone());
         resources.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
-        startup.stock(resources);
+        startup.resources(resources);
         startup.fallback(protocols.fallback.take());
     }
     startup.lab(protocols.is_lab);

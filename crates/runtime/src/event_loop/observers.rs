@@ -82,12 +82,12 @@ impl Observers {
 
     /// Delivers this loop iteration's events to the watcher.
     pub(super) fn show_events(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>) {
-        if node.uses_agreement() {
+        if node.uses_consensus() {
             watcher.agreement_is_used();
         }
         for (event, lines) in self.events.drain(..) {
             if watcher.is_live() && event.kind != EventKind::JobEnded {
-                watcher.named_event(&event, node.entry_of(&event));
+                watcher.named_event(&event, node.event_entry(&event));
             } else {
                 watcher.event(&event);
             }
@@ -144,7 +144,7 @@ impl Observers {
         }
         let nodes = node.registry(now);
         if nodes.is_empty() {
-            watcher.duplicate_ids(node.doubles());
+            watcher.duplicate_ids(node.duplicate_id_peers());
         }
         watcher.registry(node.identity(), &node.load(), node.group_standing(), &nodes);
         // Skip enough intervals that an idle node shows as many rows per second in a large cluster as in a small one.

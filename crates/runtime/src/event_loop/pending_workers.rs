@@ -1,18 +1,18 @@
 //! Lets a Slurm login node announce pending workers to the core and query the backlog for them.
 
 use crossbeam_channel::bounded;
-use mutirao_core::{Announcement, Backlog, CoreInput};
+use mutirao_core::{AllocationBacklog, CoreInput, LoginAnnouncement};
 
 use super::controls::NodeControls;
 
 impl NodeControls {
     /// Returns the backlog for the announced workers, and which of the workers with these `names` are connected. Waits
     /// for the next turn. `None` if the node has ended.
-    pub fn expect_workers(&self, announcement: Announcement, names: Vec<String>) -> Option<Backlog> {
+    pub fn expect_workers(&self, announcement: LoginAnnouncement, names: Vec<String>) -> Option<AllocationBacklog> {
         let (sender, receiver) = bounded(1);
         self.0.run_on_loop(move |reactor| {
             reactor.end_burst();
-            _ = sender.send(reactor.core.view().backlog(&announcement.prospects, &names, reactor.scheduler.now));
+            _ = sender.send(reactor.core.view().backlog(&announcement.pending_workers, &names, reactor.scheduler.now));
             reactor.pass_core_input(CoreInput::Announce(Box::new(announcement)));
         });
         receiver.recv().ok()

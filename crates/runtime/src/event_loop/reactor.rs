@@ -113,7 +113,7 @@ impl Reactor {
     /// Runs until the node has stopped, then ends the other threads.
     pub(crate) fn run(mut self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let ended = self.run_loop(watcher);
-        if let Some((listener, ending)) = self.shutdown.on_exit.take().zip(self.core.view().ending()) {
+        if let Some((listener, ending)) = self.shutdown.on_exit.take().zip(self.core.view().exit_reason()) {
             _ = listener.send(ending);
         }
         self.disk.flush_remaining(self.core.view());

@@ -74,7 +74,7 @@ impl NodeControls {
 
     /// Makes the node stop without waiting for running jobs. They still get time to save checkpoints.
     pub fn skip_grace_period(&self) {
-        self.0.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Hurry));
+        self.0.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::SkipGracePeriod));
     }
 }
 

@@ -97,7 +97,7 @@ impl Transfers<'_> {
     }
 
     fn fetch_sets(&mut self, sets: Vec<SetName>) {
-        let members = self.core.view().fellow_addresses();
+        let members = self.core.view().other_member_addresses();
         let sources =
             |set: &SetName| Vec::from_iter(members.iter().map(|at| self.remote_folder(at, set.as_str(), NO_FOLDER)));
         let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));
@@ -178,7 +178,7 @@ impl Transfers<'_> {
 
     /// Deletes the directories of the instances that have left this worker.
     pub(super) fn remove_unused_instance_dirs(&mut self) {
-        let is_unused = |fence: &u64| !self.core.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
+        let is_unused = |fence: &u64| !self.core.view().instance_runner().is_some_and(|keeper| keeper.keeps(*fence));
         for fence in Vec::from_iter(self.files.apps.instance_dirs.keys().copied().filter(is_unused)) {
             let dir = self.files.apps.instance_dirs.remove(&fence);
             let remove = move || {

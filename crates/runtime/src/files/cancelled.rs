@@ -82,7 +82,7 @@ impl Transfers<'_> {
         let (set, job) = found.ok_or_else(unwanted)?;
         match job.status {
             JobStatus::Cancelled => {}
-            JobStatus::Running if !view.runs(&attempt) => {
+            JobStatus::Running if !view.is_running(&attempt) => {
                 return Err(io::Error::new(ErrorKind::ResourceBusy, "the end of the job is not stored yet"));
             }
             _ => return Err(unwanted()),

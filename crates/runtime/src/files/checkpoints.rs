@@ -6,7 +6,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_files::link::Request;
 use mutirao_files::store::{Folder, Scope};
 use mutirao_files::{Object, refused};
@@ -110,7 +110,7 @@ impl Transfers<'_> {
         let waits =
             after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.scheduler.now));
         if waits {
-            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
+            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::AwaitsCheckpoint));
         }
         waits
     }
@@ -138,7 +138,7 @@ impl Transfers<'_> {
         }
         let scope = Scope::of(&spelled("workers %", &[&lender]).0);
         self.files.savers.on_report(&attempt, lender, request.saving == Some(false), self.scheduler.now);
-        self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
+        self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::Uploading));
         if let Some(why) = &request.unsaved {
             let why = mutirao_wire::text::one_line(&quote(why, 300));
             log::warn!(target: crate::LOG, "attempt {} of job {job} has not saved its checkpoint: {why}", attempt.attempt);

@@ -4,7 +4,7 @@
 //! its largest output has been sent. Reading only a log or a summary does not count. A fetched result may expire
 //! immediately, so the core is notified only when the link moves on to another job or closes.
 
-use mutirao_core::FileNews;
+use mutirao_core::FileEvent;
 use mutirao_files::Object;
 use mutirao_files::link::Request;
 use mutirao_wire::Attempt;
@@ -44,7 +44,7 @@ impl<'a> DownloadTracker<'a> {
 
     fn report(&mut self) {
         if let Some(attempt) = self.unreported.take() {
-            self.shared.notify(&attempt, FileNews::Fetched);
+            self.shared.notify(&attempt, FileEvent::Fetched);
         }
     }
 }

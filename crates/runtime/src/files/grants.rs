@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use mutirao_auth::Rights;
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_files::link::{Action, Pool, Request, cut};
 use mutirao_files::refused;
 use mutirao_files::store::{Folder, Scope};
@@ -265,23 +265,23 @@ impl Transfers<'_> {
             return self.grant_fetch_variables(&attempt, lender.is_some());
         }
         if request.action == Action::Start {
-            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));
+            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
             let not_now = || io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt");
-            return self.core.view().runs(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
+            return self.core.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
         }
         if !request.next {
             if request.action == Action::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
                 return Ok(TransferGrant::Nothing { wait: true });
             }
             if request.action == Action::Roots && self.core.view().after_of(&attempt.job_id).is_some() {
-                self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Inherits));
+                self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsInputs));
             }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(ended);
         }
         if request.action == Action::Roots {
-            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::WantsNext));
+            self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::WantsPrefetch));
         }
         let view = self.core.view();
         match view
@@ -300,7 +300,7 @@ impl Transfers<'_> {
         let (set, _) = view.files_of(job, self.scheduler.now)?;
         let dependency_spec = match view.after_of(job) {
             Some(after) => {
-                let tag = view.predecessors_tag(job)? + &spelled(" %", &[&after.methods]).0;
+                let tag = view.dependencies_tag(job)? + &spelled(" %", &[&after.methods]).0;
                 Some(DependencySpec { job: job.clone(), tag, take: after.take.clone(), params: view.params_of(job)? })
             }
             None => None,

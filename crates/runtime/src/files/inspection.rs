@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_files::link::{Answer, Link, Peer, Pool, Request, is_cut};
 use mutirao_files::live::Look;
 use mutirao_files::{Pulse, STALLED};
@@ -82,7 +82,7 @@ impl Transfers<'_> {
         let Some(take) = self.core.view().after_of(&job).map(|after| after.take.clone()) else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: true });
         };
-        self.notify_core(CoreInput::Files(Box::new(Attempt { job_id: job.clone(), attempt }), FileNews::Inspected));
+        self.notify_core(CoreInput::Files(Box::new(Attempt { job_id: job.clone(), attempt }), FileEvent::Inspected));
         let Some((version, is_exact)) = self.core.view().inspected() else {
             return Ok(TransferGrant::Inspect { set, dependency_spec: None, is_exact: false });
         };
@@ -133,7 +133,7 @@ impl Transfers<'_> {
         let mut peek = Look { folder: folder_of(&job), ..request.look.clone() };
         let attempt = Attempt { job_id: job.job_id, attempt: job.attempt };
         let view = self.core.view();
-        if !view.runs(&attempt) {
+        if !view.is_running(&attempt) {
             return Ok(TransferGrant::Nothing { wait: true });
         }
         let Some(lender) = view.slots().and_then(|slots| slots.lender_of(&attempt)) else {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
-use mutirao_core::FileNews;
+use mutirao_core::FileEvent;
 use mutirao_files::link::{Action, Answer, Link, Request, bytes_of, is_cut};
 use mutirao_files::store::{Pin, Reader, Scope};
 use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source};
@@ -92,7 +92,7 @@ pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io
                 if request.checkpoint.is_some() && answer.is_ok() && !has_next_round {
                     let roots = grant.folders.first().map(|folder| &folder.roots);
                     let event =
-                        FileNews::SavedCheckpoint(BuildHasherDefault::<DefaultHasher>::new().hash_one(roots) as u32);
+                        FileEvent::SavedCheckpoint(BuildHasherDefault::<DefaultHasher>::new().hash_one(roots) as u32);
                     grant.attempt.iter().for_each(|attempt| shared.notify(attempt, event));
                 }
                 shared.report_disk_full(answer.as_ref().err(), grant.attempt.as_ref());
@@ -140,7 +140,7 @@ impl SharedFiles {
     /// Tells the core that an attempt waits for disk space, so that it gets more time.
     pub(super) fn report_disk_full(&self, error: Option<&io::Error>, attempt: Option<&Attempt>) {
         if let Some(attempt) = attempt.filter(|_| error.is_some_and(|error| error.kind() == ErrorKind::StorageFull)) {
-            self.notify(attempt, FileNews::AwaitsRoom);
+            self.notify(attempt, FileEvent::AwaitsSpace);
         }
     }
 }
@@ -163,7 +163,7 @@ impl LinkUpload {
         let keepalive = || {
             if let Some(attempt) = grant.attempt.as_ref().filter(|_| report_at.get() <= Instant::now()) {
                 report_at.set(Instant::now() + PROGRESS_INTERVAL);
-                shared.notify(attempt, FileNews::Delivers);
+                shared.notify(attempt, FileEvent::Uploading);
             }
             Ok(())
         };
@@ -198,7 +198,7 @@ impl LinkUpload {
         }
         let mut missing = writer.complete(&grant.folders, max_bytes)?;
         if let Some(attempt) = grant.attempt.as_ref().filter(|_| !missing.is_empty()) {
-            shared.notify(attempt, FileNews::Delivers);
+            shared.notify(attempt, FileEvent::Uploading);
             // An output that is just a copied or renamed input does not have to be uploaded.
             let roots = shared.store.roots(&grant.folders[0].set, INPUTS)?.unwrap_or_default();
             let inputs = shared.closures(&roots, &|| Ok(()))?;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mutirao_core::{Content, CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent, InputContent};
 use mutirao_files::{LARGE, Object};
 use mutirao_sorted::Order;
 use mutirao_wire::files::INPUTS;
@@ -22,23 +22,26 @@ const MAX_TRACKED: usize = 16;
 /// The time after which a lookup returns partial results, because a slot may be waiting for them.
 const LOOKUP_BUDGET: Duration = Duration::from_millis(20);
 
-fn content_of(object: &Object) -> Content {
-    Content { id: u64::from_be_bytes(*object.hash.first_chunk().expect("a hash has 32 bytes")), bytes: object.size }
+fn content_of(object: &Object) -> InputContent {
+    InputContent {
+        id: u64::from_be_bytes(*object.hash.first_chunk().expect("a hash has 32 bytes")),
+        bytes: object.size,
+    }
 }
 
 /// Summarises a tree as its largest files, plus one combined entry for the rest.
-fn summarise(objects: &HashSet<Object>) -> Vec<Content> {
+fn summarise(objects: &HashSet<Object>) -> Vec<InputContent> {
     let mut all = Vec::from_iter(objects.iter().filter(|object| object.size >= LARGE).map(content_of));
     all.order_by_key(|content| (u64::MAX - content.bytes, content.id));
     all.truncate(MAX_TRACKED);
     let others = objects.iter().map(content_of).filter(|content| !all.contains(content));
-    let rest = others.reduce(|sum, it| Content { id: sum.id ^ it.id, bytes: sum.bytes.saturating_add(it.bytes) });
+    let rest = others.reduce(|sum, it| InputContent { id: sum.id ^ it.id, bytes: sum.bytes.saturating_add(it.bytes) });
     all.extend(rest.filter(|rest| rest.bytes >= LARGE));
     all
 }
 
 impl SharedFiles {
-    fn contents_of(&self, set: &str, dependency_spec: Option<&DependencySpec>) -> io::Result<Vec<Content>> {
+    fn contents_of(&self, set: &str, dependency_spec: Option<&DependencySpec>) -> io::Result<Vec<InputContent>> {
         let keepalive = &|| Ok(());
         let mut all = Vec::new();
         for root in self.store.roots(set, INPUTS)?.unwrap_or_default() {
@@ -76,12 +79,12 @@ impl SharedFiles {
         }
     }
 
-    fn report_transfer(&self, attempt: &Attempt, is_delivery: bool, bytes: u64, took: Duration) {
-        let input = CoreInput::Files(Box::new(attempt.clone()), FileNews::Moved { is_delivery, bytes, took });
+    fn report_transfer(&self, attempt: &Attempt, is_upload: bool, bytes: u64, took: Duration) {
+        let input = CoreInput::Files(Box::new(attempt.clone()), FileEvent::Transferred { is_upload, bytes, took });
         self.mailbox.notify_transfers(|transfers| transfers.notify_core(input));
     }
 
-    fn report_cached(&self, attempt: &Attempt, contents: Vec<Content>) {
+    fn report_cached(&self, attempt: &Attempt, contents: Vec<InputContent>) {
         let input = CoreInput::Cached(Box::new((attempt.clone(), contents)));
         self.mailbox.notify_transfers(|transfers| transfers.notify_core(input));
     }

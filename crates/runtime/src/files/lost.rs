@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_files::attached::has_written;
 use mutirao_wire::files::{RESULT_IN_FILE, folder_of};
 use mutirao_wire::{Attempt, Json};
@@ -61,7 +61,7 @@ impl SharedFiles {
                 if self.is_lost(&FolderRef { set: set.to_string(), folder: folder_of(&job), result: job.result })? {
                     let attempt = Box::new(Attempt { job_id: job.job_id, attempt: job.attempt });
                     self.mailbox.query_transfers(|transfers| {
-                        transfers.notify_core(CoreInput::Files(attempt, FileNews::Lost))
+                        transfers.notify_core(CoreInput::Files(attempt, FileEvent::Lost))
                     })?;
                 }
             }

@@ -57,7 +57,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use mutirao_auth::{Secret, nonce};
-use mutirao_core::{CoreInput, FileNews, FilePush};
+use mutirao_core::{CoreInput, FileEvent, FilePush};
 use mutirao_files::after::Layout;
 use mutirao_files::datasets::Datasets;
 use mutirao_files::link::Pool;
@@ -110,7 +110,7 @@ struct SharedFiles {
     /// On a master: all objects reachable from each root.
     closures: Recent<HashSet<Object>>,
     /// A summary of each root's objects, for the scheduler.
-    contents: Recent<Vec<mutirao_core::Content>>,
+    contents: Recent<Vec<mutirao_core::InputContent>>,
     packed_trees: Recent<Parcel>,
     layouts: Recent<(Layout, Pin)>,
     dependency_trees: Recent<folders::DependencyTree>,
@@ -139,7 +139,7 @@ struct SharedFiles {
 }
 
 impl SharedFiles {
-    fn notify(&self, attempt: &Attempt, event: FileNews) {
+    fn notify(&self, attempt: &Attempt, event: FileEvent) {
         let attempt = attempt.clone();
         self.mailbox.notify_transfers(move |transfers| {
             transfers.files.savers.on_progress(&attempt, transfers.scheduler.now);

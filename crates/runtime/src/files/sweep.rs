@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_files::store::Evict;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
@@ -40,7 +40,7 @@ pub(super) fn evictor(mailbox: MailboxSender) -> Evict {
             let jobs = Vec::from_iter(transfers.core.view().evictable().take(limit));
             for (_, job) in &jobs {
                 let attempt = Attempt { job_id: job.clone(), attempt: 0 };
-                transfers.notify_core(CoreInput::Files(Box::new(attempt), FileNews::Evicted));
+                transfers.notify_core(CoreInput::Files(Box::new(attempt), FileEvent::Evicted));
             }
             if !jobs.is_empty() {
                 // The cached layouts for dependents would keep the outputs pinned in the store.
@@ -135,7 +135,7 @@ impl Transfers<'_> {
         let has_displaced = self.core.view().evictable().next().is_some();
         // A worker that is out of space may share this disk. Its inputs are no larger than the store, so free that
         // much.
-        let divisor = if self.core.view().has_full_worker(self.scheduler.now) { 1 } else { HEADROOM_DIVISOR };
+        let divisor = if self.core.view().any_worker_disk_full(self.scheduler.now) { 1 } else { HEADROOM_DIVISOR };
         let trim = move || {
             if is_master && let Err(error) = shared.find_lost() {
                 log::warn!(target: crate::LOG, "cannot check the outputs of jobs: {error}");

@@ -28,7 +28,7 @@ impl Transfers<'_> {
             _ if is_lent => Err(io::Error::new(ErrorKind::PermissionDenied, "variables never go to a lender")),
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
-            _ if !view.runs(attempt) => {
+            _ if !view.is_running(attempt) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt"))
             }
             Some(set) => Ok(TransferGrant::FetchVariables(set.to_string())),

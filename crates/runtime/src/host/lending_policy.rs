@@ -168,7 +168,7 @@ impl LendingPolicy {
 }
 
 fn apply(mailbox: &MailboxSender, verdict: Option<Withheld>) {
-    mailbox.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Withhold(verdict)));
+    mailbox.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::RestrictLending(verdict)));
 }
 
 /// Measures and throttles the worker's guests, on the policy thread.

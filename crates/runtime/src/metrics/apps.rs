@@ -14,7 +14,7 @@ const METRICS: [(&str, &str); 5] = [
 ];
 
 pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
-    let Some(group) = node.group_of_apps() else { return };
+    let Some(group) = node.consensus_group() else { return };
     let mut metrics = METRICS.map(|_| Vec::new());
     for (name, record) in &group.apps().records {
         let stats = group.tally(name);

@@ -98,7 +98,7 @@ impl HttpServer<'_> {
             has_token: request.has_token,
             has_client_cert: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
             is_local: request.caller.to_canonical().is_loopback(),
-            master_serves_anybody: self.core.view().master_serves_anybody(),
+            master_serves_anybody: self.core.view().master_is_unauthenticated(),
         };
         Some((socket, safety, tls))
     }

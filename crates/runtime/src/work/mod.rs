@@ -50,7 +50,7 @@ impl Execution {
 
     /// Tells the executor which resources the core has reserved for a run.
     pub(crate) fn grant_resources(&self, run: RunId, node: CoreView<'_>) {
-        if let Some((services, grant)) = self.services.as_ref().zip(node.allotment(run)) {
+        if let Some((services, grant)) = self.services.as_ref().zip(node.resource_grant(run)) {
             services.set_grant(run, grant);
         }
     }

@@ -25,7 +25,7 @@ impl Report for MailboxSender {
     }
 
     fn failure_cause(&self, run: RunId, cause: Cause) {
-        self.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::Fails(run, cause)));
+        self.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FailureCause(run, cause)));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {

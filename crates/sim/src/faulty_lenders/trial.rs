@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, FileNews};
+use mutirao_core::{CoreInput, FileEvent};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
@@ -143,7 +143,7 @@ impl BorrowingTrial<'_> {
     }
 
     fn is_current(&self, attempt: &Attempt) -> bool {
-        self.world.machines[HOME].node().unwrap().runs(attempt)
+        self.world.machines[HOME].node().unwrap().is_running(attempt)
     }
 
     fn owner_of(&self, host: HostId) -> HostId {
@@ -237,7 +237,7 @@ impl BorrowingTrial<'_> {
             TrialEvent::Fetched(key) => self.on_inputs_fetched(key)?,
             TrialEvent::Fails(key, ..) if !self.commands.contains_key(&key) => {}
             TrialEvent::Fails(key, cause, detail) => {
-                self.deliver(key.0, CoreInput::Fails(key.2, cause))?;
+                self.deliver(key.0, CoreInput::FailureCause(key.2, cause))?;
                 self.handle_event(TrialEvent::End(
                     key,
                     Outcome::Failed { detail: detail.to_owned(), result: None, retry: true },
@@ -264,7 +264,7 @@ impl BorrowingTrial<'_> {
             if self.world.context.now < self.unreachable_until[self.owner_of(key.0)] || !self.is_current(&attempt) {
                 return self.handle_event(TrialEvent::Fails(key, Cause::FilesOutOfReach, FILES_OUT_OF_REACH));
             }
-            self.deliver(HOME, CoreInput::Files(Box::new(attempt), FileNews::Starts))?;
+            self.deliver(HOME, CoreInput::Files(Box::new(attempt), FileEvent::RequestsStart))?;
             self.report(key, FETCHED)?;
         }
         self.stats.starts += usize::from(self.commands[&key].speculative_since.is_none());

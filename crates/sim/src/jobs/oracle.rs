@@ -217,7 +217,7 @@ impl Oracle for JobsOracle {
     }
 
     fn check_step(&mut self, host: HostId, observations: &[NodeObservation], world: &WorldView<'_>) -> InvariantResult {
-        for (job, uncounted) in world.machines[host].node().into_iter().flat_map(|node| node.all_spared()) {
+        for (job, uncounted) in world.machines[host].node().into_iter().flat_map(|node| node.uncounted_attempts()) {
             let record = self.jobs.entry(job.as_str().to_owned()).or_default();
             record.uncounted = record.uncounted.max(uncounted);
         }

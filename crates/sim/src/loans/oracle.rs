@@ -70,13 +70,13 @@ impl Oracle for LoansOracle {
                 }
             }
         }
-        let assignment = machine.node().and_then(|node| node.assignment_view());
+        let assignment = machine.node().and_then(|node| node.ownership_view());
         assignment.map_or(Ok(()), |assignment| self.epochs_check.check_epoch(host, machine.incarnation, &assignment))
     }
 
     fn check_run_start(&mut self, worker: HostId, run: &Run, world: &WorldView<'_>) -> InvariantResult {
         let machine = &world.machines[worker];
-        let assignment = machine.node().and_then(|node| node.assignment_view());
+        let assignment = machine.node().and_then(|node| node.ownership_view());
         let assigner = |attempt: &Attempt| self.assigned_by.get(&(attempt.clone(), worker)).copied();
         let master = run.attempt.as_ref().and_then(assigner);
         let (Some(assignment), Some(master)) = (assignment, master) else { return Ok(()) };
@@ -100,7 +100,7 @@ impl Oracle for LoansOracle {
         let mut workers = SortedMap::new();
         for (host, machine) in world.machines.iter().enumerate() {
             let Some(node) = machine.node() else { continue };
-            if let Some(assignment) = node.assignment_view() {
+            if let Some(assignment) = node.ownership_view() {
                 missing.extend(node.away_from_home().map(|why| format!("worker {host} is not at home: {why}")));
                 workers.insert(host, assignment);
                 continue;
@@ -109,7 +109,7 @@ impl Oracle for LoansOracle {
             if lent + borrowed > 0 {
                 missing.push(format!("master {host} still has {lent} workers lent and {borrowed} borrowed"));
             }
-            let reserved: Vec<&ServerId> = node.spoken_for().collect();
+            let reserved: Vec<&ServerId> = node.reserved_workers().collect();
             if lent == 0 && !reserved.is_empty() {
                 missing.push(format!("master {host} gives no jobs to {reserved:?}, although it lends none of them"));
             }

@@ -35,7 +35,7 @@ fn is_local(params: &Json) -> bool {
 
 /// The number of a job's attempts that its master does not count towards the limit.
 fn uncounted_attempts(master: HostId, attempt: &Attempt, world: &WorldView<'_>) -> u32 {
-    let mut all = world.machines[master].node().into_iter().flat_map(|node| node.all_spared());
+    let mut all = world.machines[master].node().into_iter().flat_map(|node| node.uncounted_attempts());
     all.find(|(job, _)| *job == attempt.job_id).map_or(0, |(_, uncounted)| uncounted)
 }
 
@@ -97,7 +97,7 @@ impl Oracle for GuestOracle {
 
     fn check_run_start(&mut self, worker: HostId, run: &Run, world: &WorldView<'_>) -> InvariantResult {
         let Some(attempt) = run.attempt.as_ref().filter(|_| is_local(&run.params)) else { return Ok(()) };
-        let Some(assignment) = world.machines[worker].node().and_then(|node| node.assignment_view()) else {
+        let Some(assignment) = world.machines[worker].node().and_then(|node| node.ownership_view()) else {
             return Ok(());
         };
         if assignment.loan_id.is_some() || assignment.at.as_ref().map(host_at) != master_of(attempt.job_id.as_str()) {

@@ -138,7 +138,7 @@ impl Oracle for OfferOracle {
             let Some(worker) = worker_of(view.worker.as_str()) else { continue };
             let SimProgram::Worker { slots, .. } = world.plan.programs[worker] else { continue };
             let offered: u32 = lender.links.values().filter_map(|open| open.in_force.get(&view.worker)).sum();
-            let attempts = node.attempts_at(&view.worker);
+            let attempts = node.attempt_count(&view.worker);
             if offered > 0 && offered as usize + attempts > slots as usize {
                 return Err(format!(
                     "a slot has two masters: master {host} offers {offered} of the {slots} slots of worker {worker}, \

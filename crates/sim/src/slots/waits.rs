@@ -90,7 +90,7 @@ impl WaitOracle {
         let Some(node) = world.machines[host].node() else { return };
         let now = world.machines[host].clock.at(world.now);
         let mut master = ObservedScheduler::default();
-        for (service, is_local, oldest) in node.waiting_lanes() {
+        for (service, is_local, oldest) in node.waiting_classes() {
             let queue = (host, service.clone(), is_local);
             // A requeued job is older than its current wait.
             let since = before.waiting.get(&queue).map_or(now, |since| oldest.max(*since));
@@ -99,7 +99,7 @@ impl WaitOracle {
         let views = node.workers_after(None, now).0.into_iter();
         let in_service = views.filter(|view| matches!(view.status, WorkerState::Idle | WorkerState::Busy));
         master.workers = in_service.filter_map(|view| Some((worker_of(view.worker.as_str())?, view))).collect();
-        let reserved = master.workers.iter().filter(|(_, view)| node.is_kept_for_one_job(&view.worker));
+        let reserved = master.workers.iter().filter(|(_, view)| node.has_exclusive_attempt(&view.worker));
         master.reserved = reserved.map(|(worker, _)| *worker).collect();
         master.is_in_service = node.readiness(now).iter().all(|(_, holds)| *holds);
         self.masters.insert(host, master);

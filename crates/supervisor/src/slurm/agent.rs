@@ -5,7 +5,7 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_core::Prospect;
+use mutirao_core::PendingWorker;
 use mutirao_lab::LabResult;
 use mutirao_lab::contacts::{MachineInfo, VERSION};
 use mutirao_lab::home::LabHome;
@@ -194,7 +194,7 @@ impl SlurmAgent {
                 let Some(worker) = backlog.workers.get(&worker_name(&self.machine, *id)) else { continue };
                 report.workers.insert(*id, WorkerActivity { has_worked: worker.has_worked, is_idle: worker.is_idle });
                 if !allocation.is_unwanted {
-                    self.state.kind_mut(allocation.kind).learn(worker);
+                    self.state.kind_mut(allocation.kind).update_from(worker);
                 }
             }
         }
@@ -279,23 +279,23 @@ pub(super) fn estimate_workers(
     machine: &MachineConfig,
     site: &SlurmSite,
     cli: CliHooks,
-) -> LabResult<(Prospect, Vec<Prospect>)> {
+) -> LabResult<(PendingWorker, Vec<PendingWorker>)> {
     let setup = (cli.parse_worker)(machine.arguments(home, MemberRole::Worker)?)?.setup;
     let resources = &setup.protocols.resources;
     let end_after = machine.worker_option::<DurationArg>("end-after").map(|duration| duration.0);
     let mut expected_workers = allocation_kinds(machine)?.into_iter().map(|sbatch| {
-        let mut named = Prospect::names_in(resources);
+        let mut named = PendingWorker::names_in(resources);
         if sbatch.may_have_gpus() || site.variables.keys().any(|name| name.starts_with("SBATCH_G")) {
             named.push(format!("gpu={}", sbatch.gpus().unwrap_or(MAX_COUNT)));
         }
         let built_in = setup.services.services.iter().map(|service| service.offer().name.to_string());
-        Prospect {
+        PendingWorker {
             slots: machine.worker_option("slots").or(sbatch.cores()).unwrap_or(MAX_SLOTS),
             memory: if resources.memory > 0 { resources.memory } else { sbatch.memory().unwrap_or(MAX_MEMORY) },
             named,
             services: setup.services.directory.is_none().then(|| built_in.collect()),
             seconds: end_after.into_iter().chain(sbatch.time()).min().map(|time| time_for_jobs(time).as_secs()),
-            ..Prospect::default()
+            ..PendingWorker::default()
         }
     });
     Ok((expected_workers.next().unwrap_or_default(), expected_workers.collect()))

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_core::{Announcement, Backlog, Prospect};
+use mutirao_core::{AllocationBacklog, LoginAnnouncement, PendingWorker};
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::contacts::MachineInfo;
 use mutirao_lab::home::LabHome;
@@ -27,9 +27,9 @@ const BACKOFF_FACTOR: u32 = 5;
 pub(super) struct DemandQuery {
     /// The expected worker of the first kind of allocation, and those of the other kinds.
     #[serde(rename = "prospect")]
-    pub(super) first_kind: Prospect,
+    pub(super) first_kind: PendingWorker,
     #[serde(rename = "further")]
-    pub(super) other_kinds: Vec<Prospect>,
+    pub(super) other_kinds: Vec<PendingWorker>,
     /// The Slurm status, shown to users whose jobs are waiting.
     #[serde(rename = "news")]
     pub(super) status: String,
@@ -49,7 +49,7 @@ pub(super) enum DemandError {
 }
 
 /// The backlog that each master reported, keyed by master id.
-pub(super) type MasterBacklogs = SortedMap<String, Backlog>;
+pub(super) type MasterBacklogs = SortedMap<String, AllocationBacklog>;
 
 /// A login node's profile, including a route to its own master if it has one.
 pub(super) fn login_node_profile(home: &LabHome, machine: &MachineConfig) -> LabResult<MemberProfile> {
@@ -114,6 +114,7 @@ pub(crate) fn handle_query(home: &LabHome, id: &str, body: &Value, controls: &No
     let member =
         home.load::<LabRoster>().ok()?.members.remove(id).filter(|member| member.role >= MemberRole::Worker)?;
     let expected_workers = [expected].into_iter().chain(other_kinds).take(super::MAX_KINDS).collect();
-    let announcement = Announcement { member: member.name, prospects: expected_workers, news: status };
+    let announcement =
+        LoginAnnouncement { member: member.name, pending_workers: expected_workers, status_text: status };
     Some(json!(controls.expect_workers(announcement, workers).unwrap_or_default()))
 }

@@ -24,7 +24,7 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use mutirao_core::Prospect;
+use mutirao_core::PendingWorker;
 use mutirao_lab::LabResult;
 use mutirao_lab::home::{LabFile, LabHome, POLL_INTERVAL};
 use mutirao_lab::roster::MemberRole;
@@ -95,14 +95,14 @@ struct AgentState {
     /// The expected worker resources for the first and the other kinds of allocation, and the [`SlurmSite::edits`]
     /// value that they are valid for.
     #[serde(rename = "prospect")]
-    first_kind: Prospect,
+    first_kind: PendingWorker,
     #[serde(rename = "further", default)]
-    other_kinds: Vec<Prospect>,
+    other_kinds: Vec<PendingWorker>,
     edits: u64,
 }
 
 impl AgentState {
-    fn kind_mut(&mut self, kind: usize) -> &mut Prospect {
+    fn kind_mut(&mut self, kind: usize) -> &mut PendingWorker {
         kind.checked_sub(1).and_then(|index| self.other_kinds.get_mut(index)).unwrap_or(&mut self.first_kind)
     }
 }

@@ -1,12 +1,13 @@
-//! The borrower's side of a loan.
+//! The borrower's side of a loan in generation 2026/2.
 //!
 //! ```text
 //!   response_accepted ──> offered ── loan_committed ──> waiting_worker ── it registers ──> active ── command_release ──> returning
 //!   notify_worker_returned, or a status that has ended ──> closed
 //! ```
 //!
-//! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost
-//! message and every restart. After ten minutes without the worker, the loan is given up, whatever the owner answers.
+//! While the worker of an open loan is absent, the lender is polled for the loan's status every 5 s, which recovers
+//! from any lost message or restart. After ten minutes without the worker, the loan is abandoned, whatever the lender
+//! answers.
 
 use std::time::Duration;
 
@@ -19,30 +20,30 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};
 use uuid::Uuid;
 
-use super::sessions::{Admission, registered};
+use super::sessions::{AcceptedRegistration, registered};
 use super::sum_range;
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
-/// A loan is given up if its worker has not been here for this long.
-const GIVE_UP: Duration = Duration::from_secs(600);
+/// A loan is abandoned if its worker has been absent for this long.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
-impl Classroom<'_> {
-    /// The loans ask a master for workers. Returns whether it speaks this generation, and so is asked here.
-    pub(in crate::node) fn ask_for_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
+impl DialectHandler<'_> {
+    /// Requests a worker from the master at `address` if it speaks generation 2026/2. Returns whether it does.
+    pub(in crate::node) fn request_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
         let Some(neighbour) = self.course.neighbours.get(address) else { return false };
-        let owner = neighbour.party.clone().at(address);
+        let lender = neighbour.party.clone().at(address);
         let requester_master = self.own_master(&neighbour.own);
-        // A request that is still being repeated may already have reserved a worker.
+        // Reuse a request that is still being retried, because it may already have reserved a worker.
         if let Some(running) = self.course.purposes().find(|it| matches!(it, Purpose::Help(_, to) if to == address)) {
             *running = Purpose::Help(token, address.clone());
             return true;
         }
         let request = Payload::RequestHelp { requester_master, workers_needed: 1, tasks_pending };
-        self.ask_master(&owner, request, Purpose::Help(token, address.clone()));
+        self.send_to_master(&lender, request, Purpose::Help(token, address.clone()));
         true
     }
 
-    pub(super) fn help_answered(
+    pub(super) fn on_help_answer(
         &mut self,
         token: Token,
         address: &Address,
@@ -54,21 +55,21 @@ impl Classroom<'_> {
                 if let Some(known) = self.course.settings.master_at(address).cloned() {
                     self.warn_of_mismatch(&loan.home_master, &known, now);
                 }
-                // The address that the owner announces may be one that only works on its own machine.
+                // The address that the lender advertises may work only on its own machine.
                 loan.home_master = loan.home_master.party.at(address);
                 let loan_id = loan.loan_id;
-                let book = self.course.book();
+                let stored = self.course.book();
                 let why = if !self.is_target(&loan) {
                     "its offer names another target_master"
                 } else if !self.load.report().saturated {
                     "its offer came when it was no longer needed"
-                } else if book.borrowed(loan_id).is_some() || !Record::fits(&book.borrowed) {
+                } else if stored.borrowed(loan_id).is_some() || !Record::fits(&stored.borrowed) {
                     "its loan_id is not new, or too many loans are open"
                 } else {
                     self.record_borrowed((*loan).clone(), LoanState::Offered);
                     return self.confirm_offer(&loan, Some(token), 1);
                 };
-                self.ask_master(&loan.home_master, Payload::Cancel { loan_id }, Purpose::Tell);
+                self.send_to_master(&loan.home_master, Payload::Cancel { loan_id }, Purpose::Tell);
                 why.to_owned()
             }
             Ok(Payload::Rejected { reason } | Payload::Error { error_message: reason, .. }) => reason,
@@ -88,7 +89,7 @@ impl Classroom<'_> {
 
     fn confirm_offer(&mut self, loan: &Loan, token: Option<Token>, count: u32) {
         let request = Payload::Confirm { loan_id: loan.loan_id, assignment_epoch: loan.assignment_epoch };
-        self.ask_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token, count));
+        self.send_to_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token, count));
     }
 
     fn record_borrowed(&mut self, loan: Loan, state: LoanState) {
@@ -96,7 +97,7 @@ impl Classroom<'_> {
         Record { loan, state, since_ms, native: None, owes_notice: false }.add_to(&mut self.course.edit().borrowed);
     }
 
-    fn set_borrowed(&mut self, loan_id: Uuid, state: LoanState, now: Time) {
+    fn set_borrowed_state(&mut self, loan_id: Uuid, state: LoanState, now: Time) {
         let since_ms = self.course.stamper.unix_ms(now);
         for record in self.course.edit().borrowed.iter_mut().filter(|it| it.loan.loan_id == loan_id) {
             record.state = state;
@@ -113,7 +114,7 @@ impl Classroom<'_> {
     }
 
     /// Handles the answer to `confirm_loan` or `get_loan_status`, if there was one.
-    pub(super) fn owner_answered(
+    pub(super) fn on_lender_answer(
         &mut self,
         loan_id: Uuid,
         token: Option<Token>,
@@ -135,13 +136,13 @@ impl Classroom<'_> {
             Some(error) if is_offer && error.is_error("reservation_expired") => LoanState::Expired,
             _ if is_offer && count == 1 => {
                 let purpose = Purpose::Loan(loan_id, token, count + 1);
-                return self.ask_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
+                return self.send_to_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
             }
             _ if is_offer => return,
             _ => record.state,
         };
         if is_offer || !state.is_open() {
-            self.set_borrowed(loan_id, if state.is_open() { LoanState::WaitingWorker } else { state }, now);
+            self.set_borrowed_state(loan_id, if state.is_open() { LoanState::WaitingWorker } else { state }, now);
         }
         let Some((token, loans)) = token.zip(self.loans.as_mut()) else { return };
         if !state.is_open() {
@@ -152,32 +153,41 @@ impl Classroom<'_> {
         loans.answered(token, LoanAnswer::Accepted { master, offered: 1, workers, dialect: None }, now);
     }
 
-    /// Handles `register_temporary_worker`. If the commit is not known here yet, the owner is asked.
-    pub(super) fn register_guest(&mut self, asker: Asker, loan: Box<Loan>, now: Time) -> Option<Admission> {
-        let owner = match self.course.book().borrowed(loan.loan_id) {
+    /// Handles `register_temporary_worker`. If the loan is not known to be committed yet, the lender is asked.
+    pub(super) fn register_borrowed(
+        &mut self,
+        requester: Asker,
+        loan: Box<Loan>,
+        now: Time,
+    ) -> Option<AcceptedRegistration> {
+        let lender = match self.course.book().borrowed(loan.loan_id) {
             Some(record) => (record.state == LoanState::Offered).then(|| record.loan.home_master.clone()),
-            None => Some(loan.home_master.clone()).filter(|it| self.may_call(&it.address(), asker.reply.link)),
+            None => Some(loan.home_master.clone()).filter(|it| self.may_connect(&it.address(), requester.reply.link)),
         };
-        let Some(owner) = owner else { return self.guest_checked(asker, *loan, None, now) };
-        self.ask_master(&owner, Payload::GetStatus { loan_id: loan.loan_id }, Purpose::Admit(Box::new(asker), loan));
+        let Some(lender) = lender else { return self.admit_if_committed(requester, *loan, None, now) };
+        self.send_to_master(
+            &lender,
+            Payload::GetStatus { loan_id: loan.loan_id },
+            Purpose::Admit(Box::new(requester), loan),
+        );
         None
     }
 
-    /// Admits a guest if the book or the owner's answer shows that its loan is committed.
-    pub(super) fn guest_checked(
+    /// Admits a borrowed worker if the stored loan or the lender's answer shows that the loan is committed.
+    pub(super) fn admit_if_committed(
         &mut self,
-        asker: Asker,
-        said: Loan,
+        requester: Asker,
+        claimed: Loan,
         status: Option<Payload>,
         now: Time,
-    ) -> Option<Admission> {
-        let loan_id = said.loan_id;
+    ) -> Option<AcceptedRegistration> {
+        let loan_id = claimed.loan_id;
         if let Some(Payload::Status { loan_state: LoanState::Committed, loan: Some(loan), .. }) = status {
             match self.course.book().borrowed(loan_id).map(|record| record.state) {
-                Some(LoanState::Offered) => self.set_borrowed(loan_id, LoanState::WaitingWorker, now),
+                Some(LoanState::Offered) => self.set_borrowed_state(loan_id, LoanState::WaitingWorker, now),
                 None if self.is_target(&loan) && Record::fits(&self.course.book().borrowed) => {
                     self.record_borrowed(
-                        Loan { loan_id, home_master: said.home_master, ..*loan },
+                        Loan { loan_id, home_master: claimed.home_master, ..*loan },
                         LoanState::WaitingWorker,
                     );
                 }
@@ -186,28 +196,32 @@ impl Classroom<'_> {
         }
         let record =
             self.course.book().borrowed(loan_id).filter(|it| it.state.is_open() && it.state != LoanState::Offered);
-        let refusal = match (record.cloned(), self.clash(&asker.party)) {
+        let refusal = match (record.cloned(), self.identity_conflict(&requester.party)) {
             (None, _) => "invalid_state: this loan is not committed to this master".to_owned(),
-            (Some(it), _) if it.loan.assignment_epoch != said.assignment_epoch => {
+            (Some(it), _) if it.loan.assignment_epoch != claimed.assignment_epoch => {
                 format!("stale_epoch: expected epoch {}", it.loan.assignment_epoch)
             }
-            (Some(it), _) if it.loan.worker.node_id != asker.party.node_id => {
+            (Some(it), _) if it.loan.worker.node_id != requester.party.node_id => {
                 format!("identity_conflict: this is the loan of {}", it.loan.worker)
             }
             (_, Some(clash)) => clash,
             (Some(record), None) => {
                 if record.state == LoanState::WaitingWorker {
-                    self.set_borrowed(loan_id, LoanState::Active, now);
+                    self.set_borrowed_state(loan_id, LoanState::Active, now);
                 }
-                return Some(Admission { asker, epoch: record.loan.assignment_epoch, record: Some(record) });
+                return Some(AcceptedRegistration {
+                    requester,
+                    epoch: record.loan.assignment_epoch,
+                    record: Some(record),
+                });
             }
         };
-        self.course.answer(asker, registered(said.assignment_epoch, Some(refusal)), now);
+        self.course.answer(requester, registered(claimed.assignment_epoch, Some(refusal)), now);
         None
     }
 
-    /// Tells the loans that a guest has joined the farm.
-    pub(super) fn guest_joined(&mut self, record: &Record, now: Time) {
+    /// Notifies the loans that a borrowed worker has joined the farm.
+    pub(super) fn on_borrowed_joined(&mut self, record: &Record, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let loan = &record.loan;
         let worker = record.worker();
@@ -231,14 +245,14 @@ impl Classroom<'_> {
         }
     }
 
-    /// Sends a guest home. Returns whether it speaks this generation, and so has got its order here.
+    /// Returns a borrowed worker to its lender if it speaks generation 2026/2. Returns whether it does.
     pub(in crate::node) fn release_enrolled(&mut self, worker: &ServerId, now: Time) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
         let session = &self.course.sessions[&link];
         if let (Some(loan_id), assignment_epoch) = (session.loan_id, session.epoch) {
-            self.set_borrowed(loan_id, LoanState::Returning, now);
+            self.set_borrowed_state(loan_id, LoanState::Returning, now);
             self.farm.reserve(worker, true, now);
-            self.order_worker(
+            self.send_move_command(
                 link,
                 Payload::Release { loan_id, assignment_epoch, reason: "load_normalized".to_owned() },
                 now,
@@ -247,27 +261,31 @@ impl Classroom<'_> {
         true
     }
 
-    /// Sends all guests home, because this master stops.
+    /// Returns all borrowed workers, because this master is stopping.
     pub(in crate::node) fn release_for_shutdown(&mut self) {
         let guests = self.course.sessions.iter().filter_map(|(link, it)| Some((*link, it.loan_id?, it.epoch)));
         let now = self.own.now;
         for (link, loan_id, assignment_epoch) in guests.collect::<Vec<_>>() {
-            self.order_worker(link, Payload::Release { loan_id, assignment_epoch, reason: "shutdown".to_owned() }, now);
+            self.send_move_command(
+                link,
+                Payload::Release { loan_id, assignment_epoch, reason: "shutdown".to_owned() },
+                now,
+            );
         }
     }
 
-    /// Whether this worker was borrowed in this generation, where the owner reports the return.
-    pub(in crate::node) fn was_enrolled_guest(&self, worker: &ServerId) -> bool {
+    /// Whether this worker was borrowed under generation 2026/2, in which the lender reports the return.
+    pub(in crate::node) fn was_course_borrowed(&self, worker: &ServerId) -> bool {
         self.course.book().borrowed.iter().any(|record| record.worker() == *worker)
     }
 
     /// Handles `notify_worker_returned`.
-    pub(super) fn returned_home(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
+    pub(super) fn on_worker_returned(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
         match self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()) {
             Some(record) if record.loan.home_master.party.node_id != from.node_id => {
                 return Payload::error("identity_conflict", "only the home_master of a loan reports the return");
             }
-            Some(_) => self.set_borrowed(loan_id, LoanState::Closed, now),
+            Some(_) => self.set_borrowed_state(loan_id, LoanState::Closed, now),
             None => {}
         }
         Payload::ReturnAck { loan_id, loan_state: LoanState::Closed }
@@ -275,20 +293,20 @@ impl Classroom<'_> {
 
     pub(super) fn check_borrowed(&mut self, now: Time) {
         let open = self.course.book().borrowed.iter().filter(|it| it.state.is_open());
-        for (loan_id, owner) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
+        for (loan_id, lender) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
             let is_here = self.course.sessions.values().any(|session| session.loan_id == Some(loan_id));
             if is_here {
                 self.course.missed_since.remove(&loan_id);
-            } else if *self.course.missed_since.entry(loan_id).or_insert(now) + GIVE_UP <= now {
+            } else if *self.course.missed_since.entry(loan_id).or_insert(now) + ABSENCE_TIMEOUT <= now {
                 let text = format!("the loan {loan_id} is given up: its worker has not been here for ten minutes");
-                self.comm.log(LogLevel::Warn, text);
-                self.set_borrowed(loan_id, LoanState::Unknown, now);
+                self.outbox.log(LogLevel::Warn, text);
+                self.set_borrowed_state(loan_id, LoanState::Unknown, now);
                 continue;
             }
             let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, ..) if *id == loan_id));
             let is_due = !is_here && !is_asked && self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now);
             if is_due {
-                self.ask_master(&owner, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None, 1));
+                self.send_to_master(&lender, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None, 1));
             }
             if is_due || is_here {
                 self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);

@@ -1,4 +1,4 @@
-//! Who this node is in this generation, and the messages that it sends in its name.
+//! This node's identity in generation 2026/2, and the message envelopes that it sends under that identity.
 
 use mutirao_loans::course::{ANSWER_WITHIN, Purpose};
 use mutirao_state_machine::LinkId;
@@ -6,10 +6,10 @@ use mutirao_wire::course::{Envelope, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer};
 
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
-impl Classroom<'_> {
-    /// A native master as this generation knows it: as a manifest lists it, or else at this address.
+impl DialectHandler<'_> {
+    /// A native master's identity in generation 2026/2: its manifest entry, or else `party` at `address`.
     pub(super) fn as_master(&self, party: Party, address: &Address) -> Master {
         self.course.settings.master_named(&party.node_label).cloned().unwrap_or_else(|| party.at(address))
     }
@@ -28,23 +28,23 @@ impl Classroom<'_> {
         self.course.stamper.stamp(own, to, payload, self.own.now)
     }
 
-    pub(super) fn ask_master(&mut self, master: &Master, payload: Payload, purpose: Purpose) {
+    pub(super) fn send_to_master(&mut self, master: &Master, payload: Payload, purpose: Purpose) {
         let request = self.envelope(master.party.clone(), payload);
         self.course.ask(master.address(), request, purpose, self.own.now);
     }
 
-    /// Sends an order to leave, and repeats it until the worker does. It gets no more tasks.
-    pub(super) fn order_worker(&mut self, link: LinkId, order: Payload, now: Time) {
+    /// Sends a worker a move command, which is resent until it leaves. The worker gets no further tasks.
+    pub(super) fn send_move_command(&mut self, link: LinkId, command: Payload, now: Time) {
         let Some(party) = self.course.sessions.get(&link).map(|session| session.party.clone()) else { return };
-        let order = self.envelope(party, order);
+        let command = self.envelope(party, command);
         self.course
             .sessions
             .entry(link)
-            .and_modify(|session| session.order = Some((order.clone(), now + ANSWER_WITHIN)));
-        self.course.send(link, order);
+            .and_modify(|session| session.order = Some((command.clone(), now + ANSWER_WITHIN)));
+        self.course.send(link, command);
     }
 
-    /// The answer to a message that its sender has no right to send, in a form that it can read. Errors get none.
+    /// The refusal of an unauthorised message, in a form that its sender can read. Error messages get no answer.
     pub(in crate::node) fn refuse_envelope(&mut self, request: &Envelope, error: &ErrorAnswer) -> Option<Body> {
         if matches!(request.payload, Payload::Error { .. } | Payload::Unreadable { is_error: true, .. }) {
             return None;

@@ -1,4 +1,4 @@
-//! The owner's side of a loan whose borrower or worker speaks this generation.
+//! The lender's side of a loan whose borrower or worker speaks generation 2026/2.
 //!
 //! ```text
 //!   request_help ──> offered ── confirm_loan ──> committed ── the worker is home ──> closed: notify_worker_returned
@@ -6,8 +6,8 @@
 //!                       └ 15 s ─────────> expired
 //! ```
 //!
-//! A native borrower confirms nothing, so its loans begin as committed. A native worker keeps its lease, so its loan is
-//! also closed when that ends.
+//! A native borrower sends no confirmation, so its loans start as committed. A native worker still has a lease, so its
+//! loan also closes when the lease expires.
 
 use std::time::Duration;
 
@@ -21,39 +21,39 @@ use mutirao_wire::{Address, Host, ServerId, WorkerMove};
 use uuid::Uuid;
 
 use super::sum_range;
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
 /// How long an offer waits for its confirmation.
 const RESERVATION_MS: u64 = 15_000;
 
-impl Classroom<'_> {
-    /// Whether this node may call an address that was named on this link, or send a worker there: it is on the sender's
+impl DialectHandler<'_> {
+    /// Whether this node may connect, or send a worker, to an address received on this link. It must be on the sender's
     /// machine or on that of a known master.
-    pub(super) fn may_call(&self, address: &Address, link: LinkId) -> bool {
-        let from = self.comm.links.get(link).map(|link| link.remote.ip().to_canonical());
+    pub(super) fn may_connect(&self, address: &Address, link: LinkId) -> bool {
+        let from = self.outbox.links.get(link).map(|link| link.remote.ip().to_canonical());
         let is_sender =
             from.is_some_and(|ip| address.host == Host::Ip(ip) || (ip.is_loopback() && address.is_loopback()));
-        // For a sender on another machine, a loopback address is a mistake.
+        // A loopback address is never valid when it comes from another machine.
         let is_known = !address.is_loopback() && self.registry.rows().any(|row| row.address.host == address.host);
         is_sender || is_known
     }
 
     /// Handles `request_help`.
-    pub(super) fn offer_worker(&mut self, asker: &Asker, target: Master, now: Time) -> Payload {
-        let link = asker.reply.link;
+    pub(super) fn offer_worker(&mut self, requester: &Asker, target: Master, now: Time) -> Payload {
+        let link = requester.reply.link;
         let address = target.address();
-        if target.party.node_id != asker.party.node_id {
+        if target.party.node_id != requester.party.node_id {
             return Payload::error("identity_conflict", "requester_master is not the source of the message");
-        } else if !self.may_call(&address, link) {
+        } else if !self.may_connect(&address, link) {
             let from =
-                self.comm.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
+                self.outbox.links.get(link).map(|link| link.remote.ip().to_canonical().to_string()).unwrap_or_default();
             let detail = format!("requester_master has the host {}, but calls from {from}; announce that", target.host);
             return Payload::error("identity_conflict", &detail);
         }
         if let Some(known) = self.course.settings.master_named(&target.party.node_label).cloned() {
             self.warn_of_mismatch(&target, &known, now);
         }
-        let candidates = self.farm.own(&self.comm.links).collect();
+        let candidates = self.farm.own(&self.outbox.links).collect();
         let is_busy = self.queue.pending() >= self.load.config().release.max(1);
         let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());
@@ -70,30 +70,30 @@ impl Classroom<'_> {
     fn record_lent(&mut self, id: &ServerId, own: &Address, target_master: Master, state: LoanState) -> Record {
         let home_master = self.own_master(own);
         let session = self.course.link_of(id).map(|link| &self.course.sessions[&link]);
-        let book = self.course.book();
+        let stored = self.course.book();
         let native = session.is_none().then(|| id.to_string());
         let worker = session.map(|session| session.party.clone()).unwrap_or_else(|| {
             let party = |choice| self.course.settings.worker(&home_master.party, id, self.farm.name_of(id), choice);
             let is_free = |it: &Party| {
-                book.workers.iter().all(|seat| seat.party.node_label != it.node_label || seat.party == *it)
+                stored.workers.iter().all(|entry| entry.party.node_label != it.node_label || entry.party == *it)
             };
             (0..=u8::MAX).map(party).find(is_free).unwrap_or_else(|| party(0))
         });
-        let epoch = session.map_or_else(|| book.epoch_of(&worker), |session| session.epoch);
+        let epoch = session.map_or_else(|| stored.epoch_of(&worker), |session| session.epoch);
         let loan_id = self.course.stamper.id();
         let since_ms = self.course.stamper.unix_ms(self.own.now);
-        let book = self.course.edit();
-        book.offers += 1;
-        book.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
-        let loan_label = format!("{}_loan_{:06}", home_master.party, book.offers);
+        let stored = self.course.edit();
+        stored.offers += 1;
+        stored.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
+        let loan_label = format!("{}_loan_{:06}", home_master.party, stored.offers);
         let loan =
             Loan { loan_id, loan_label, worker, home_master, target_master, assignment_epoch: epoch.saturating_add(1) };
         let record = Record { loan, state, since_ms, native, owes_notice: false };
-        record.clone().add_to(&mut book.lent);
+        record.clone().add_to(&mut stored.lent);
         record
     }
 
-    /// Tells the loans of an offer, and starts the rest of its time.
+    /// Registers an offer with the loans, and starts the timer for the rest of its reservation.
     fn hold_offer(&mut self, record: &Record, now: Time) {
         let Master { party, .. } = &record.loan.target_master;
         let worker = record.worker();
@@ -127,7 +127,7 @@ impl Classroom<'_> {
         self.course.edit().lent.iter_mut().filter(|it| it.loan.loan_id == loan_id).for_each(change);
     }
 
-    fn set_lent(&mut self, loan_id: Uuid, state: LoanState) {
+    fn set_lent_state(&mut self, loan_id: Uuid, state: LoanState) {
         let since_ms = self.course.stamper.unix_ms(self.own.now);
         self.course.loans_due.remove(&loan_id);
         self.edit_lent(loan_id, |it| {
@@ -136,11 +136,11 @@ impl Classroom<'_> {
     }
 
     /// Handles `confirm_loan`.
-    pub(super) fn confirm_loan(&mut self, asker: Asker, loan_id: Uuid, epoch: u64, now: Time) {
+    pub(super) fn confirm_loan(&mut self, requester: Asker, loan_id: Uuid, epoch: u64, now: Time) {
         let (code, detail) = match self.course.book().lent(loan_id).cloned() {
-            // Not `unknown_loan`, which some programs send but cannot read.
+            // Avoid the error code `unknown_loan`: some programs send it, but cannot parse it.
             None => ("invalid_state", "unknown_loan"),
-            Some(it) if it.loan.target_master.party.node_id != asker.party.node_id => {
+            Some(it) if it.loan.target_master.party.node_id != requester.party.node_id => {
                 ("identity_conflict", "this loan was offered to another master")
             }
             Some(it) if it.state == LoanState::Expired => {
@@ -152,20 +152,20 @@ impl Classroom<'_> {
             }
             Some(Record { loan, state, .. }) => {
                 if state == LoanState::Offered {
-                    self.set_lent(loan_id, LoanState::Committed);
+                    self.set_lent_state(loan_id, LoanState::Committed);
                 }
                 self.course.answer(
-                    asker,
+                    requester,
                     Payload::Committed { loan: Box::new(loan), loan_state: LoanState::Committed },
                     now,
                 );
                 return self.course.when_stored(Effect::Notice(Notice::Committed(loan_id)));
             }
         };
-        self.course.answer(asker, Payload::error(code, detail), now);
+        self.course.answer(requester, Payload::error(code, detail), now);
     }
 
-    /// Sends the worker of a committed loan on its way.
+    /// Sends the worker of a committed loan to its borrower.
     pub(super) fn send_lent_worker(&mut self, loan_id: Uuid, now: Time) {
         let Some(record) = self.course.book().lent(loan_id).filter(|it| it.state.is_open()).cloned() else { return };
         let worker = record.worker();
@@ -173,14 +173,13 @@ impl Classroom<'_> {
             loans.commit(&worker, now);
         }
         if let Some(link) = self.course.link_of(&worker) {
-            // This generation cannot take an order back, so the worker counts as gone from now on.
+            // The course protocol cannot cancel a redirect, so treat the worker as gone from now on.
             self.farm.expel(link, "it is lent", now);
-            self.order_worker(link, Payload::Redirect { loan: Box::new(record.loan) }, now);
+            self.send_move_command(link, Payload::Redirect { loan: Box::new(record.loan) }, now);
         }
     }
 
-    /// The loans lend a worker to a native master. Returns whether the worker speaks this generation, and so gets its
-    /// order here.
+    /// Lends a worker to a native master if the worker speaks generation 2026/2. Returns whether it does.
     pub(in crate::node) fn lend_enrolled(&mut self, worker: &ServerId, order: &WorkerMove) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
         if let (Some(address), Some(id), None) = (&order.target, &order.target_id, self.course.book().open_loan(worker))
@@ -193,16 +192,17 @@ impl Classroom<'_> {
         true
     }
 
-    /// Sends a native worker the loan object before its order, because it must show that to its borrower.
-    pub(in crate::node) fn precede_order(&mut self, link: LinkId, order: &WorkerMove) {
+    /// Sends a native worker the loan object ahead of its move command, because it must present the loan to the
+    /// borrower.
+    pub(in crate::node) fn send_loan_before_move(&mut self, link: LinkId, order: &WorkerMove) {
         let id = order.native.as_ref().and_then(|native| native.loan_id.as_ref()?.as_str().parse().ok());
         if let Some(loan) = id.and_then(|id| self.course.book().lent(id)).map(|it| Box::new(it.loan.clone())) {
             let message = self.envelope(loan.worker.clone(), Payload::Redirect { loan }).into();
-            self.comm.outputs.push_back(Output::Send { link, message });
+            self.outbox.outputs.push_back(Output::Send { link, message });
         }
     }
 
-    /// Handles `cancel_loan`. A committed loan goes on.
+    /// Handles `cancel_loan`. A committed loan is not affected.
     pub(super) fn cancel_offer(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
         if self.course.book().lent(loan_id).is_some_and(|it| it.loan.target_master.party.node_id == from.node_id) {
             self.end_offer(loan_id, LoanState::Cancelled, "the borrower has cancelled the offer", now);
@@ -214,7 +214,7 @@ impl Classroom<'_> {
         if let Some(worker) =
             self.course.book().lent(loan_id).filter(|it| it.state == LoanState::Offered).map(Record::worker)
         {
-            self.set_lent(loan_id, state);
+            self.set_lent_state(loan_id, state);
             if let Some(loans) = self.loans.as_mut() {
                 loans.withdraw_offer(&worker, why, now);
             }
@@ -222,7 +222,8 @@ impl Classroom<'_> {
         }
     }
 
-    /// The answer to `get_loan_status`. An ended loan shows the epoch that the worker had afterwards.
+    /// Builds the answer to `get_loan_status`. For a loan that has ended, it contains the worker's epoch after the
+    /// loan.
     pub(super) fn loan_status(&self, loan_id: Uuid) -> Payload {
         let record = self.course.book().lent(loan_id);
         let loan = record.map(|Record { loan, state, .. }| {
@@ -233,7 +234,7 @@ impl Classroom<'_> {
     }
 
     pub(super) fn close_lent(&mut self, loan: &Loan, is_native: bool) {
-        self.set_lent(loan.loan_id, LoanState::Closed);
+        self.set_lent_state(loan.loan_id, LoanState::Closed);
         self.course.edit().seat(Seat {
             party: loan.worker.clone(),
             epoch: loan.assignment_epoch.saturating_add(1),
@@ -241,31 +242,34 @@ impl Classroom<'_> {
         });
     }
 
-    /// Lets offers expire, follows the loans where they have ended one, and tells borrowers of returns.
+    /// Expires offers, closes the records of loans that the loans state machine has ended, and notifies borrowers of
+    /// returns.
     pub(super) fn check_lent(&mut self, now: Time) {
         let unsettled = self.course.book().lent.iter().filter(|it| it.state.is_open() || it.owes_notice);
         for record in unsettled.cloned().collect::<Vec<_>>() {
             let worker = record.worker();
             let Record { loan, state, native, .. } = record;
             let loan_id = loan.loan_id;
-            let is_over = !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id()));
-            let is_told = |it: &mut Purpose| matches!(it, Purpose::Notify(id) if *id == loan_id);
+            let has_ended = !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id()));
+            let is_notifying = |it: &mut Purpose| matches!(it, Purpose::Notify(id) if *id == loan_id);
             match state {
                 LoanState::Offered if self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now) => {
                     self.end_offer(loan_id, LoanState::Expired, "the offer was not confirmed in time", now);
                 }
-                LoanState::Offered if is_over => self.end_offer(loan_id, LoanState::Cancelled, "it was withdrawn", now),
-                // The worker may have connected anew.
+                LoanState::Offered if has_ended => {
+                    self.end_offer(loan_id, LoanState::Cancelled, "it was withdrawn", now)
+                }
+                // Renew the reservation, in case the worker has reconnected.
                 LoanState::Offered => self.farm.reserve(&worker, true, now),
-                LoanState::Committed if is_over && native.is_some() => {
+                LoanState::Committed if has_ended && native.is_some() => {
                     self.close_lent(&loan, true);
                     self.course.check_later(now);
                 }
-                LoanState::Closed if !self.course.purposes().any(is_told) => {
+                LoanState::Closed if !self.course.purposes().any(is_notifying) => {
                     let Loan { loan_label, worker, target_master, assignment_epoch, .. } = loan;
                     let assignment_epoch = assignment_epoch.saturating_add(1);
                     let notice = Payload::Returned { loan_id, loan_label, worker, assignment_epoch, loan_state: state };
-                    self.ask_master(&target_master, notice, Purpose::Notify(loan_id));
+                    self.send_to_master(&target_master, notice, Purpose::Notify(loan_id));
                 }
                 _ => {}
             }

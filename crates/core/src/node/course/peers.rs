@@ -1,8 +1,8 @@
-//! Finds out which peers speak generation 2026/2, and watches them.
+//! Detects which peers use the course protocol (generation 2026/2), and monitors their liveness.
 //!
-//! Its masters ignore lines of other generations, and have no heartbeat among themselves. So a peer that leaves its
-//! first heartbeat unanswered is asked for the status of a random loan on the same connection. Any answer shows who it
-//! is. From then on that question is its heartbeat.
+//! Course protocol masters ignore messages of other generations, and exchange no heartbeats. A peer that leaves its
+//! first heartbeat unanswered is therefore asked for the status of a random loan on the same connection. Any answer
+//! identifies it, and that request then serves as its heartbeat.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, HeartbeatAnswer, MAX_QUOTE, Status, quote};
 
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
-/// How long a first heartbeat may be unanswered before this generation is tried.
-const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// How long to wait for an answer to the first heartbeat before probing for the course protocol.
+const PROBE_DELAY: Duration = Duration::from_secs(1);
 
-impl Classroom<'_> {
-    /// A heartbeat is due on this link. Returns whether the peer speaks this generation or is tried, and so has got it
-    /// here.
-    pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, sequence: u64, now: Time) -> bool {
+impl DialectHandler<'_> {
+    /// Sends a status request in place of the due heartbeat if the peer speaks generation 2026/2 or is being probed for
+    /// it. Returns whether it did.
+    pub(in crate::node) fn send_course_heartbeat(&mut self, link: LinkId, sequence: u64, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link) else { return false };
         if row.status != Status::Alive {
-            // Another program may be there now.
+            // A different program may now be listening at this address.
             self.course.neighbours.remove(&row.address);
         } else {
             self.course.trials.end(&row.address);
@@ -32,20 +32,20 @@ impl Classroom<'_> {
         if speaks {
             self.send_probe(link, &row.address.clone());
         } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
-            probes.insert(link, now + PROBE_AFTER.min(self.own.config.timeout / 3));
+            probes.insert(link, now + PROBE_DELAY.min(self.own.config.timeout / 3));
             self.course.check_later(now);
         }
         speaks
     }
 
-    /// Whether the peer on this link is known to speak this generation.
+    /// Whether the peer on this link is known to use the course protocol.
     pub(in crate::node) fn is_course_peer(&self, link: LinkId) -> bool {
         let speaks = |address| self.course.neighbours.contains_key(address) || self.course.settings.speaks(address);
         self.registry.address_of(link).is_some_and(speaks)
     }
 
-    /// The other side has closed this link, perhaps in place of an answer to the first heartbeat.
-    pub(in crate::node) fn peer_hung_up(&mut self, link: LinkId) {
+    /// Records that the peer has closed this link, possibly in response to the first heartbeat.
+    pub(in crate::node) fn on_peer_disconnected(&mut self, link: LinkId) {
         let is_first = self.worker.is_none() && self.course.probes.as_ref().is_some_and(|it| it.contains_key(&link));
         if let Some(row) = self.registry.row_on(link).filter(|row| is_first && row.status != Status::Alive) {
             self.course.trials.hung_up(&row.address);
@@ -69,15 +69,15 @@ impl Classroom<'_> {
             self.course.neighbours.get(address).map(|it| &it.party).or(listed).cloned().unwrap_or_else(Party::unknown);
         let loan_id = self.course.stamper.id();
         let probe = self.envelope(to, Payload::GetStatus { loan_id });
-        self.comm.send(link, probe.into());
+        self.outbox.send(link, probe.into());
     }
 
-    pub(super) fn peer_answered(&mut self, link: LinkId, answer: &Envelope, now: Time) {
+    pub(super) fn on_probe_answer(&mut self, link: LinkId, answer: &Envelope, now: Time) {
         let Some(row) = self.registry.row_on(link).filter(|_| answer.source != Party::unknown()) else { return };
         let address = row.address.clone();
         let party = answer.source.clone();
         let was_known = self.is_course_peer(link);
-        // A slow native peer answers the heartbeat first, and then the probe.
+        // Do not mistake a slow native peer for a course peer: it answers the heartbeat first, and then the probe too.
         if row.status == Status::Alive && !row.is_stranger() && !was_known || row.is_self {
             return;
         }
@@ -85,7 +85,7 @@ impl Classroom<'_> {
             return worker.meets_course_master(party.at(&address), now);
         }
         let own = self.directory().address_on(link);
-        let trouble = match (&answer.payload, self.course.settings.master_at(&address)) {
+        let problem = match (&answer.payload, self.course.settings.master_at(&address)) {
             (_, Some(listed)) if listed.party != party => {
                 Some(format!("it is {party} ({}), but the manifest has {listed}", party.node_id))
             }
@@ -97,11 +97,11 @@ impl Classroom<'_> {
             }
             _ => None,
         };
-        if let Some(news) = trouble.as_ref().filter(|_| trouble != row.remark) {
-            self.comm.log_limited(
+        if let Some(text) = problem.as_ref().filter(|_| problem != row.remark) {
+            self.outbox.log_limited(
                 LogLevel::Warn,
                 "peers that refuse this master",
-                format!("peer {address}: {news}"),
+                format!("peer {address}: {text}"),
                 now,
             );
         }
@@ -111,7 +111,7 @@ impl Classroom<'_> {
         }
         self.registry.set_course_form(link, true);
         self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
-        self.registry.describe(link, party.node_label.clone(), trouble);
+        self.registry.describe(link, party.node_label.clone(), problem);
         self.course.neighbours.insert(address, Neighbour { party, own });
     }
 }

@@ -1,4 +1,4 @@
-//! `performance_report`, which a master sends to the collector every 10 s.
+//! Builds the `performance_report` that a master sends to the course's metrics collector every 10 s.
 
 use mutirao_loans::course::{BEAT, Purpose, Record};
 use mutirao_sorted::SortedSet;
@@ -7,22 +7,22 @@ use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{EventKind, ServerId, Status};
 use serde_json::{Value, json};
 
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
-/// The most loans in a report, and the most neighbours, so that it fits on a line.
+/// The maximum number of loans, and of neighbours, in a report, so that it fits on one line.
 const MAX_LISTED: usize = 48;
 
-impl Classroom<'_> {
+impl DialectHandler<'_> {
     pub(super) fn report_to_collector(&mut self, now: Time) {
         let is_due = self.course.next_report <= now && self.worker.is_none();
         if let Some(collector) = self.course.settings.collector.as_ref().filter(|_| is_due).cloned() {
             self.course.next_report = now + BEAT;
-            let report = Payload::Report(self.performance(now));
-            self.ask_master(&collector, report, Purpose::Report);
+            let report = Payload::Report(self.performance_report(now));
+            self.send_to_master(&collector, report, Purpose::Report);
         }
     }
 
-    pub(super) fn collector_told(&mut self, failure: Option<String>) {
+    pub(super) fn on_report_result(&mut self, failure: Option<String>) {
         if self.course.was_reported.replace(failure.is_none()) != Some(failure.is_none()) {
             let (kind, detail) = match failure {
                 None => (EventKind::SupervisorReached, "reports reach the collector, one every 10 s".to_owned()),
@@ -31,26 +31,26 @@ impl Classroom<'_> {
                     format!("reports do not reach the collector: {why}; retrying every 10 s"),
                 ),
             };
-            self.comm.event(kind, None, self.course.settings.collector.as_ref().map(Master::address), detail);
+            self.outbox.event(kind, None, self.course.settings.collector.as_ref().map(Master::address), detail);
         }
     }
 
-    fn performance(&self, now: Time) -> Value {
-        let book = self.course.book();
+    fn performance_report(&self, now: Time) -> Value {
+        let stored = self.course.book();
         let config = self.load.config();
         let (completed, failed) = self.queue.ended();
         let here = self.farm.attendance();
         let is_open = |it: &&Record| it.state.is_open();
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
-        let away = in_loans.chain(book.lent.iter().filter(is_open).map(Record::worker));
+        let away = in_loans.chain(stored.lent.iter().filter(is_open).map(Record::worker));
         let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
         let lent: SortedSet<ServerId> = away.filter(is_absent).collect();
-        let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
+        let registered = stored.workers.iter().filter(|entry| !entry.is_native).map(|entry| entry.party.server_id());
         let lost = registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64;
         let lent = lent.len() as u64;
-        // A collector may refuse a report in which the borrower lists an offer. The owner lists it.
-        let borrowed = book.borrowed.iter().filter(|it| it.state != LoanState::Offered);
-        let loans = book.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
+        // A collector may refuse a report in which the borrower lists an offer, so only the lender does.
+        let borrowed = stored.borrowed.iter().filter(|it| it.state != LoanState::Offered);
+        let loans = stored.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
             json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
                 "target_master": loan.target_master, "loan_state": state})
         });
@@ -71,7 +71,7 @@ impl Classroom<'_> {
             "workers_unavailable": here.away + lost,
             "thresholds": {
                 "saturation_threshold": saturation,
-                // The course releases at the threshold, this node below `--release`.
+                // The course releases workers at the threshold, whereas this node does so below `--release`.
                 "release_threshold": config.release.min(saturation).saturating_sub(1),
                 "stable_samples": config.hold.as_secs() + 1,
                 "monitor_interval_ms": 1000,
@@ -81,7 +81,7 @@ impl Classroom<'_> {
         })
     }
 
-    /// The peers that have an identity in this generation.
+    /// The report's entries for the peers that have a course protocol identity.
     fn neighbours_for_collector(&self, now: Time) -> Vec<Value> {
         let rows = self.registry.rows().filter(|row| !row.is_self).filter_map(|row| {
             let met = self.course.neighbours.get(&row.address).map(|it| it.party.clone());

@@ -1,9 +1,9 @@
-//! Tasks, which are jobs of the service `sum_range`.
+//! Maps the course protocol's tasks to jobs of the service `sum_range`.
 //!
-//! A submitted task is a job with the key `task "ID" START-END`, so it is recognised after it has ended and after a
-//! restart. It has the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts
-//! that a worker of this generation spoils do not count for it. Only an attempt that was running when this master went
-//! down is judged like any other, because the disk does not say which generation its worker speaks.
+//! A submitted task is a job with the key `task "ID" START-END`, so it is still recognised after it has finished and
+//! after a restart. It gets the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and
+//! attempts that fail on a course protocol worker do not count against it. The exception is an attempt that was running
+//! when this master went down, because the job log does not record its worker's protocol.
 
 use mutirao_loans::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
 use mutirao_state_machine::links::Reply;
@@ -18,14 +18,14 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::sum_range;
-use crate::node::subjects::Classroom;
+use crate::node::subjects::DialectHandler;
 
 const ATTEMPTS: u32 = 3;
 
 const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 1000 };
 
 /// The `reason` of the answer to `task_result`, and the job if the result is accepted.
-type Verdict = Result<(&'static str, JobId), &'static str>;
+type ResultVerdict = Result<(&'static str, JobId), &'static str>;
 
 fn key_prefix(task_id: &str) -> String {
     format!("task {} ", Json::string(task_id))
@@ -45,14 +45,14 @@ fn submitted(task_id: String, number: JobNumber, refusal: Option<String>) -> Pay
     Payload::Submitted { task_id, task_label: label(number), accepted, reason }
 }
 
-impl Classroom<'_> {
-    /// The `task_id` under which a job was submitted, if it was.
+impl DialectHandler<'_> {
+    /// The job's `task_id`, if it was submitted through the course protocol.
     fn submitted_id(&self, job: &JobId) -> Option<String> {
         let key = self.queue.key_of(self.queue.number(job)?)?;
         serde_json::from_str(key.strip_prefix("task ")?.rsplit_once(' ')?.0).ok()
     }
 
-    pub(super) fn submit_task(&mut self, asker: Asker, task_id: String, kind: &str, parameters: &Value, now: Time) {
+    pub(super) fn submit_task(&mut self, requester: Asker, task_id: String, kind: &str, parameters: &Value, now: Time) {
         let prefix = key_prefix(&task_id);
         let checked = Range::of(parameters).and_then(|range| match format!("{prefix}{}-{}", range.start, range.end) {
             _ if kind != SUM_RANGE => Err("expected the task_kind sum_range"),
@@ -67,18 +67,18 @@ impl Classroom<'_> {
             (Ok((range, key)), _) => {
                 let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
                 let job = Submit { key: Some(key), timeout: Some(TASK_TIME), attempts: Some(ATTEMPTS), ..job };
-                let reply = self.defer(asker.reply.link, Pending::Submit(asker, task_id));
-                return self.comm.pass_on(reply, Body::Submit(Box::new(job)));
+                let reply = self.defer(requester.reply.link, Pending::Submit(requester, task_id));
+                return self.outbox.redispatch(reply, Body::Submit(Box::new(job)));
             }
         };
-        self.course.answer(asker, refusal, now);
+        self.course.answer(requester, refusal, now);
     }
 
-    pub(super) fn request_task(&mut self, asker: Asker, epoch: u64, loan_id: Option<Uuid>, now: Time) {
-        let link = asker.reply.link;
-        let worker = asker.party.server_id();
+    pub(super) fn request_task(&mut self, requester: Asker, epoch: u64, loan_id: Option<Uuid>, now: Time) {
+        let link = requester.reply.link;
+        let worker = requester.party.server_id();
         let is_here = self.farm.worker_on(link) == Some(&worker);
-        let answer = match self.course.sessions.get(&link).filter(|it| it.party.node_id == asker.party.node_id) {
+        let answer = match self.course.sessions.get(&link).filter(|it| it.party.node_id == requester.party.node_id) {
             Some(session) if session.order.is_some() || self.course.book().open_loan(&worker).is_some() => NO_TASK,
             Some(session) if session.epoch != epoch => {
                 Payload::error("stale_epoch", &format!("expected epoch {}", session.epoch))
@@ -88,12 +88,12 @@ impl Classroom<'_> {
             }
             Some(session) if session.rests_until > now || self.farm.awaited_on(link).is_some() => NO_TASK,
             Some(_) if is_here => {
-                let reply = self.defer(link, Pending::Task(asker));
+                let reply = self.defer(link, Pending::Task(requester));
                 return self.farm.enrolled_asks(reply, now);
             }
             _ => Payload::error("invalid_state", "this worker has not registered on this connection"),
         };
-        self.course.answer(asker, answer, now);
+        self.course.answer(requester, answer, now);
     }
 
     /// The task that the farm has just given to the worker on this link.
@@ -101,7 +101,8 @@ impl Classroom<'_> {
         let order = self.farm.awaited_on(link)?.clone();
         let job = &order.attempt.job_id;
         let range = Range::of(&order.params.value());
-        // A strict worker would drop the message, so the job fails here, as it would at a native worker.
+        // A strict worker would silently drop a task with invalid parameters, so fail the attempt here, as a native
+        // worker would.
         let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()))).ok()?;
         let task_id = self.submitted_id(job).unwrap_or_else(|| job.to_string());
         let number = self.queue.number(job)?;
@@ -119,52 +120,58 @@ impl Classroom<'_> {
     }
 
     /// Answers `task_result`. If it is accepted, the answer waits until the state of the job is stored.
-    pub(super) fn answer_result(&mut self, asker: Asker, result: TaskResult, verdict: Verdict, now: Time) {
+    pub(super) fn answer_result(&mut self, requester: Asker, result: TaskResult, verdict: ResultVerdict, now: Time) {
         let (Ok((reason, _)) | Err(reason)) = verdict;
         let TaskResult { task_id, attempt_id, .. } = result;
         let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
-        let Ok((_, job)) = verdict else { return self.course.answer(asker, ack, now) };
-        let reply = self.defer(asker.reply.link, Pending::Ack(asker, Box::new(ack)));
+        let Ok((_, job)) = verdict else { return self.course.answer(requester, ack, now) };
+        let reply = self.defer(requester.reply.link, Pending::Ack(requester, Box::new(ack)));
         let query = ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No };
-        self.comm.pass_on(reply, Body::Result(Box::new(query)));
+        self.outbox.redispatch(reply, Body::Result(Box::new(query)));
     }
 
-    /// Handles `task_result`, which may come on another connection than the task.
-    pub(super) fn take_result(&mut self, worker: &ServerId, said: &TaskResult, now: Time) -> Verdict {
-        let by_id = || self.queue.number(&JobId::new(&said.task_id)?);
-        let number = self.queue.with_key_prefix(&key_prefix(&said.task_id)).or_else(by_id);
+    /// Handles `task_result`, which may arrive on a different connection from the one that carried the task.
+    pub(super) fn on_task_result(&mut self, worker: &ServerId, reported: &TaskResult, now: Time) -> ResultVerdict {
+        let by_id = || self.queue.number(&JobId::new(&reported.task_id)?);
+        let number = self.queue.with_key_prefix(&key_prefix(&reported.task_id)).or_else(by_id);
         let job = number.and_then(|number| self.queue.view(number, now, false)).ok_or("unknown task")?;
         let attempt = Attempt { job_id: job.job_id.clone(), attempt: job.attempt };
         match job.status {
-            _ if attempt_id(&attempt) != said.attempt_id => return Err("stale_attempt"),
+            _ if attempt_id(&attempt) != reported.attempt_id => return Err("stale_attempt"),
             JobStatus::Running | JobStatus::Ok if job.worker.as_ref() != Some(worker) => return Err("wrong_worker"),
             JobStatus::Ok => return Ok(("duplicate result", job.job_id)),
             _ => {}
         }
         let link = self.course.link_of(worker).ok_or("stale_attempt")?;
         let order = self.farm.awaited_on(link).filter(|order| order.attempt == attempt).ok_or("stale_attempt")?;
-        let right = Range::of(&order.params.value()).ok().map(Range::sum);
+        let expected_sum = Range::of(&order.params.value()).ok().map(Range::sum);
         let session = self.course.sessions.get_mut(&link).ok_or("stale_attempt")?;
-        if session.epoch != said.assignment_epoch {
+        if session.epoch != reported.assignment_epoch {
             return Err("stale_assignment_epoch");
-        } else if session.loan_id != said.loan_id {
+        } else if session.loan_id != reported.loan_id {
             return Err("invalid_loan_id");
         }
         session.attempt = None;
-        let sum =
-            said.result.as_ref().and_then(|it| it["sum"].as_u64()).filter(|_| said.status.eq_ignore_ascii_case("ok"));
+        let sum = reported
+            .result
+            .as_ref()
+            .and_then(|it| it["sum"].as_u64())
+            .filter(|_| reported.status.eq_ignore_ascii_case("ok"));
         let why = match sum {
             Some(sum) => format!("its sum {sum} is wrong"),
             None => {
-                format!("it has sent no sum: {}", quote(said.error_code.as_deref().unwrap_or(&said.status), MAX_QUOTE))
+                format!(
+                    "it has sent no sum: {}",
+                    quote(reported.error_code.as_deref().unwrap_or(&reported.status), MAX_QUOTE)
+                )
             }
         };
         // The course's masters do not check the sum of a submitted task.
-        let is_spared = sum != right && self.spare_job(link, &attempt, &why, now);
-        if !is_spared {
+        let is_uncounted = sum != expected_sum && self.requeue_uncounted(link, &attempt, &why, now);
+        if !is_uncounted {
             self.end_attempt(link, sum.ok_or(why));
         }
-        Ok((if is_spared || sum.is_none() { "attempt_failed" } else { "completed" }, job.job_id))
+        Ok((if is_uncounted || sum.is_none() { "attempt_failed" } else { "completed" }, job.job_id))
     }
 
     fn end_attempt(&mut self, link: LinkId, sum: Result<u64, String>) {
@@ -172,47 +179,47 @@ impl Classroom<'_> {
         let status =
             WorkerStatus { worker: None, attempt: None, ok: sum.is_ok(), result, detail: sum.err(), retry: true };
         let reply = self.defer(link, Pending::Nobody);
-        self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
+        self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
     }
 
-    /// Takes an attempt from the worker on this link without counting it, and lets the others go first. Returns false,
-    /// and does nothing, for a submitted task.
-    pub(super) fn spare_job(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
-        let is_spared = self.submitted_id(&attempt.job_id).is_none();
-        if is_spared {
+    /// Revokes an attempt from the worker on this link without counting it, and pauses that worker so that others get
+    /// the job first. Returns false, and does nothing, for a submitted task.
+    pub(super) fn requeue_uncounted(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
+        let is_uncounted = self.submitted_id(&attempt.job_id).is_none();
+        if is_uncounted {
             self.course.sessions.entry(link).and_modify(|session| session.rests_until = now + ANSWER_WITHIN);
             self.farm.take_away(link, why);
         }
-        is_spared
+        is_uncounted
     }
 
-    /// Answers a request for which the farm or the queue has given this answer.
+    /// Completes a suspended course request with the answer from the farm or the queue.
     pub(super) fn resume_request(&mut self, pending: Pending, body: Option<Body>, now: Time) {
-        let (answer, asker) = match (pending, body) {
+        let (answer, requester) = match (pending, body) {
             (Pending::Nobody, _) => return,
-            (Pending::Task(asker), Some(Body::Query { .. } | Body::QueryWith(_))) => {
-                (self.assigned_task(asker.reply.link, now).map_or(NO_TASK, Payload::Assignment), asker)
+            (Pending::Task(requester), Some(Body::Query { .. } | Body::QueryWith(_))) => {
+                (self.assigned_task(requester.reply.link, now).map_or(NO_TASK, Payload::Assignment), requester)
             }
-            (Pending::Task(asker), _) => (NO_TASK, asker),
-            (Pending::Submit(asker, task_id), Some(Body::JobAnswer(answer))) => {
-                (submitted(task_id, self.queue.number(&answer.job.job_id).unwrap_or(JobNumber(0)), None), asker)
+            (Pending::Task(requester), _) => (NO_TASK, requester),
+            (Pending::Submit(requester, task_id), Some(Body::JobAnswer(answer))) => {
+                (submitted(task_id, self.queue.number(&answer.job.job_id).unwrap_or(JobNumber(0)), None), requester)
             }
-            (Pending::Submit(asker, task_id), Some(Body::Error(error))) => {
-                (submitted(task_id, JobNumber(0), Some(error.detail)), asker)
+            (Pending::Submit(requester, task_id), Some(Body::Error(error))) => {
+                (submitted(task_id, JobNumber(0), Some(error.detail)), requester)
             }
-            // The result is not durable. Without an answer, the worker sends it again.
-            (Pending::Ack(asker, _), Some(Body::Error(error))) if error.retry => {
-                return self.comm.unanswered(&asker.reply);
+            // The result could not be persisted. Send no answer, so that the worker resends it.
+            (Pending::Ack(requester, _), Some(Body::Error(error))) if error.retry => {
+                return self.outbox.skip_answer(&requester.reply);
             }
-            (Pending::Ack(asker, ack), _) => (*ack, asker),
-            (Pending::Submit(asker, _), _) => return self.comm.unanswered(&asker.reply),
+            (Pending::Ack(requester, ack), _) => (*ack, requester),
+            (Pending::Submit(requester, _), _) => return self.outbox.skip_answer(&requester.reply),
         };
-        self.course.answer(asker, answer, now);
+        self.course.answer(requester, answer, now);
     }
 
-    /// A reply whose answer comes back to [`Classroom::resume_request`].
+    /// Suspends a request, and returns a reply handle whose answer is passed to [`DialectHandler::resume_request`].
     fn defer(&mut self, link: LinkId, pending: Pending) -> Reply {
         let id = RequestId::new(self.course.stamper.id().to_string()).expect("a UUID is a valid id");
-        self.comm.suspend(link, id, pending)
+        self.outbox.suspend(link, id, pending)
     }
 }

@@ -1,8 +1,9 @@
-//! Which jobs with needs start, and when. Each job is known by its `KEY`, which is also its `PARAMS`.
+//! Tests of when jobs with resource requirements start. Each job is identified by its `KEY`, which is also its
+//! `PARAMS`.
 
+mod fair_share;
 mod locality;
 mod memory;
-mod people;
 
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
 use mutirao_wire::cause::Cause;
@@ -16,14 +17,14 @@ const CLIENT: LinkId = LinkId(2);
 const WORKER: LinkId = LinkId(4);
 
 /// A master with one worker.
-struct Bench {
+struct DispatchBench {
     node: Node,
     running: Vec<(String, Attempt)>,
 }
 
-impl Bench {
-    /// `has` is null for an older worker.
-    fn new(slots: u32, has: &Value) -> Bench {
+impl DispatchBench {
+    /// Creates a master with one worker. `has` is the worker's reported resources, or null for an older worker.
+    fn new(slots: u32, has: &Value) -> DispatchBench {
         let queue = QueueConfig {
             durability: Durability::Memory,
             retry_pause: std::time::Duration::ZERO,
@@ -35,22 +36,22 @@ impl Bench {
         for link in [CLIENT, WORKER] {
             node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
         }
-        let mut bench = Bench { node, running: Vec::new() };
-        bench.says(
+        let mut bench = DispatchBench { node, running: Vec::new() };
+        bench.receive(
             WORKER,
             &json!({"WORKER": "ALIVE", "WORKER_UUID": "w", "SLOTS": slots, "SERVICES": ["x"], "HAS": has}),
         );
         bench
     }
 
-    fn with_gpu(slots: u32) -> Bench {
-        Bench::new(slots, &json!({"MEMORY": 100, "NAMED": ["gpu=1"]}))
+    fn with_gpu(slots: u32) -> DispatchBench {
+        DispatchBench::new(slots, &json!({"MEMORY": 100, "NAMED": ["gpu=1"]}))
     }
 
-    /// Returns the jobs that start after this line.
-    fn says(&mut self, link: LinkId, line: &Value) -> Vec<String> {
+    /// Delivers a line to the master, and returns the jobs that start as a result.
+    fn receive(&mut self, link: LinkId, line: &Value) -> Vec<String> {
         let mut message = decode(line.to_string().as_bytes()).unwrap();
-        // The session of a real link adds the cause.
+        // Attach the cause code, as the session layer does on a real link.
         if line["CAUSE"] == "OUT_OF_MEMORY" {
             message.body = message.body.because(Cause::OutOfMemory);
         }
@@ -70,13 +71,13 @@ impl Bench {
         for (key, value) in [("TASK", "SUBMIT"), ("SERVICE", "x"), ("KEY", name), ("PARAMS", name)] {
             fields[key] = value.into();
         }
-        self.says(CLIENT, &fields)
+        self.receive(CLIENT, &fields)
     }
 
     fn end(&mut self, name: &str) -> Vec<String> {
         let (_, attempt) = self.running.remove(self.running.iter().position(|(it, _)| it == name).unwrap());
         let id = attempt.job_id.as_str();
-        self.says(WORKER, &json!({"STATUS": "OK", "TASK": "JOB", "WORKER_UUID": "w", "JOB_ID": id, "ATTEMPT": 1}))
+        self.receive(WORKER, &json!({"STATUS": "OK", "TASK": "JOB", "WORKER_UUID": "w", "JOB_ID": id, "ATTEMPT": 1}))
     }
 
     fn why(&mut self, name: &str) -> String {
@@ -87,7 +88,7 @@ impl Bench {
 
 #[test]
 fn a_large_job_gathers_slots_and_only_a_more_urgent_job_overtakes_it() {
-    let mut bench = Bench::with_gpu(3);
+    let mut bench = DispatchBench::with_gpu(3);
     assert_eq!(bench.submit("first", json!({})), ["first"]);
     assert!(bench.submit("large", json!({"SLOTS": 3})).is_empty());
     assert!(bench.submit("small", json!({})).is_empty());
@@ -100,19 +101,19 @@ fn a_large_job_gathers_slots_and_only_a_more_urgent_job_overtakes_it() {
 }
 
 #[test]
-fn cancelling_a_job_frees_what_it_has_and_what_is_kept_for_it() {
-    let mut bench = Bench::with_gpu(3);
+fn cancelling_a_job_frees_its_resources_and_its_reservation() {
+    let mut bench = DispatchBench::with_gpu(3);
     bench.submit("first", json!({"MEMORY": 60}));
     bench.submit("large", json!({"SLOTS": 3}));
     bench.submit("small", json!({}));
     bench.submit("second", json!({"MEMORY": 60}));
-    assert_eq!(bench.says(CLIENT, &json!({"TASK": "CANCEL", "KEY": "large"})), ["small"]);
-    assert_eq!(bench.says(CLIENT, &json!({"TASK": "CANCEL", "KEY": "first"})), ["second"]);
+    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "large"})), ["small"]);
+    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "first"})), ["second"]);
 }
 
 #[test]
 fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
-    let mut bench = Bench::with_gpu(2);
+    let mut bench = DispatchBench::with_gpu(2);
     assert_eq!(bench.submit("one", json!({"NEEDS": ["gpu"]})), ["one"]);
     assert!(bench.submit("two", json!({"NEEDS": ["gpu"]})).is_empty());
     assert!(bench.submit("huge", json!({"SLOTS": 3})).is_empty());
@@ -122,22 +123,22 @@ fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
 }
 
 #[test]
-fn a_job_that_only_delivers_frees_its_resources_once() {
-    let mut bench = Bench::with_gpu(1);
+fn a_job_that_is_only_uploading_frees_its_resources_once() {
+    let mut bench = DispatchBench::with_gpu(1);
     for name in ["one", "two", "three"] {
         bench.submit(name, json!({"NEEDS": ["gpu"]}));
     }
     let id = bench.running[0].1.job_id.to_string();
     let released = json!({"TASK": "RESULT", "EVENT": "PROGRESS", "JOB_ID": id, "ATTEMPT": 1, "RESULT": {"mutirao.released": true}});
-    assert!(bench.says(CLIENT, &released).is_empty());
-    assert_eq!(bench.says(WORKER, &released), ["two"]);
-    assert!(bench.says(WORKER, &released).is_empty() && bench.end("one").is_empty());
+    assert!(bench.receive(CLIENT, &released).is_empty());
+    assert_eq!(bench.receive(WORKER, &released), ["two"]);
+    assert!(bench.receive(WORKER, &released).is_empty() && bench.end("one").is_empty());
     assert_eq!(bench.end("two"), ["three"]);
 }
 
 #[test]
 fn an_older_worker_gets_no_job_with_needs() {
-    let mut bench = Bench::new(4, &Value::Null);
+    let mut bench = DispatchBench::new(4, &Value::Null);
     assert!(bench.submit("large", json!({"SLOTS": 2})).is_empty());
     assert!(bench.why("large").contains("too old"));
     assert_eq!(bench.submit("plain", json!({})), ["plain"]);
@@ -146,7 +147,7 @@ fn an_older_worker_gets_no_job_with_needs() {
 #[test]
 fn queues_of_large_and_of_small_jobs_share_the_slots() {
     for [older, newer] in [[("large", 4), ("small", 1)], [("small", 1), ("large", 4)]] {
-        let mut bench = Bench::with_gpu(4);
+        let mut bench = DispatchBench::with_gpu(4);
         for (queue, slots) in [older, newer] {
             (0..100)
                 .for_each(|nth| _ = bench.submit(&format!("{queue}{nth}"), json!({"QUEUE": queue, "SLOTS": slots})));

@@ -23,12 +23,12 @@ fn job(service: &str, method: &str) -> Submit {
     Submit::new(ServiceName::new(service).unwrap(), ServiceName::new(method).unwrap(), Json::null())
 }
 
-fn says(node: &mut Node, link: u64, body: Body, now: Time) -> Vec<Body> {
+fn exchange(node: &mut Node, link: u64, body: Body, now: Time) -> Vec<Body> {
     node.handle(Input::Message { link: LinkId(link), message: Message::plain(body) }, now);
-    said(node, link)
+    sent_on(node, link)
 }
 
-fn said(node: &mut Node, link: u64) -> Vec<Body> {
+fn sent_on(node: &mut Node, link: u64) -> Vec<Body> {
     let outputs = std::iter::from_fn(|| node.poll_output());
     let lines = outputs.filter_map(|output| match output {
         Output::Send { link: to, message } if to == LinkId(link) => Some(message.body),
@@ -38,37 +38,37 @@ fn said(node: &mut Node, link: u64) -> Vec<Body> {
 }
 
 #[test]
-fn a_wait_that_is_over_before_the_job_is_durable_is_answered_once_it_is() {
+fn a_wait_that_expires_before_the_job_is_durable_is_answered_once_it_is() {
     let mut node = node(Durability::Fsync);
     for wait in [0, 5] {
         let submit = Submit { wait: Some(Duration::from_millis(wait)), ..job("sleep", "run") };
         let begun = node.own.now;
-        assert_eq!(says(&mut node, 0, Body::Submit(Box::new(submit)), begun), []);
+        assert_eq!(exchange(&mut node, 0, Body::Submit(Box::new(submit)), begun), []);
         let later = begun + Duration::from_millis(10);
         node.handle(Input::Tick, later);
-        assert_eq!(said(&mut node, 0), [], "no answer before the job is durable");
+        assert_eq!(sent_on(&mut node, 0), [], "no answer before the job is durable");
         let through = mutirao_state_machine::Ticket(1 + wait / 5);
         node.handle(Input::Written { through }, later);
-        let answers = said(&mut node, 0);
+        let answers = sent_on(&mut node, 0);
         let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
         assert_eq!(answer.job.status, JobStatus::Queued);
     }
 }
 
 /// Runs all ticks until this time. Returns each message with its time and link.
-fn pass(node: &mut Node, until: u64) -> Vec<(u64, u64, Body)> {
+fn advance_to(node: &mut Node, until: u64) -> Vec<(u64, u64, Body)> {
     let until = Time::ZERO + Duration::from_millis(until);
-    let mut told = Vec::new();
+    let mut sent = Vec::new();
     while let Some(due) = node.deadline().filter(|due| *due <= until) {
         node.handle(Input::Tick, due);
         while let Some(output) = node.poll_output() {
             if let Output::Send { link, message } = output {
-                told.push((node.own.now.as_micros() / 1000, link.0, message.body));
+                sent.push((node.own.now.as_micros() / 1000, link.0, message.body));
             }
         }
     }
     node.handle(Input::Tick, until);
-    told
+    sent
 }
 
 fn slow(body: &Body) -> (&str, bool) {
@@ -81,17 +81,17 @@ fn slow(body: &Body) -> (&str, bool) {
 const SLOW: &str = "the disk is slow: its oldest write has been under way for";
 
 #[test]
-fn who_waits_for_a_slow_disk_is_told_so_and_never_that_a_job_is_accepted() {
+fn a_client_waiting_for_a_slow_disk_gets_an_error_and_never_an_acceptance() {
     let mut node = node(Durability::Fsync);
     let submit = |key: Option<&str>, wait| {
         let wait = Some(Duration::from_millis(wait)).filter(|wait| !wait.is_zero());
         Body::Submit(Box::new(Submit { key: key.map(str::to_owned), wait, ..job("sleep", "run") }))
     };
-    assert_eq!(says(&mut node, 0, submit(Some("k"), 300), Time::ZERO), []);
-    assert_eq!(says(&mut node, 2, submit(None, 1500), Time::ZERO), []);
-    assert_eq!(says(&mut node, 4, submit(Some("k"), 0), Time::ZERO), []);
-    let told = pass(&mut node, 10_500);
-    let [(1000, 0, first), (1500, 2, second), (10_000, 4, third)] = told.as_slice() else { panic!("{told:?}") };
+    assert_eq!(exchange(&mut node, 0, submit(Some("k"), 300), Time::ZERO), []);
+    assert_eq!(exchange(&mut node, 2, submit(None, 1500), Time::ZERO), []);
+    assert_eq!(exchange(&mut node, 4, submit(Some("k"), 0), Time::ZERO), []);
+    let sent = advance_to(&mut node, 10_500);
+    let [(1000, 0, first), (1500, 2, second), (10_000, 4, third)] = sent.as_slice() else { panic!("{sent:?}") };
     let maybe = "the job may still be accepted, as master-1-";
     assert_eq!(slow(first), (format!("{SLOW} 1.0 s; {maybe}0; ask again with its KEY or JOB_ID").as_str(), true));
     let (detail, retry) = slow(second);
@@ -101,77 +101,77 @@ fn who_waits_for_a_slow_disk_is_told_so_and_never_that_a_job_is_accepted() {
 
     let query = ResultQuery { job: JobRef::Key("k".to_owned()), wait: Some(Duration::ZERO), output: Watch::No };
     let now = node.own.now;
-    assert_eq!(says(&mut node, 6, Body::Result(Box::new(query)), now), []);
-    let told = pass(&mut node, 10_600);
-    assert!(matches!(told.as_slice(), [(10_500, 6, body)] if slow(body).1), "who asks now hears it at once: {told:?}");
+    assert_eq!(exchange(&mut node, 6, Body::Result(Box::new(query)), now), []);
+    let sent = advance_to(&mut node, 10_600);
+    assert!(matches!(sent.as_slice(), [(10_500, 6, body)] if slow(body).1), "who asks now hears it at once: {sent:?}");
     let now = node.own.now;
-    assert_eq!(says(&mut node, 8, submit(Some("k"), 0), now), []);
+    assert_eq!(exchange(&mut node, 8, submit(Some("k"), 0), now), []);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
-    let answers = said(&mut node, 8);
+    let answers = sent_on(&mut node, 8);
     assert!(matches!(answers.as_slice(), [Body::JobAnswer(answer)] if answer.duplicate), "{answers:?}");
 }
 
 #[test]
-fn a_change_that_a_slow_disk_does_not_take_is_no_answer_and_says_that_it_may_not_last() {
+fn a_change_stalled_on_a_slow_disk_gets_an_error_saying_that_it_may_not_last() {
     let mut node = node(Durability::Fsync);
-    says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
-    let answers = said(&mut node, 0);
+    let answers = sent_on(&mut node, 0);
     let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
     let it = || JobRef::Id(answer.job.job_id.clone());
-    assert_eq!(says(&mut node, 2, Body::Bury(it()), Time::ZERO), []);
-    assert_eq!(pass(&mut node, 4000), []);
+    assert_eq!(exchange(&mut node, 2, Body::Bury(it()), Time::ZERO), []);
+    assert_eq!(advance_to(&mut node, 4000), []);
     let now = node.own.now;
-    assert_eq!(says(&mut node, 4, Body::Cancel(it()), now), []);
-    let told = pass(&mut node, 14_000);
-    let [(10_000, 2, buried), (14_000, 4, cancelled)] = told.as_slice() else { panic!("{told:?}") };
+    assert_eq!(exchange(&mut node, 4, Body::Cancel(it()), now), []);
+    let sent = advance_to(&mut node, 14_000);
+    let [(10_000, 2, buried), (14_000, 4, cancelled)] = sent.as_slice() else { panic!("{sent:?}") };
     for body in [buried, cancelled] {
         assert!(slow(body).0.contains("a crash would undo it") && slow(body).1, "{body:?}");
     }
     let answers = {
         let now = node.own.now;
-        says(&mut node, 6, Body::Jobs(Box::default()), now)
+        exchange(&mut node, 6, Body::Jobs(Box::default()), now)
     };
     let [Body::JobsAnswer(jobs)] = answers.as_slice() else { panic!("{answers:?}") };
     assert_eq!(jobs.disk, Some(format!("{SLOW} 14.0 s")));
 }
 
 #[test]
-fn a_disk_that_writes_one_after_another_is_not_slow_for_who_waits_long() {
+fn a_disk_that_keeps_completing_writes_is_not_slow_even_after_a_long_wait() {
     let mut node = node(Durability::Fsync);
     for nth in 0..30u64 {
         let link = 2 * (nth % 5);
         let now = Time::ZERO + Duration::from_millis(nth * 500);
-        assert_eq!(says(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
-        assert_eq!(pass(&mut node, nth * 500 + 400), []);
+        assert_eq!(exchange(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
+        assert_eq!(advance_to(&mut node, nth * 500 + 400), []);
         let now = node.own.now;
         node.handle(Input::Written { through: mutirao_state_machine::Ticket(nth + 1) }, now);
-        assert!(matches!(said(&mut node, link).as_slice(), [Body::JobAnswer(_)]));
+        assert!(matches!(sent_on(&mut node, link).as_slice(), [Body::JobAnswer(_)]));
     }
 }
 
 #[test]
 fn the_next_page_of_jobs_begins_after_a_job_of_this_master() {
     let mut node = node(Durability::Memory);
-    says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
     let page = |after: &str| {
         let after = mutirao_wire::JobId::new(after);
         Body::Jobs(Box::new(JobsQuery { list: true, after, ..JobsQuery::default() }))
     };
     for wrong in ["3", "nonsense", "another-1-0", "master-1-", "master-01-0"] {
-        let answers = says(&mut node, 2, page(wrong), Time::ZERO);
+        let answers = exchange(&mut node, 2, page(wrong), Time::ZERO);
         let [Body::Error(error)] = answers.as_slice() else { panic!("{wrong}: {answers:?}") };
         let detail = format!("`AFTER` is `{wrong}`; expected the JOB_ID of a job of this master");
         assert_eq!((error.code.clone(), error.detail.as_str()), (ErrorCode::BadField, detail.as_str()));
     }
     for valid in ["master-1-0", "master-1-7", "master-9-3"] {
-        let answers = says(&mut node, 2, page(valid), Time::ZERO);
+        let answers = exchange(&mut node, 2, page(valid), Time::ZERO);
         assert!(matches!(answers.as_slice(), [Body::JobsAnswer(_)]), "{valid}: {answers:?}");
     }
 }
 
 #[test]
-fn why_a_job_waits_knows_who_is_draining() {
+fn the_wait_reason_mentions_draining_workers() {
     let mut node = node(Durability::Memory);
     let comes = |node: &mut Node, nth: u64, slots: u32| {
         let name = ServiceName::new("x").unwrap();
@@ -181,22 +181,22 @@ fn why_a_job_waits_knows_who_is_draining() {
             NativeWorker { name: "w".to_owned(), slots, services, jobs: Vec::new(), epoch: None, loan_id: None };
         let worker = ServerId::new(format!("w{nth}")).unwrap();
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
-        says(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
+        exchange(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
     };
-    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0).1;
+    let why = |node: &Node| node.waits().why_no_free_worker(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0).1;
     assert_eq!(why(&node), "waits: no worker offers the service `x`");
     comes(&mut node, 0, 0);
     assert_eq!(why(&node), "waits: the only worker that offers `x` is draining");
     comes(&mut node, 1, 0);
     assert_eq!(why(&node), "waits: all 2 workers that offer `x` are draining");
     comes(&mut node, 0, 1);
-    says(&mut node, 0, Body::Submit(Box::new(job("x", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("x", "run"))), Time::ZERO);
     let mixed = "waits: 2 workers offer `x`; those that are not quarantined or draining are busy; it is next";
     assert_eq!(why(&node), mixed);
 }
 
 #[test]
-fn who_waits_for_what_the_disk_refuses_is_told_so() {
+fn a_client_waiting_for_a_failed_write_gets_an_error() {
     let mut node = node(Durability::Fsync);
     let failed = |bodies: Vec<Body>| match bodies.as_slice() {
         [Body::Error(error)] => {
@@ -208,24 +208,24 @@ fn who_waits_for_what_the_disk_refuses_is_told_so() {
     let known = || JobRef::Key("k".to_owned());
     let query = |wait| ResultQuery { job: known(), wait, output: Watch::No };
     let submit = Submit { key: Some("k".to_owned()), ..job("sleep", "run") };
-    says(&mut node, 0, Body::Submit(Box::new(submit)), Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(submit)), Time::ZERO);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
-    assert_eq!(said(&mut node, 0).len(), 1);
-    assert_eq!(says(&mut node, 2, Body::Cancel(known()), Time::ZERO), []);
+    assert_eq!(sent_on(&mut node, 0).len(), 1);
+    assert_eq!(exchange(&mut node, 2, Body::Cancel(known()), Time::ZERO), []);
     let wait = Some(Duration::from_millis(5));
-    assert_eq!(says(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
+    assert_eq!(exchange(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
     let from = mutirao_state_machine::Ticket(2);
     let through = mutirao_state_machine::Ticket(2);
     node.handle(Input::WriteFailed { from, through, reason: "no space".to_owned() }, Time::ZERO);
-    failed(said(&mut node, 2));
-    failed(says(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));
+    failed(sent_on(&mut node, 2));
+    failed(exchange(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));
     node.handle(Input::Tick, Time::from_micros(5000));
-    failed(said(&mut node, 4));
+    failed(sent_on(&mut node, 4));
 }
 
 proptest! {
     #[test]
-    fn the_next_job_is_the_same_looked_for_from_either_side(
+    fn searching_by_job_or_by_worker_finds_the_same_next_job(
         steps in prop::collection::vec((0..4usize, 0..3usize, any::<bool>(), 0..10u8), 1..60),
     ) {
         let mut node = node(Durability::Memory);
@@ -233,7 +233,7 @@ proptest! {
             let name = ["a", "b", "c", "d"][service];
             let method = ["x", "y", "run"][method];
             let now = Time::from_micros(step as u64);
-            // Assign nothing meanwhile, so that there is a choice at each step.
+            // Disable automatic dispatch, so that there are jobs to choose from at each step.
             node.own.stopped = true;
             if worker {
                 let offer = ServiceOffer {
@@ -248,17 +248,17 @@ proptest! {
                     jobs: Vec::new(), epoch: None, loan_id: None };
                 let id = ServerId::new(format!("w{service}")).unwrap();
                 let alive = WorkerAlive { worker: id, owner: None, listens: None, native: Some(Box::new(native)) };
-                says(&mut node, 2 + 2 * service as u64, Body::WorkerAlive(Box::new(alive)), now);
+                exchange(&mut node, 2 + 2 * service as u64, Body::WorkerAlive(Box::new(alive)), now);
             } else {
                 let _ = node.queue.submit_with(Submit { priority, ..job(name, method) }, None, now);
                 node.handle(Input::Tick, now);
             }
-            prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_room());
+            prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_free_worker());
             if let Some((number, worker)) = node.jobs().next_assignment().filter(|_| step % 3 == 0) {
                 let id = node.farm.id_of(worker).unwrap().clone();
                 let order = node.queue.start(number, &id, now).unwrap();
                 node.farm.assign(worker, &order.into(), now);
-                prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_room());
+                prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_free_worker());
             }
         }
     }
@@ -267,11 +267,11 @@ proptest! {
 proptest! {
     #[test]
     #[ignore = "slow: .ci/run long-units"]
-    fn everybody_is_answered_whether_inputs_come_one_by_one_or_many_at_a_time(
+    fn every_request_is_answered_whether_inputs_arrive_singly_or_in_bursts(
         steps in prop::collection::vec((0..5u64, any::<bool>()), 1..80),
     ) {
         let mut node = node(Durability::Memory);
-        let mut orders: [Vec<Attempt>; 2] = Default::default();
+        let mut assignments: [Vec<Attempt>; 2] = Default::default();
         let mut submitted = 0;
         let mut reported = 0;
         let mut answers = 0;
@@ -281,16 +281,16 @@ proptest! {
             let native = NativeWorker { name: "w".to_owned(), slots: 3, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
             let worker = ServerId::new(format!("w{nth}")).unwrap();
             let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
-            says(&mut node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
+            exchange(&mut node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
         }
         let last = steps.len();
         // After the last step, report running jobs until none is left.
         let rest = (0..).map(|nth: u64| (3 + nth % 2, !nth.is_multiple_of(3)));
         for (at, (step, many)) in steps.into_iter().chain(rest).enumerate() {
-            if at > last && orders.iter().all(Vec::is_empty) {
+            if at > last && assignments.iter().all(Vec::is_empty) {
                 node.settle(node.own.now);
-                take_all(&mut node, &mut orders, &mut answers, &mut acks);
-                if orders.iter().all(Vec::is_empty) {
+                take_all(&mut node, &mut assignments, &mut answers, &mut acks);
+                if assignments.iter().all(Vec::is_empty) {
                     break;
                 }
             }
@@ -301,7 +301,7 @@ proptest! {
                 }
                 _ => {
                     let nth = step - 3;
-                    let Some(attempt) = orders[nth as usize].pop() else { continue };
+                    let Some(attempt) = assignments[nth as usize].pop() else { continue };
                     reported += 1;
                     let status = mutirao_wire::WorkerStatus {
                         worker: ServerId::new(format!("w{nth}")),
@@ -320,20 +320,20 @@ proptest! {
                 true => node.handle_one_of_many(input, now),
                 false => node.handle(input, now),
             }
-            take_all(&mut node, &mut orders, &mut answers, &mut acks);
+            take_all(&mut node, &mut assignments, &mut answers, &mut acks);
             prop_assert_eq!(acks, reported, "reports are acknowledged at once");
-            prop_assert!(many || node.queue.pending() == 0 || orders.iter().all(|orders| orders.len() == 3));
+            prop_assert!(many || node.queue.pending() == 0 || assignments.iter().all(|assignments| assignments.len() == 3));
         }
         prop_assert_eq!((answers, reported), (submitted, submitted));
         prop_assert_eq!((node.queue.pending(), node.queue.running()), (0, 0));
     }
 }
 
-fn take_all(node: &mut Node, orders: &mut [Vec<Attempt>; 2], answers: &mut usize, acks: &mut usize) {
+fn take_all(node: &mut Node, assignments: &mut [Vec<Attempt>; 2], answers: &mut usize, acks: &mut usize) {
     while let Some(output) = node.poll_output() {
         let Output::Send { link, message } = output else { continue };
         match message.body {
-            Body::Job(order) => orders[link.0 as usize / 2 - 1].push(order.attempt.clone()),
+            Body::Job(order) => assignments[link.0 as usize / 2 - 1].push(order.attempt.clone()),
             Body::JobAnswer(_) => *answers += 1,
             Body::StatusAck(_) => *acks += 1,
             _ => {}
@@ -342,7 +342,7 @@ fn take_all(node: &mut Node, orders: &mut [Vec<Attempt>; 2], answers: &mut usize
 }
 
 #[test]
-fn who_has_stopped_and_waits_for_the_disk_has_nothing_else_due() {
+fn a_stopped_node_that_waits_for_the_disk_has_no_other_deadline() {
     let identity = Identity { server_id: ServerId::new("master-0").unwrap(), name: "me".to_owned() };
     let config = Config { peers: vec!["10.0.0.2:9101".parse().unwrap()], ..Config::default() };
     let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();
@@ -363,7 +363,7 @@ fn who_has_stopped_and_waits_for_the_disk_has_nothing_else_due() {
 }
 
 #[test]
-fn who_follows_is_sent_on_only_after_five_seconds_without_a_guest() {
+fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
     let peer = "10.0.0.2:9102";
     let load =
         mutirao_state_machine::LoadConfig { capacity: 1, release: 1, hold: Duration::ZERO, ..Default::default() };
@@ -397,17 +397,17 @@ fn who_follows_is_sent_on_only_after_five_seconds_without_a_guest() {
     let server_id = presence.server_id.clone();
     let presence = Some(Box::new(presence));
     let answer = Body::HeartbeatAnswer(mutirao_wire::HeartbeatAnswer { server_id, presence });
-    says(&mut node, beat.0, answer, Time::ZERO);
+    exchange(&mut node, beat.0, answer, Time::ZERO);
     for link in [2, 4] {
         node.handle(Input::LinkOpened { link: LinkId(link), local: near, remote: near }, Time::ZERO);
     }
-    (0..2).for_each(|_| drop(says(&mut node, 2, Body::Submit(Box::new(job("nobody", "run"))), Time::ZERO)));
+    (0..2).for_each(|_| drop(exchange(&mut node, 2, Body::Submit(Box::new(job("nobody", "run"))), Time::ZERO)));
     assert!(node.load.saturated_since().is_some());
     let sent_on = |node: &mut Node, at: u64| {
-        pass(node, at);
+        advance_to(node, at);
         let submit = Submit { follow: true, ..job("nobody", "run") };
-        let told = says(node, 2, Body::Submit(Box::new(submit)), Time::ZERO + Duration::from_millis(at));
-        matches!(told.as_slice(), [Body::Redirect(_)])
+        let sent = exchange(node, 2, Body::Submit(Box::new(submit)), Time::ZERO + Duration::from_millis(at));
+        matches!(sent.as_slice(), [Body::Redirect(_)])
     };
     assert!(!sent_on(&mut node, 4_900));
     assert!(sent_on(&mut node, 5_100));
@@ -425,20 +425,21 @@ fn who_follows_is_sent_on_only_after_five_seconds_without_a_guest() {
     let native = Some(Box::new(native));
     let alive = WorkerAlive { worker: worker.clone(), owner, listens: None, native };
     let moment = |ms: u64| Time::ZERO + Duration::from_millis(ms);
-    says(&mut node, 4, Body::WorkerAlive(Box::new(alive)), moment(5_200));
+    exchange(&mut node, 4, Body::WorkerAlive(Box::new(alive)), moment(5_200));
     assert_eq!(node.farm.own_and_borrowed(), (0, 1));
     assert!(!sent_on(&mut node, 6_000));
     assert!(!sent_on(&mut node, 15_000), "as long as it is here");
-    says(&mut node, 4, Body::Leave { server_id: worker }, moment(15_100));
+    exchange(&mut node, 4, Body::Leave { server_id: worker }, moment(15_100));
     assert_eq!(node.farm.own_and_borrowed(), (0, 0));
     assert!(!sent_on(&mut node, 20_000));
     assert!(sent_on(&mut node, 20_200), "without help for five seconds");
 }
 
 #[test]
-fn workers_that_are_promised_are_not_called_busy() {
+fn reserved_workers_are_not_reported_as_busy() {
     let mut node = node(Durability::Memory);
-    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0).1;
+    let why =
+        |node: &Node| node.waits().why_no_free_worker(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0).1;
     let comes = |node: &mut Node, link: u64, worker: &str| {
         let offer =
             ServiceOffer { name: ServiceName::new("sleep").unwrap(), methods: Vec::new(), idempotent: Vec::new() };
@@ -449,7 +450,7 @@ fn workers_that_are_promised_are_not_called_busy() {
         let worker = ServerId::new(worker).unwrap();
         let native = Some(Box::new(native));
         let alive = WorkerAlive { worker, owner: None, listens: None, native };
-        says(node, link, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
+        exchange(node, link, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
     };
     comes(&mut node, 2, "w1");
     let reserve = |node: &mut Node, worker: &str| node.farm.reserve(&ServerId::new(worker).unwrap(), true, Time::ZERO);
@@ -459,7 +460,7 @@ fn workers_that_are_promised_are_not_called_busy() {
     reserve(&mut node, "w2");
     assert_eq!(why(&node), "waits: all 2 workers that offer `sleep` are promised to other masters");
     comes(&mut node, 6, "w3");
-    says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
     let some = "waits: 3 workers offer `sleep`; those that are not quarantined, draining or promised to other masters are busy; it is next";
     assert_eq!(why(&node), some);
     node.farm.keep(&ServerId::new("w1").unwrap(), Time::ZERO);
@@ -467,41 +468,41 @@ fn workers_that_are_promised_are_not_called_busy() {
     node.farm.check_invariants();
 }
 
-/// The answer to a question, as a client reads it.
+/// Sends a request line, and returns the answer as the JSON that a client would receive.
 fn ask(node: &mut Node, line: &str) -> serde_json::Value {
     let question = mutirao_wire::decode(line.as_bytes()).unwrap().body;
-    let answer = says(node, 4, question, Time::ZERO).pop().expect("it is answered at once");
+    let answer = exchange(node, 4, question, Time::ZERO).pop().expect("it is answered at once");
     let mut bytes = Vec::new();
     mutirao_wire::encode(&Message::plain(answer), &mut bytes);
     serde_json::from_slice(&bytes).unwrap()
 }
 
-/// A master with a worker on link 2, and a job for it whose start is on its way to the disk.
+/// A master with a worker on link 2, and an assigned job whose start is still being persisted.
 fn about_to_start() -> Node {
     let mut node = node(Durability::Fsync);
     let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#;
-    says(&mut node, 2, mutirao_wire::decode(alive).unwrap().body, Time::ZERO);
-    says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+    exchange(&mut node, 2, mutirao_wire::decode(alive).unwrap().body, Time::ZERO);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
     assert_eq!(written(&mut node, 1), [], "the order waits");
     node
 }
 
-/// Lets the disk answer, and returns what the worker gets then.
+/// Completes the disk writes up to `through`, and returns the messages that the worker then receives.
 fn written(node: &mut Node, through: u64) -> Vec<Body> {
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(through) }, Time::ZERO);
-    said(node, 2)
+    sent_on(node, 2)
 }
 
-/// Lets the worker report the first attempt with these fields, and returns what it gets then.
-fn reports(node: &mut Node, fields: &str) -> Vec<Body> {
+/// Sends the worker's result for the first attempt with these fields, and returns the messages that it gets back.
+fn report_result(node: &mut Node, fields: &str) -> Vec<Body> {
     let line = format!(r#"{{{fields},"TASK":"JOB","WORKER_UUID":"w","JOB_ID":"master-1-0","ATTEMPT":1}}"#);
-    says(node, 2, mutirao_wire::decode(line.as_bytes()).unwrap().body, Time::ZERO)
+    exchange(node, 2, mutirao_wire::decode(line.as_bytes()).unwrap().body, Time::ZERO)
 }
 
 const WHY: &str = r#"{"TASK":"WHY","JOB_ID":"master-1-0"}"#;
 
 #[test]
-fn no_answer_shows_a_job_as_running_before_its_order_is_sent() {
+fn no_answer_shows_a_job_as_running_before_its_assignment_is_sent() {
     let mut node = about_to_start();
     let running = |node: &mut Node| {
         [
@@ -523,10 +524,10 @@ fn no_answer_shows_a_job_as_running_before_its_order_is_sent() {
 }
 
 #[test]
-fn no_answer_shows_an_end_before_it_is_stored() {
+fn no_answer_shows_a_result_before_it_is_stored() {
     let mut node = about_to_start();
     written(&mut node, 2);
-    reports(&mut node, r#""STATUS":"NOK","DETAIL":"no ink","RETRY":false"#);
+    report_result(&mut node, r#""STATUS":"NOK","DETAIL":"no ink","RETRY":false"#);
     let failed = |node: &mut Node| {
         let mut stats = ask(node, r#"{"TASK":"STATS"}"#);
         let jobs = ask(node, r#"{"TASK":"JOBS"}"#)["NOK"].take();
@@ -543,7 +544,7 @@ fn no_answer_shows_an_end_before_it_is_stored() {
 fn an_attempt_that_is_handed_back_is_acknowledged_when_that_is_stored() {
     let mut node = about_to_start();
     written(&mut node, 2);
-    assert_eq!(reports(&mut node, r#""STATUS":"NOK","DETAIL":"the worker is draining","RETRY":true"#), []);
+    assert_eq!(report_result(&mut node, r#""STATUS":"NOK","DETAIL":"the worker is draining","RETRY":true"#), []);
     assert!(written(&mut node, 4).iter().any(|body| matches!(body, Body::StatusAck(_))));
 }
 
@@ -552,16 +553,16 @@ fn a_worker_may_forget_a_result_only_when_it_is_durable() {
     let line = |text: &str| mutirao_wire::decode(text.as_bytes()).unwrap().body;
     let mut node = node(Durability::Fsync);
     let now = Time::ZERO;
-    says(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
-    says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
+    exchange(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
+    exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, now);
-    assert_eq!(said(&mut node, 2), [], "the order waits until its start is stored");
+    assert_eq!(sent_on(&mut node, 2), [], "the order waits until its start is stored");
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
-    let Some(Body::Job(order)) = said(&mut node, 2).pop() else { panic!("the worker got no job") };
+    let Some(Body::Job(order)) = sent_on(&mut node, 2).pop() else { panic!("the worker got no job") };
     let id = &order.attempt.job_id;
     let status = format!(r#"{{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{id}","ATTEMPT":1}}"#);
-    assert_eq!(says(&mut node, 2, line(&status), now), []);
-    assert_eq!(says(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
+    assert_eq!(exchange(&mut node, 2, line(&status), now), []);
+    assert_eq!(exchange(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
     node.handle(Input::Written { through: mutirao_state_machine::Ticket(3) }, now);
-    assert!(matches!(said(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
+    assert!(matches!(sent_on(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
 }

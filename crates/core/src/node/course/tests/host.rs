@@ -1,4 +1,5 @@
-//! A node in virtual time, which reads and writes bytes. Its disk is instant, unless a test stalls it.
+//! A test host that runs a node in virtual time and exchanges raw bytes with it. Disk writes complete instantly unless
+//! a test stalls them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,32 +16,32 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::super::sum_range;
-use super::recording::{Run, kind};
+use super::recording::{RecordedRun, kind};
 use crate::Node;
 
-/// Three samples, a second apart.
+/// The saturation hold time, equivalent to three samples taken a second apart.
 pub(super) const HOLD: Duration = Duration::from_secs(2);
 
 /// A line that the node has written.
-pub(super) struct Sent {
+pub(super) struct SentLine {
     pub(super) link: LinkId,
     pub(super) at: Time,
     pub(super) json: Value,
 }
 
-pub(super) struct Host<'a> {
-    pub(super) run: &'a Run,
+pub(super) struct ReplayHost<'a> {
+    pub(super) run: &'a RecordedRun,
     pub(super) node: Node,
     pub(super) now: Time,
-    /// The lines that nobody has taken yet.
-    pub(super) sent: Vec<Sent>,
-    /// The addresses that have refused the node.
+    /// The lines sent by the node that the test has not consumed yet.
+    pub(super) sent: Vec<SentLine>,
+    /// The addresses that have refused a connection from the node.
     pub(super) refused: SortedSet<String>,
-    /// The open connections, with the address of those that the node has opened.
+    /// The open connections. Outbound ones include the remote address.
     pub(super) links: SortedMap<LinkId, (Session, Option<Address>)>,
-    /// Whether the disk leaves its writes unanswered.
+    /// Whether disk writes are stalled.
     pub(super) is_stalled: bool,
-    /// The last write of a job that the disk has not answered.
+    /// The ticket of the most recent stalled job write.
     unwritten: Option<Ticket>,
     accepted: u64,
     task: Option<Box<core::Run>>,
@@ -48,10 +49,10 @@ pub(super) struct Host<'a> {
     lines: SortedMap<String, String>,
 }
 
-impl<'a> Host<'a> {
-    /// Starts a node that has the name of this place, and takes its identity from a manifest.
-    pub(super) fn start(run: &'a Run, place: &str) -> Host<'a> {
-        let first = run.lines_of(place).next().unwrap();
+impl<'a> ReplayHost<'a> {
+    /// Starts a node that replaces this participant, with its identity taken from a manifest.
+    pub(super) fn start(run: &'a RecordedRun, participant: &str) -> ReplayHost<'a> {
+        let first = run.lines_of(participant).next().unwrap();
         let own = Party::deserialize(&first.json["source"]).unwrap();
         let identity = Identity { server_id: ServerId::new("ours").unwrap(), name: own.node_label.clone() };
         let mut settings = Settings { masters: run.masters(), ..Settings::default() };
@@ -70,7 +71,7 @@ impl<'a> Host<'a> {
                 settings.masters.push(own.at(&Address::of(config.bind)));
             }
         }
-        if let Some(report) = run.lines_of(place).find(|it| kind(&it.json) == "performance_report") {
+        if let Some(report) = run.lines_of(participant).find(|it| kind(&it.json) == "performance_report") {
             settings.collector = Some(Party::collector().at(&report.dst.parse().unwrap()));
             // The first report comes 250 ms after the start, so each one is due when the recorded one was sent.
             now = Time::from_micros(report.at().as_micros() % micros(BEAT) - 250_000);
@@ -82,7 +83,7 @@ impl<'a> Host<'a> {
         let wall = Duration::from_millis(first.json["timestamp_ms"].as_u64().unwrap());
         node.start_course(settings, Some(Book::default()), 3, wall, now);
         let (sent, refused, links, lines) = Default::default();
-        let mut host = Host {
+        let mut host = ReplayHost {
             run,
             node,
             now,
@@ -96,15 +97,15 @@ impl<'a> Host<'a> {
             lines,
         };
         let offer = ServiceOffer { name: sum_range(), methods: vec![ServiceName::run()], idempotent: Vec::new() };
-        host.give(Input::Offers(vec![offer]));
+        host.feed(Input::Offers(vec![offer]));
         host
     }
 
-    /// Goes on to the node's next deadline, or to `limit`. Returns false if that is reached and nothing is due.
+    /// Advances to the node's next deadline, or to `limit`. Returns false if `limit` is reached and nothing is due.
     pub(super) fn step(&mut self, limit: Time) -> bool {
         let due = self.node.deadline().filter(|due| *due <= limit);
         self.now = self.now.max(due.unwrap_or(limit));
-        due.inspect(|_| self.give(Input::Tick)).is_some()
+        due.inspect(|_| self.feed(Input::Tick)).is_some()
     }
 
     pub(super) fn accept(&mut self) -> LinkId {
@@ -112,13 +113,13 @@ impl<'a> Host<'a> {
         let link = LinkId(self.accepted);
         let local = self.node.own.config.bind;
         self.links.insert(link, (Session::accepted(), None));
-        self.give(Input::LinkOpened { link, local, remote: (local.ip(), 40_000).into() });
+        self.feed(Input::LinkOpened { link, local, remote: (local.ip(), 40_000).into() });
         link
     }
 
     pub(super) fn close(&mut self, link: LinkId) {
         if self.links.remove(&link).is_some() {
-            self.give(Input::LinkClosed { link, reason: "closed by the other side".to_owned() });
+            self.feed(Input::LinkClosed { link, reason: "closed by the other side".to_owned() });
         }
     }
 
@@ -137,31 +138,31 @@ impl<'a> Host<'a> {
             });
             self.write(link, |_, written| *written = out);
             let Some(input) = input else { return };
-            self.give(input);
+            self.feed(input);
         }
     }
 
-    /// Ends the task that a worker runs, if there is one.
+    /// Completes the task that the worker is running, if any.
     pub(super) fn finish_task(&mut self) {
         if let Some(task) = self.task.take() {
             let sum = Range::of(&task.params.value()).unwrap().sum();
-            self.give(Input::Finished { run: task.run, outcome: Outcome::Ok(Json::of(&json!({ "sum": sum }))) });
+            self.feed(Input::Finished { run: task.run, outcome: Outcome::Ok(Json::of(&json!({ "sum": sum }))) });
         }
     }
 
-    /// Lets a stalled disk answer its writes, and go on.
-    pub(super) fn catch_up(&mut self) {
+    /// Ends a disk stall, and completes the pending writes.
+    pub(super) fn unstall_disk(&mut self) {
         self.is_stalled = false;
         let input = self.unwritten.take().map_or(Input::Tick, |through| Input::Written { through });
-        self.give(input);
+        self.feed(input);
     }
 
-    fn give(&mut self, input: Input) {
+    fn feed(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             self.node.handle(input, self.now);
-            while !self.is_stalled && self.node.poll_book().is_some() {
-                self.node.book_stored(Ok(()), self.now);
+            while !self.is_stalled && self.node.poll_course_state().is_some() {
+                self.node.on_course_state_stored(Ok(()), self.now);
             }
             while let Some(output) = self.node.poll_output() {
                 inputs.extend(self.carry_out(output));
@@ -207,7 +208,7 @@ impl<'a> Host<'a> {
                 let to = masters.iter().chain(collector).find(|it| json!(it.party) == json["destination"]);
                 assert!(address.is_none() || *address == to.map(Master::address), "sent to {address:?}: {line}");
             }
-            self.sent.push(Sent { link, at: self.now, json });
+            self.sent.push(SentLine { link, at: self.now, json });
         }
     }
 }

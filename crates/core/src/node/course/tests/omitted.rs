@@ -1,7 +1,7 @@
-//! Supplies what the recordings leave out: most tasks, some workers, and the answers to routine requests.
+//! Synthesises the traffic that the recordings omit: most tasks, some workers, and the answers to routine requests.
 //!
-//! The lines that were kept show what the queue of a master was like: labels count the tasks, and requests for help and
-//! reports give its length. Tasks are submitted and run, over the protocol, until the node has had as many.
+//! The recorded lines reveal the state of a master's queue: task labels are sequential, and help requests and reports
+//! include the queue length. Tasks are submitted and run over the protocol until the node's counts match.
 
 use std::time::Duration;
 
@@ -11,18 +11,18 @@ use mutirao_wire::course::{Party, VERSION, derived_id};
 use mutirao_wire::time::{Time, micros};
 use serde_json::{Value, json};
 
-use super::host::{HOLD, Sent};
-use super::recording::{Record, kind};
-use super::replay::{Replay, SLACK};
+use super::host::{HOLD, SentLine};
+use super::recording::{RunEvent, kind};
+use super::replay::{RunReplay, TIME_TOLERANCE};
 
 #[derive(Default)]
-pub(super) struct Omitted {
-    /// How many tasks the master has accepted, and how many of them it has given out.
+pub(super) struct OmittedTraffic {
+    /// How many tasks the master has accepted, and how many it has assigned.
     submitted: u64,
     started: u64,
-    /// The `task_assignment` of each task that was left out and is running.
-    running: Vec<Sent>,
-    /// How many workers were left out.
+    /// The `task_assignment` of each synthesised task that is still running.
+    running: Vec<SentLine>,
+    /// The number of synthesised workers.
     workers: u64,
     messages: u64,
 }
@@ -31,19 +31,19 @@ fn task_number(envelope: &Value) -> Option<u64> {
     envelope["payload"]["task_label"].as_str()?.strip_prefix("task-")?.parse().ok()
 }
 
-impl Omitted {
-    /// Counts the task in a line of the master.
+impl OmittedTraffic {
+    /// Updates the task counters from the label in a line sent by the master.
     pub(super) fn count(&mut self, envelope: &Value) {
         let counter = if kind(envelope) == "task_assignment" { &mut self.started } else { &mut self.submitted };
         *counter = task_number(envelope).unwrap_or(0).max(*counter);
     }
 }
 
-impl Replay<'_> {
-    /// When the queue must be ready for this line of the master.
-    pub(super) fn cause_of(&self, line: &Record) -> Time {
+impl RunReplay<'_> {
+    /// The time by which the queue must be in the state that triggers this recorded line.
+    pub(super) fn preparation_time(&self, line: &RunEvent) -> Time {
         let earlier = |span| Time::from_micros(line.at().as_micros() - micros(span));
-        let is_request = |it: &&Record| it.conn == line.conn && it.json["request_id"] == line.json["request_id"];
+        let is_request = |it: &&RunEvent| it.conn == line.conn && it.json["request_id"] == line.json["request_id"];
         match kind(&line.json) {
             "request_help" | "command_release" => earlier(HOLD),
             "performance_report" => earlier(Duration::from_millis(50)),
@@ -51,12 +51,12 @@ impl Replay<'_> {
         }
     }
 
-    /// Brings the queue into the state that led to this line of the master.
-    pub(super) fn prepare(&mut self, line: &Record) {
+    /// Puts the queue into the state that made the recorded master send this line.
+    pub(super) fn prepare(&mut self, line: &RunEvent) {
         for it in &self.host.sent {
             self.omitted.count(&it.json);
         }
-        let Omitted { submitted, started, workers, .. } = self.omitted;
+        let OmittedTraffic { submitted, started, workers, .. } = self.omitted;
         let payload = &line.json["payload"];
         let number = task_number(&line.json).unwrap_or(1);
         let tasks = |state: &str| payload[format!("tasks_{state}")].as_u64().unwrap();
@@ -64,11 +64,11 @@ impl Replay<'_> {
             "task_submit_ack" => self.submit_until(number - 1),
             "task_assignment" if number <= started && self.host.node.queue.pending() == 0 => {
                 self.differences.insert("a task is queued again later".to_owned());
-                while self.host.node.queue.pending() == 0 && self.host.step(line.at() + SLACK) {}
+                while self.host.node.queue.pending() == 0 && self.host.step(line.at() + TIME_TOLERANCE) {}
             }
             "task_assignment" => self.catch_up(number, number - 1, 0),
             "request_help" => {
-                let given = self.host.run.lines_of(self.place).filter(|it| kind(&it.json) == "task_assignment");
+                let given = self.host.run.lines_of(self.participant).filter(|it| kind(&it.json) == "task_assignment");
                 let started = workers + given.filter(|it| it.at() < line.at()).count() as u64;
                 self.submit_until(started + tasks("pending"));
                 if self.omitted.started < workers {
@@ -87,7 +87,7 @@ impl Replay<'_> {
 
     fn submit_until(&mut self, total: u64) {
         for number in self.omitted.submitted + 1..=total {
-            let kept = self.host.run.lines_of(self.place).map(|it| &it.json);
+            let kept = self.host.run.lines_of(self.participant).map(|it| &it.json);
             let kept = kept.filter(|it| kind(it) == "task_assignment").find(|it| task_number(it) == Some(number));
             let any = json!({"task_id": format!("omitted-{number}"), "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
             let link = self.host.accept();
@@ -96,7 +96,7 @@ impl Replay<'_> {
         }
     }
 
-    /// Goes on until so many tasks are submitted and started. The last `running` ones do not end yet.
+    /// Submits and starts tasks until these totals are reached. The last `running` tasks are left unfinished.
     fn catch_up(&mut self, submitted: u64, started: u64, running: u64) {
         self.submit_until(submitted);
         self.finish_omitted();
@@ -114,7 +114,7 @@ impl Replay<'_> {
     }
 
     fn finish_omitted(&mut self) {
-        for Sent { link, json, .. } in std::mem::take(&mut self.omitted.running) {
+        for SentLine { link, json, .. } in std::mem::take(&mut self.omitted.running) {
             let mut result = json["payload"].clone();
             result["status"] = json!("ok");
             result["result"] = json!({"sum": 500_500});
@@ -125,26 +125,27 @@ impl Replay<'_> {
     /// Registers a worker that has just started, such as `workerA2`, if it belongs to this master and its lines were
     /// left out.
     pub(super) fn register_omitted(&mut self, name: &str) {
-        let number = self.place.strip_prefix("master").and_then(|it| name.strip_prefix("worker")?.strip_prefix(it));
+        let number =
+            self.participant.strip_prefix("master").and_then(|it| name.strip_prefix("worker")?.strip_prefix(it));
         let Some(number) = number.filter(|_| self.host.run.lines_of(name).next().is_none()) else { return };
         let bind = Address::of(self.host.node.own.config.bind);
-        let home = self.host.node.classroom().own_master(&bind);
+        let home = self.host.node.dialects().own_master(&bind);
         let worker = Party::labelled(derived_id(name), &format!("{}_worker_0{number}", home.party));
         let link = self.host.accept();
         self.ask(link, &json!(worker), "register_worker", &json!({"home_master": home, "assignment_epoch": 0}));
         self.omitted.workers += 1;
     }
 
-    /// Answers the routine requests of the node for which the recording has no line, and ends tasks before they are
-    /// overdue.
+    /// Answers the node's routine requests that the recording omits, and completes synthesised tasks before they time
+    /// out.
     pub(super) fn answer_routine(&mut self) {
         if self.omitted.running.first().is_some_and(|it| it.at + Duration::from_secs(20) < self.host.now) {
             self.finish_omitted();
         }
         let mut index = 0;
-        while let Some(Sent { json, at, .. }) = self.host.sent.get(index) {
+        while let Some(SentLine { json, at, .. }) = self.host.sent.get(index) {
             let payload = &json["payload"];
-            let is_old = *at + SLACK <= self.host.now;
+            let is_old = *at + TIME_TOLERANCE <= self.host.now;
             let (answer, payload) = match kind(json) {
                 "get_loan_status" if !self.ids.values().any(|id| payload["loan_id"] == **id) => {
                     ("loan_status", json!({"loan_id": payload["loan_id"], "loan_state": "unknown", "loan": null}))
@@ -152,7 +153,7 @@ impl Replay<'_> {
                 "heartbeat" if is_old => ("heartbeat_ack", json!({"sequence": payload["sequence"], "status": "alive"})),
                 "task_request" if is_old => ("no_task", json!({"retry_after_ms": 0})),
                 "request_help" if self.help_left == 0 => {
-                    self.asks_again(*at);
+                    self.record_extra_help_request(*at);
                     ("response_rejected", json!({"reason": "min_home_workers"}))
                 }
                 _ => {
@@ -160,14 +161,14 @@ impl Replay<'_> {
                     continue;
                 }
             };
-            let Sent { link, json, .. } = self.host.sent.remove(index);
-            self.tell(link, &json["destination"], answer, json.get("request_id"), &payload);
+            let SentLine { link, json, .. } = self.host.sent.remove(index);
+            self.send(link, &json["destination"], answer, json.get("request_id"), &payload);
         }
     }
 
-    /// Sends a request that must succeed, and takes its answer.
-    fn ask(&mut self, link: LinkId, source: &Value, request: &str, payload: &Value) -> Sent {
-        let id = self.tell(link, source, request, None, payload);
+    /// Sends a request, asserts that it succeeds, and returns the answer.
+    fn ask(&mut self, link: LinkId, source: &Value, request: &str, payload: &Value) -> SentLine {
+        let id = self.send(link, source, request, None, payload);
         let index = self.host.sent.iter().position(|it| it.json["request_id"] == id).expect("an answer");
         let answer = self.host.sent.remove(index);
         assert!(
@@ -179,11 +180,11 @@ impl Replay<'_> {
         answer
     }
 
-    fn tell(&mut self, link: LinkId, source: &Value, kind: &str, request_id: Option<&Value>, payload: &Value) -> Value {
+    fn send(&mut self, link: LinkId, source: &Value, kind: &str, request_id: Option<&Value>, payload: &Value) -> Value {
         self.omitted.messages += 1;
         let id = json!(derived_id(&self.omitted.messages.to_string()));
         let line = json!({"version": VERSION, "type": kind, "message_id": id, "request_id": request_id.unwrap_or(&id),
-            "timestamp_ms": 0, "source": source, "destination": self.host.node.classroom().own_party(), "payload": payload});
+            "timestamp_ms": 0, "source": source, "destination": self.host.node.dialects().own_party(), "payload": payload});
         self.host.receive(link, &format!("{line}\n"));
         id
     }

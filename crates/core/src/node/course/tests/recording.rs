@@ -1,5 +1,5 @@
-//! The recorded runs. The fixtures hold every record of two recordings of one classroom team's program, with the exact
-//! text of each line. Their notes say what happens in each run, and which routine exchanges were left out.
+//! Loads the recorded runs. The fixtures contain two recordings of one student team's program, with the exact text of
+//! each line. Notes in them describe each run and the routine exchanges that were omitted.
 
 use std::io::read_to_string;
 
@@ -12,27 +12,27 @@ use serde_json::Value;
 const LOAN: &[u8] = include_bytes!("../../../../../../tests/fixtures/2026-2-loan.ndjson.gz");
 const CASES: &[u8] = include_bytes!("../../../../../../tests/fixtures/2026-2-cases.ndjson.gz");
 
-/// One thing that happened.
+/// One event of a recording.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
-    /// Seconds. Each run begins at a multiple of 1000.
+pub(super) struct RunEvent {
+    /// The timestamp in seconds. Each run starts at a multiple of 1000.
     t: f64,
-    /// `data`, `close`, `refused`, `proc`, `killed` or `note`.
+    /// The event type: `data`, `close`, `refused`, `proc`, `killed` or `note`.
     pub(super) ev: String,
     pub(super) conn: u64,
-    /// Who sent the line, closed the connection, started or was killed.
+    /// The participant that sent the line, closed the connection, started or was killed.
     #[serde(alias = "by", alias = "label")]
     pub(super) from: String,
     pub(super) to: String,
     pub(super) dst: String,
     #[serde(alias = "text")]
     pub(super) raw: String,
-    /// Null unless `raw` is JSON.
+    /// The parsed form of `raw`, or null if it is not JSON.
     pub(super) json: Value,
 }
 
-impl Record {
+impl RunEvent {
     pub(super) fn at(&self) -> Time {
         Time::from_micros((self.t % 1000.0 * 1e6) as u64)
     }
@@ -43,38 +43,38 @@ pub(super) fn kind(envelope: &Value) -> &str {
     envelope["type"].as_str().unwrap_or_default()
 }
 
-pub(super) struct Run {
+pub(super) struct RecordedRun {
     pub(super) name: String,
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<RunEvent>,
 }
 
-pub(super) fn runs() -> Vec<Run> {
-    let mut runs = vec![Run { name: "loan".to_owned(), records: Vec::new() }];
+pub(super) fn runs() -> Vec<RecordedRun> {
+    let mut runs = vec![RecordedRun { name: "loan".to_owned(), records: Vec::new() }];
     for file in [LOAN, CASES] {
-        // The first note is about the file, and each other one begins a run.
+        // Skip the first note, which describes the file. Every other note starts a new run.
         for line in read_to_string(GzDecoder::new(file)).unwrap().lines().skip(1) {
-            let mut record: Record = serde_json::from_str(line).unwrap();
+            let mut record: RunEvent = serde_json::from_str(line).unwrap();
             record.json = serde_json::from_str(&record.raw).unwrap_or_default();
             match record.raw.split_once(':').filter(|_| record.ev == "note") {
-                Some((name, _)) => runs.push(Run { name: name.to_owned(), records: Vec::new() }),
+                Some((name, _)) => runs.push(RecordedRun { name: name.to_owned(), records: Vec::new() }),
                 None => runs.last_mut().unwrap().records.push(record),
             }
         }
     }
-    for Run { records, .. } in &mut runs {
-        // At the end all programs are stopped.
+    for RecordedRun { records, .. } in &mut runs {
+        // Drop the trailing disconnections, which come from stopping all the programs.
         records.truncate(records.iter().rposition(|it| it.ev != "close").unwrap() + 1);
     }
     runs
 }
 
-impl Run {
-    pub(super) fn lines_of<'a>(&'a self, place: &'a str) -> impl Iterator<Item = &'a Record> {
-        self.records.iter().filter(move |it| it.ev == "data" && it.from == place)
+impl RecordedRun {
+    pub(super) fn lines_of<'a>(&'a self, participant: &'a str) -> impl Iterator<Item = &'a RunEvent> {
+        self.records.iter().filter(move |it| it.ev == "data" && it.from == participant)
     }
 
-    /// The masters and workers of which any line was kept.
-    pub(super) fn places(&self) -> impl Iterator<Item = &str> {
+    /// The masters and workers that have at least one recorded line.
+    pub(super) fn participants(&self) -> impl Iterator<Item = &str> {
         let started = self.records.iter().filter(|it| it.ev == "proc").map(|it| it.from.as_str());
         started
             .filter(|it| (it.starts_with("master") || it.starts_with("worker")) && self.lines_of(it).next().is_some())

@@ -1,42 +1,44 @@
-//! Jobs go to their data. A job is named after its only input, which takes 100 ms to fetch.
+//! Tests of data locality. Each job is named after its only input, which takes 100 ms to fetch.
 
 use std::time::Duration;
 
 use super::*;
-use crate::node::Content;
+use crate::node::InputContent;
 
-fn input(id: u64) -> Vec<Content> {
-    vec![Content { id, bytes: 1 << 20 }]
+fn input(id: u64) -> Vec<InputContent> {
+    vec![InputContent { id, bytes: 1 << 20 }]
 }
 
-impl Bench {
-    /// The worker `w` has the inputs 1 and 2, and `v` has 3 and 4. Each has one slot.
-    fn with_caches() -> Bench {
-        let mut bench = Bench::with_gpu(1);
+impl DispatchBench {
+    /// Creates two single-slot workers: `w` has inputs 1 and 2 cached, and `v` has 3 and 4.
+    fn with_caches() -> DispatchBench {
+        let mut bench = DispatchBench::with_gpu(1);
         let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
         bench.node.handle(Input::LinkOpened { link: LinkId(6), local: at, remote: at }, Time::ZERO);
-        bench
-            .says(LinkId(6), &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+        bench.receive(
+            LinkId(6),
+            &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}),
+        );
         for (worker, id) in [("w", 1), ("w", 2), ("v", 3), ("v", 4)] {
-            bench.node.files.locality.note_cached(&ServerId::new(worker).unwrap(), &input(id));
+            bench.node.files.locality.record_cached(&ServerId::new(worker).unwrap(), &input(id));
         }
-        bench.node.files.locality.note_transfer(false, 1 << 20, Duration::from_millis(100));
+        bench.node.files.locality.record_transfer(false, 1 << 20, Duration::from_millis(100));
         bench
     }
 
-    /// Submits a job and answers the lookups.
-    fn read(&mut self, id: u64, priority: u8) {
+    /// Submits a job that reads input `id`, and answers the node's input lookups.
+    fn submit_reader(&mut self, id: u64, priority: u8) {
         self.submit(&id.to_string(), json!({"BATCH": "b", "FILES": format!("set-{id}"), "PRIORITY": priority}));
         while let Some(jobs) = self.node.files.locality.take_request() {
             let queue = &self.node.queue;
             let found =
                 jobs.iter().map(|job| input(queue.key_of(queue.number(job).unwrap()).unwrap().parse().unwrap()));
-            self.node.inputs_found(found.collect(), Time::ZERO);
+            self.node.on_inputs_found(found.collect(), Time::ZERO);
         }
     }
 
-    /// Where a job runs after so many milliseconds.
-    fn place(&mut self, name: &str, millis: u64) -> Option<&str> {
+    /// The worker on which a job is running after `millis` milliseconds.
+    fn worker_of(&mut self, name: &str, millis: u64) -> Option<&str> {
         self.node.handle(Input::Tick, Time::ZERO + Duration::from_millis(millis));
         let number = self.node.queue.find(&JobRef::Key(name.to_owned())).unwrap();
         self.node.queue.running_at(number).map(|(_, worker)| worker.as_str())
@@ -46,34 +48,34 @@ impl Bench {
 #[test]
 fn jobs_go_to_their_data_in_any_order() {
     for order in [[1, 2, 3], [3, 4, 1]] {
-        let mut bench = Bench::with_caches();
-        order.into_iter().for_each(|id| bench.read(id, 4));
-        assert_eq!(bench.place("1", 0), Some("w"));
-        assert_eq!(bench.place("3", 0), Some("v"));
+        let mut bench = DispatchBench::with_caches();
+        order.into_iter().for_each(|id| bench.submit_reader(id, 4));
+        assert_eq!(bench.worker_of("1", 0), Some("w"));
+        assert_eq!(bench.worker_of("3", 0), Some("v"));
     }
 }
 
 #[test]
 fn a_slot_takes_no_lower_priority_and_waits_no_longer_than_the_transfer() {
-    let mut bench = Bench::with_caches();
-    [(1, 5), (2, 5), (3, 4)].into_iter().for_each(|(id, priority)| bench.read(id, priority));
-    assert_eq!(bench.place("2", 99), None);
+    let mut bench = DispatchBench::with_caches();
+    [(1, 5), (2, 5), (3, 4)].into_iter().for_each(|(id, priority)| bench.submit_reader(id, priority));
+    assert_eq!(bench.worker_of("2", 99), None);
     assert!(bench.node.deadline() <= Some(Time::ZERO + Duration::from_millis(100)));
-    assert_eq!(bench.place("2", 100), Some("v"));
+    assert_eq!(bench.worker_of("2", 100), Some("v"));
 }
 
 #[test]
-fn another_person_neither_waits_for_locality_nor_loses_a_turn() {
-    let mut bench = Bench::with_caches();
+fn another_user_neither_waits_for_locality_nor_loses_a_turn() {
+    let mut bench = DispatchBench::with_caches();
     bench.node.queue.share_among_people();
-    [1, 2].into_iter().for_each(|id| bench.read(id, 4));
+    [1, 2].into_iter().for_each(|id| bench.submit_reader(id, 4));
     bench.submit("other", json!({"OWNER": "bob"}));
-    assert_eq!(bench.place("other", 0), Some("v"));
+    assert_eq!(bench.worker_of("other", 0), Some("v"));
 }
 
 #[test]
 fn a_job_starts_although_its_lookup_hangs() {
-    let mut bench = Bench::with_caches();
+    let mut bench = DispatchBench::with_caches();
     assert!(bench.submit("1", json!({"FILES": "set"})).is_empty());
-    assert!(bench.place("1", 500).is_some());
+    assert!(bench.worker_of("1", 500).is_some());
 }

@@ -1,10 +1,11 @@
-//! Jobs that declare no memory, on a worker with 1000 MiB. A job's name is its batch and its number.
+//! Tests of memory estimates for jobs that declare no memory, on a worker with 1000 MiB. Each job is named after its
+//! batch and its index.
 
 use super::*;
 
-impl Bench {
-    fn with_batch(slots: u32, jobs: u32) -> Bench {
-        let mut bench = Bench::new(slots, &json!({"MEMORY": 1000 << 20}));
+impl DispatchBench {
+    fn with_batch(slots: u32, jobs: u32) -> DispatchBench {
+        let mut bench = DispatchBench::new(slots, &json!({"MEMORY": 1000 << 20}));
         bench.batch("a", jobs);
         bench
     }
@@ -20,7 +21,7 @@ impl Bench {
         }
         status["ATTEMPT"] = attempt.attempt.into();
         status["RESULT"] = json!({"STDOUT": "", "mutirao.usage": [0, mebibytes << 20]});
-        self.says(WORKER, &status)
+        self.receive(WORKER, &status)
     }
 
     fn ends_at(&mut self, name: &str, mebibytes: u64) -> Vec<String> {
@@ -38,7 +39,7 @@ impl Bench {
 
 #[test]
 fn the_measured_peak_delays_starts_but_not_those_of_small_jobs() {
-    let mut bench = Bench::with_batch(3, 9);
+    let mut bench = DispatchBench::with_batch(3, 9);
     assert!(bench.ends_at("a0", 400).is_empty());
     assert!(bench.why("a3").contains("too little memory, because earlier runs suggest that it needs 450.0 MiB"));
     assert_eq!(bench.batch("small", 2), ["small0"]);
@@ -48,7 +49,7 @@ fn the_measured_peak_delays_starts_but_not_those_of_small_jobs() {
 
 #[test]
 fn one_job_always_runs_and_an_outlier_is_forgotten() {
-    let mut bench = Bench::with_batch(2, 99);
+    let mut bench = DispatchBench::with_batch(2, 99);
     assert!(bench.ends_at("a0", 5000).is_empty());
     assert_eq!(bench.ends_at("a1", 5), ["a2"]);
     (0..64).for_each(|_| _ = bench.oldest_ends_at(5));
@@ -57,7 +58,7 @@ fn one_job_always_runs_and_an_outlier_is_forgotten() {
 
 #[test]
 fn a_batch_of_medium_jobs_does_not_starve_one_of_large_jobs() {
-    let mut bench = Bench::with_batch(4, 99);
+    let mut bench = DispatchBench::with_batch(4, 99);
     bench.batch("large", 9);
     for _ in 0..60 {
         bench.oldest_ends_at(if bench.running[0].0.starts_with("large") { 800 } else { 200 });
@@ -66,8 +67,8 @@ fn a_batch_of_medium_jobs_does_not_starve_one_of_large_jobs() {
 }
 
 #[test]
-fn a_killed_job_gets_more_room_and_then_the_whole_worker() {
-    let mut bench = Bench::with_batch(4, 4);
+fn a_killed_job_gets_more_memory_and_then_the_whole_worker() {
+    let mut bench = DispatchBench::with_batch(4, 4);
     assert!(bench.killed_at("a0", 100).is_empty(), "other programs must have the rest of the memory");
     assert_eq!(bench.ends_at("a1", 100), ["a0"]);
     bench.batch("small", 1);
@@ -79,12 +80,12 @@ fn a_killed_job_gets_more_room_and_then_the_whole_worker() {
 
 #[test]
 fn a_killed_job_that_has_outgrown_its_worker_waits_for_a_larger_one() {
-    let mut bench = Bench::with_batch(1, 2);
+    let mut bench = DispatchBench::with_batch(1, 2);
     let link = LinkId(6);
     let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
     bench.node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
     let has = json!({"MEMORY": 2000 << 20});
-    bench.says(link, &json!({"WORKER": "ALIVE", "WORKER_UUID": "big", "SLOTS": 1, "SERVICES": ["x"], "HAS": has}));
+    bench.receive(link, &json!({"WORKER": "ALIVE", "WORKER_UUID": "big", "SLOTS": 1, "SERVICES": ["x"], "HAS": has}));
     assert!(bench.killed_at("a0", 950).is_empty());
-    assert_eq!(bench.says(CLIENT, &json!({"TASK": "CANCEL", "KEY": "a1"})), ["a0"]);
+    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "a1"})), ["a0"]);
 }

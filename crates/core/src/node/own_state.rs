@@ -1,33 +1,33 @@
-//! What a node knows about itself. Every handler may read it, and only the node changes it.
+//! A node's own identity, configuration and lifecycle state. Every handler may read it, and only the node changes it.
 
 use mutirao_farm::farm::Farm;
 use mutirao_state_machine::{Config, Identity};
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_SERVICES, ServiceOffer};
 
-/// This node.
+/// The identity, configuration and lifecycle state of this node.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct OwnState {
     pub(super) config: Config,
     pub(super) identity: Identity,
     pub(super) started: Time,
     /// The latest `now` that was passed in.
     pub(super) now: Time,
-    /// It has said goodbye, and only waits for the disk.
+    /// The node has sent LEAVE to its peers, and is only waiting for its disk writes.
     pub(super) stopped: bool,
-    /// It has emitted `Output::Stopped`.
+    /// The node has emitted `Output::Stopped`.
     pub(super) ended: bool,
     /// Whether the event loop authenticates connections.
     pub(super) protected: bool,
     /// The services that this node itself can run.
     pub(super) offers: Vec<ServiceOffer>,
-    /// What each login node has last announced, and when.
-    pub(super) announcements: Vec<(super::Announcement, Time)>,
+    /// The latest announcement of each login node, and when it arrived.
+    pub(super) announcements: Vec<(super::LoginAnnouncement, Time)>,
 }
 
-impl Own {
-    pub(super) fn new(config: Config, identity: Identity, now: Time) -> Own {
-        Own {
+impl OwnState {
+    pub(super) fn new(config: Config, identity: Identity, now: Time) -> OwnState {
+        OwnState {
             config,
             identity,
             started: now,

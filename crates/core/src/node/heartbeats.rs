@@ -1,4 +1,4 @@
-//! Heartbeats and LEAVE, and what this node says about itself in them.
+//! Sends and handles heartbeats, including the description of this node that they carry, and handles LEAVE.
 
 use mutirao_state_machine::LinkId;
 use mutirao_wire::third_party::HeartbeatDetails;
@@ -8,14 +8,14 @@ use mutirao_wire::{
     Presence, RequestId, Role, ServerId,
 };
 
-use super::subjects::{Description, Peers};
+use super::subjects::{Peers, SelfDescription};
 
 impl Peers<'_> {
-    pub(super) fn heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {
-        self.borrower_may_live(link, &heartbeat, now);
-        self.comm.heartbeats = self.comm.heartbeats.saturating_add(1);
-        self.comm.answer(link, id, self.description().heartbeat_answer(link, &heartbeat));
-        let Some(remote) = self.comm.links.get(link).map(|link| link.remote) else { return };
+    pub(super) fn on_heartbeat(&mut self, link: LinkId, id: Option<RequestId>, heartbeat: Heartbeat, now: Time) {
+        self.record_borrower_heartbeat(link, &heartbeat, now);
+        self.outbox.heartbeats = self.outbox.heartbeats.saturating_add(1);
+        self.outbox.answer(link, id, self.description().heartbeat_answer(link, &heartbeat));
+        let Some(remote) = self.outbox.links.get(link).map(|link| link.remote) else { return };
         if let Some((worker, listens)) = heartbeat.listens.map(|listens| *listens)
             && self.worker.is_none()
             && let Some(Listens { host: Some(host), port }) =
@@ -25,7 +25,7 @@ impl Peers<'_> {
         }
         let Some(presence) = heartbeat.presence else { return };
         if !link.is_outbound() && !self.own.stopped {
-            self.comm.links.speaks(link, presence.server_id.clone());
+            self.outbox.links.speaks(link, presence.server_id.clone());
             if (!self.cluster.is_large || (presence.role == Role::Master && !self.registry.is_routine(&presence)))
                 && let Some(group) = self.group.as_mut()
             {
@@ -35,13 +35,13 @@ impl Peers<'_> {
             if presence.role == Role::Worker {
                 self.farm.heard(&presence.server_id, now);
                 if let Some(order) = self.loans.as_ref().and_then(|loans| loans.way_home(&presence.server_id)) {
-                    self.comm.send(link, Message::plain(Body::Move(Box::new(order))));
+                    self.outbox.send(link, Message::plain(Body::Move(Box::new(order))));
                 }
             }
         }
     }
 
-    pub(super) fn heartbeat_answered(
+    pub(super) fn on_heartbeat_answer(
         &mut self,
         link: LinkId,
         id: Option<&RequestId>,
@@ -52,14 +52,14 @@ impl Peers<'_> {
         if let Some(presence) = &mut answer.presence {
             self.discard_mirrored_fields(link, presence);
         }
-        if answer.presence.as_ref().is_some_and(|presence| self.checks_newcomer(link, presence, now)) {
+        if answer.presence.as_ref().is_some_and(|presence| self.start_newcomer_check(link, presence, now)) {
             return;
         }
         if let Some(loans) = &mut self.loans {
             loans.peer_alive(&answer.server_id, now);
         }
         self.join_gossip(link, &answer, now);
-        if !answer.presence.as_ref().is_some_and(|said| self.registry.is_routine(said))
+        if !answer.presence.as_ref().is_some_and(|claimed| self.registry.is_routine(claimed))
             && let Some(group) = self.group.as_mut()
         {
             group.look_soon(now);
@@ -70,13 +70,13 @@ impl Peers<'_> {
         if let Some(name) = details.name {
             self.registry.describe(link, name, None);
         }
-        self.pass_hearsay(&peer, now);
+        self.sync_gossip_status(&peer, now);
     }
 
-    pub(super) fn leave(&mut self, link: LinkId, id: Option<RequestId>, server_id: &ServerId, now: Time) {
-        let speaker = self.comm.links.get(link).and_then(|link| link.speaker.as_ref());
-        let of_farm = self.farm.worker_on(link) == Some(server_id);
-        if speaker == Some(server_id) || of_farm || self.registry.peer_of(link) == Some(server_id) {
+    pub(super) fn on_leave(&mut self, link: LinkId, id: Option<RequestId>, server_id: &ServerId, now: Time) {
+        let sender = self.outbox.links.get(link).and_then(|link| link.speaker.as_ref());
+        let is_farm_worker = self.farm.worker_on(link) == Some(server_id);
+        if sender == Some(server_id) || is_farm_worker || self.registry.peer_of(link) == Some(server_id) {
             self.farm.left(server_id, now);
             if let Some(gossip) = self.gossip.as_mut() {
                 gossip.left(server_id, now);
@@ -85,7 +85,7 @@ impl Peers<'_> {
         }
         let detail = "LEAVE is accepted only on a link on which SERVER_ID has sent native heartbeats";
         let error = ErrorAnswer::new("LEAVE", ErrorCode::NotNative, detail);
-        self.comm.answer(link, id, Body::Error(Box::new(error)));
+        self.outbox.answer(link, id, Body::Error(Box::new(error)));
     }
 
     pub(super) fn send_heartbeat(&mut self, link: LinkId, sequence: u64) {
@@ -100,23 +100,23 @@ impl Peers<'_> {
         let omits_sender = listens.is_some() && self.registry.row_on(link).is_some_and(|row| row.may_mistake_sender());
         let sender = (!omits_sender).then(|| self.own.identity.server_id.clone());
         let body = Body::Heartbeat(Heartbeat { sender, presence, listens });
-        self.comm.send(link, Message { id: RequestId::new(sequence.to_string()), body });
+        self.outbox.send(link, Message { id: RequestId::new(sequence.to_string()), body });
     }
 
-    /// A heartbeat from a borrower shows that it is alive, even if this master does not call it.
-    fn borrower_may_live(&mut self, link: LinkId, heartbeat: &Heartbeat, now: Time) {
+    /// Treats a heartbeat from a borrower as proof that it is alive, even if this master sends it no heartbeats.
+    fn record_borrower_heartbeat(&mut self, link: LinkId, heartbeat: &Heartbeat, now: Time) {
         if link.is_outbound() || self.own.stopped {
             return;
         }
-        let speaker = heartbeat.presence.as_ref().map(|presence| &presence.server_id).or(heartbeat.sender.as_ref());
-        let from = self.comm.links.get(link).map(|link| link.remote.ip());
-        if let (Some(loans), Some(speaker), Some(from)) = (&mut self.loans, speaker, from) {
-            loans.borrower_heard(speaker, from, now);
+        let sender = heartbeat.presence.as_ref().map(|presence| &presence.server_id).or(heartbeat.sender.as_ref());
+        let from = self.outbox.links.get(link).map(|link| link.remote.ip());
+        if let (Some(loans), Some(sender), Some(from)) = (&mut self.loans, sender, from) {
+            loans.borrower_heard(sender, from, now);
         }
     }
 }
 
-impl Description<'_> {
+impl SelfDescription<'_> {
     /// The description of this node that it sends on `link`.
     pub(super) fn presence(&self, link: LinkId) -> Presence {
         Presence {
@@ -131,15 +131,15 @@ impl Description<'_> {
         }
     }
 
-    /// The answer to a heartbeat. Nothing is learnt from it.
+    /// Builds the answer to a heartbeat, without recording anything about its sender.
     pub(super) fn heartbeat_answer(&self, link: LinkId, heartbeat: &Heartbeat) -> Body {
         let presence = heartbeat.presence.as_ref().map(|_| Box::new(self.presence(link)));
         Body::HeartbeatAnswer(HeartbeatAnswer { server_id: self.own.identity.server_id.clone(), presence })
     }
 }
 
-/// The answer to AUTH of a node that has no secret. On other nodes the event loop answers.
-pub(super) fn without_secret(request: &Body) -> Body {
+/// Answers AUTH on a node that has no secret. On a secured node, the event loop handles AUTH.
+pub(super) fn auth_answer_without_secret(request: &Body) -> Body {
     if let Body::AuthQuestion = request {
         return Body::AuthAnswer(Box::new(AuthAnswer { permissions: Permission::ALL.to_vec(), subject: None }));
     }

@@ -1,4 +1,4 @@
-//! A node that is a worker: connects the worker's state machine with the node.
+//! Connects the worker state machine to the node, and handles discovery datagrams.
 
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Output};
@@ -9,20 +9,20 @@ use mutirao_wire::{
 };
 use mutirao_worker::Worker;
 
-use super::errands::ReportAs;
-use super::subjects::Work;
+use super::peer_tasks::ResultFormat;
+use super::subjects::WorkerSide;
 
-impl Work<'_> {
-    /// Handles a task that a peer sends in answer to a heartbeat. A worker takes it if the peer is its master, and
-    /// reports the result on the same link. Heartbeats pause until then. A master does it as an errand.
-    pub(super) fn task_after_heartbeat(&mut self, link: LinkId, user: &Json, now: Time) {
+impl WorkerSide<'_> {
+    /// Handles a task that a peer sends in answer to a heartbeat. A worker accepts it if the peer is its master, and
+    /// reports the result on the same link; heartbeats pause until then. A master runs it itself (see `peer_tasks`).
+    pub(super) fn on_heartbeat_link_task(&mut self, link: LinkId, user: &Json, now: Time) {
         let Some(worker) = &mut self.worker else {
             if !self.registry.gives_tasks(link) {
                 self.registry.stray(link, r#"{"TASK":"QUERY"}"#, now);
-                // The task was the answer itself.
+                // The task was sent in place of the heartbeat's answer.
                 self.registry.gives_tasks(link);
             }
-            return self.take_errand(link, user, ReportAs::Status);
+            return self.run_peer_task(link, user, ResultFormat::Status);
         };
         let Some(address) = self.registry.pause(link) else { return };
         if !worker.task_after_heartbeat(link, &address, user, now) {
@@ -30,31 +30,32 @@ impl Work<'_> {
         }
     }
 
-    /// Handles KEEPALIVE on a link for heartbeats. It answers none, but shows that the peer may push tasks there.
-    pub(super) fn keepalive_beside_heartbeats(&mut self, link: LinkId, id: Option<RequestId>) {
+    /// Handles KEEPALIVE on a heartbeat link. It does not answer a heartbeat, but shows that the peer may push tasks on
+    /// this link.
+    pub(super) fn on_heartbeat_link_keepalive(&mut self, link: LinkId, id: Option<RequestId>) {
         let Some(row) = self.registry.row_on(link) else { return };
         if self.worker.is_some() && row.may_hear_worker() {
             let body = Body::Pong { worker: Some(self.own.identity.server_id.clone()) };
-            self.comm.send(link, Message { id, body });
+            self.outbox.send(link, Message { id, body });
         }
         let address = row.address.clone();
         self.registry.saw(&address, "sends KEEPALIVE");
         self.registry.keep_connection_to(&address);
     }
 
-    /// Handles an order to move on a link that this node has opened for its heartbeats.
-    pub(super) fn order_after_heartbeat(&mut self, link: LinkId, order: WorkerMove, now: Time) {
+    /// Handles a move command received on one of this node's outbound heartbeat links.
+    pub(super) fn on_heartbeat_link_move(&mut self, link: LinkId, order: WorkerMove, now: Time) {
         if let (Some(worker), Some(address)) = (&mut self.worker, self.registry.address_of(link)) {
             worker.ordered_by(address, order, now);
         }
     }
 
-    /// Handles an order to move that arrives on an accepted link. The worker obeys if the order comes from the host of
-    /// its foreign master. Others get an error, because a person may have typed the order.
-    pub(super) fn called_to_go(&mut self, reply: &Reply, order: WorkerMove, now: Time) {
-        let from = self.comm.links.get(reply.link).map(|link| link.remote.ip().to_canonical());
+    /// Handles a move command received on an inbound link. The worker obeys if it comes from the host of its
+    /// third-party master. Other senders get an error, because a user may have typed the command by hand.
+    pub(super) fn on_inbound_move(&mut self, reply: &Reply, order: WorkerMove, now: Time) {
+        let from = self.outbox.links.get(reply.link).map(|link| link.remote.ip().to_canonical());
         let master = self.worker.as_ref().and_then(|worker| worker.master());
-        let known = master.and_then(|(address, session)| match session.and_then(|link| self.comm.links.get(link)) {
+        let known = master.and_then(|(address, session)| match session.and_then(|link| self.outbox.links.get(link)) {
             Some(link) => Some(link.remote.ip().to_canonical()),
             None => match address.host {
                 Host::Ip(ip) => Some(ip.to_canonical()),
@@ -66,14 +67,14 @@ impl Work<'_> {
         let obeyed = from.is_some() && from == known && self.worker.as_mut().is_some_and(|it| it.called(order, now));
         if obeyed {
             let ack = StatusAck { worker: Some(self.own.identity.server_id.clone()), attempt: None };
-            return self.comm.reply(reply, Body::StatusAck(Box::new(ack)));
+            return self.outbox.reply(reply, Body::StatusAck(Box::new(ack)));
         }
-        self.comm.log(
+        self.outbox.log(
             LogLevel::Debug,
             "ignored an order to move that does not come from the foreign master of this worker".to_owned(),
         );
         if is_native {
-            return self.comm.unanswered(reply);
+            return self.outbox.skip_answer(reply);
         }
         let (task, detail) = match kind {
             MoveKind::Return => ("RETURN", "only a worker takes the order to return, and only from its master"),
@@ -83,11 +84,11 @@ impl Work<'_> {
                  saturated. To move a worker yourself, restart it with another --master",
             ),
         };
-        self.comm.refuse_once(reply, ErrorAnswer::new(task, ErrorCode::NotNative, detail));
+        self.outbox.refuse_once(reply, ErrorAnswer::new(task, ErrorCode::NotNative, detail));
     }
 
     /// Handles a discovery datagram.
-    pub(super) fn datagram(&mut self, from: std::net::SocketAddr, datagram: Datagram, now: Time) {
+    pub(super) fn on_datagram(&mut self, from: std::net::SocketAddr, datagram: Datagram, now: Time) {
         if let Some(worker) = &mut self.worker {
             return worker.datagram(from, datagram, now);
         }
@@ -106,11 +107,11 @@ impl Work<'_> {
             Datagram::Find { .. } => Datagram::Found(offer()),
             Datagram::Reply(_) | Datagram::Found(_) => return,
         };
-        self.comm.outputs.push_back(Output::Datagram { to: Some(from), datagram: answer });
+        self.outbox.outputs.push_back(Output::Datagram { to: Some(from), datagram: answer });
     }
 
-    /// Tells the worker if its master is alive, has timed out or has left.
-    pub(super) fn master_news(&mut self, kind: EventKind, id: Option<&ServerId>, address: &Address, now: Time) {
+    /// Notifies the worker state machine when a master comes alive, times out or leaves.
+    pub(super) fn on_master_status(&mut self, kind: EventKind, id: Option<&ServerId>, address: &Address, now: Time) {
         let Some(worker) = &mut self.worker else { return };
         if let Some(id) = id {
             worker.master_named(address, id);
@@ -123,8 +124,9 @@ impl Work<'_> {
     }
 }
 
-/// Some borrowers send `COMMAND_RELEASE` to the worker `own` itself. For it, that is an order to go home.
-pub(super) fn as_order(body: Body, own: &ServerId) -> Body {
+/// Converts a `COMMAND_RELEASE` that names this worker (`own`) into a command to return to its lender. Some borrowers
+/// send it to the worker directly.
+pub(super) fn release_as_move(body: Body, own: &ServerId) -> Body {
     if !matches!(&body, Body::Release(release) if release.workers.contains(own)) {
         return body;
     }
@@ -141,8 +143,8 @@ pub(super) fn as_order(body: Body, own: &ServerId) -> Body {
     Body::Move(Box::new(order))
 }
 
-/// The state machine of a node that is a worker.
-pub(super) fn machine(config: &Config, identity: &Identity, seed: u64, now: Time) -> Option<Box<Worker>> {
+/// Creates the worker state machine, or returns `None` if this node is not a worker.
+pub(super) fn new_worker(config: &Config, identity: &Identity, seed: u64, now: Time) -> Option<Box<Worker>> {
     let Identity { server_id, name } = identity.clone();
     Some(Box::new(Worker::new(config.worker.clone()?, server_id, name, config.interval, config.timeout, seed, now)))
 }

@@ -1,7 +1,7 @@
-//! What all handlers share: they answer, send, log and publish events through [`Comm`].
+//! The outbox shared by all handlers: they answer, send, log and publish events through [`NodeOutbox`].
 //!
-//! A handler cannot call the node. What needs the whole node is left as a [`FollowUp`], which the node carries out
-//! after the handler has returned and before the next effect of any machine.
+//! A handler cannot call the node. Work that needs the whole node is queued as a [`FollowUp`], which the node carries
+//! out after the handler returns and before the next effect of any state machine.
 
 use std::collections::VecDeque;
 
@@ -16,55 +16,54 @@ use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, LoanId, Message, RequestId, ServerId, Turn,
 };
 
-use super::flood::Floods;
-use super::loopback::Loopback;
-use super::why::Decisions;
-use crate::events::Events;
+use super::log_limiter::LogLimiter;
+use super::loopback::LoopbackTranslator;
+use super::why::DecisionLog;
+use crate::events::EventStreams;
 
-/// The links and the outputs of a node.
+/// A node's open links and its queue of pending outputs.
 #[derive(Debug, Default)]
-pub(super) struct Comm {
+pub(super) struct NodeOutbox {
     pub(super) outputs: VecDeque<Output>,
     pub(super) follow_ups: VecDeque<FollowUp>,
     pub(super) links: Links,
-    pub(super) loopback: Loopback,
-    pub(super) events: Events,
-    pub(super) floods: Floods,
+    pub(super) loopback: LoopbackTranslator,
+    pub(super) events: EventStreams,
+    pub(super) log_limiter: LogLimiter,
     /// The latest decisions, for `WHY`.
-    pub(super) decisions: Decisions,
+    pub(super) decisions: DecisionLog,
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
-    /// Whether inputs and outputs carry causes. They do not if a program drives the published `Node` itself.
+    /// Whether inputs and outputs carry cause codes. They do not if a program drives the published `Node` itself.
     pub(super) has_causes: bool,
-    /// Requests of generation 2026/2 that wait for an answer of the farm or the queue.
+    /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
     suspended: SortedMap<(LinkId, RequestId), Pending>,
 }
 
-/// What a handler leaves to the node.
+/// Work that a handler defers to the node.
 #[derive(Debug)]
 pub(super) enum FollowUp {
-    /// Add this event to the history, with the loan that it names.
+    /// Add this event to the history, with its associated loan.
     Record(Event, Option<LoanId>),
-    /// Tell the machines that this link ends, and close it.
+    /// Close this link, and notify the state machines.
     Close(LinkId),
-    /// Serve this request. A dialect has translated one of its own to it.
+    /// Serve this request, which was translated from a classroom dialect.
     Serve(Reply, Body),
-    /// A suspended request has this answer, or will never get one.
+    /// Resume a suspended request with this answer, or with `None` if it will never get one.
     Resume(Box<Pending>, Option<Body>),
 }
 
-impl Comm {
-    pub(super) fn new(config: &Config) -> Comm {
-        Comm { loopback: Loopback::new(config), ..Comm::default() }
+impl NodeOutbox {
+    pub(super) fn new(config: &Config) -> NodeOutbox {
+        NodeOutbox { loopback: LoopbackTranslator::new(config), ..NodeOutbox::default() }
     }
 
-    /// Answers a request for which no [`Reply`] was taken. The answer keeps the order of requests on the link.
+    /// Answers the current request when the handler has no [`Reply`] for it. Answers stay in request order on the link.
     pub(super) fn answer(&mut self, link: LinkId, id: Option<RequestId>, body: Body) {
         let reply = self.links.take(link, id);
         self.reply(&reply, body);
     }
 
-    /// Answers a request.
     #[inline]
     pub(super) fn reply(&mut self, reply: &Reply, mut body: Body) {
         let link = reply.link;
@@ -82,15 +81,15 @@ impl Comm {
         self.reply(reply, Body::Error(Box::new(error)));
     }
 
-    /// Gives back the turn of the request that was just handled, if it has no answer.
-    pub(super) fn give_back_turn(&mut self) {
+    /// If the request just handled was not answered, releases its position in the link's response order.
+    pub(super) fn release_turn(&mut self) {
         if let Some((link, turn)) = self.links.left() {
             self.outputs.push_back(Output::Answer { link, turn, message: None });
         }
     }
 
     /// Drops a request without an answer, so that later answers on the link can be sent.
-    pub(super) fn unanswered(&mut self, reply: &Reply) {
+    pub(super) fn skip_answer(&mut self, reply: &Reply) {
         if let Some(turn) = reply.turn {
             self.outputs.push_back(Output::Answer { link: reply.link, turn, message: None });
         } else {
@@ -98,7 +97,7 @@ impl Comm {
         }
     }
 
-    /// Lets the answers to later requests of the same link overtake this one.
+    /// Allows later requests on the same link to be answered before this one.
     #[inline]
     pub(super) fn postpone(&mut self, reply: &mut Reply) {
         if let Some(turn) = reply.turn.filter(|turn| *turn != Turn::ANY) {
@@ -121,18 +120,18 @@ impl Comm {
         address: Option<Address>,
         detail: String,
     ) {
-        let event = self.events.number(kind, server_id, address, detail);
+        let event = self.events.new_event(kind, server_id, address, detail);
         self.publish(event, None);
     }
 
     /// Publishes an event about a job or a loan.
     pub(super) fn event_about(&mut self, about: Extra, kind: EventKind, worker: Option<ServerId>, detail: String) {
-        let event = self.events.number(kind, worker, None, detail);
+        let event = self.events.new_event(kind, worker, None, detail);
         self.publish(event, Some(about));
     }
 
     fn publish(&mut self, event: Event, about: Option<Extra>) {
-        // The history gets the ends of jobs from the queue.
+        // The history gets finished jobs directly from the queue.
         if classify(event.kind).0 != HistoryKind::Job {
             let loan = if let Some(Extra::Loan(loan)) = &about { Some(loan.clone()) } else { None };
             self.follow_ups.push_back(FollowUp::Record(event.clone(), loan));
@@ -149,30 +148,31 @@ impl Comm {
         self.outputs.push_back(Output::Log { level, text });
     }
 
-    /// Closes a link after everything sent on it is written.
+    /// Closes a link once its queued messages have been written.
     pub(super) fn close(&mut self, link: LinkId) {
         self.follow_ups.push_back(FollowUp::Close(link));
     }
 
-    /// Forgets a link that has ended, with its event stream and its suspended requests.
-    pub(super) fn link_gone(&mut self, link: LinkId) {
+    /// Removes a closed link, its event subscription and its suspended requests.
+    pub(super) fn on_link_closed(&mut self, link: LinkId) {
         self.links.closed(link);
         self.events.unsubscribe(link);
         self.suspended.retain(|(on, _), _| *on != link);
     }
 
-    /// Has the node serve a request as if it had arrived in this form.
-    pub(super) fn pass_on(&mut self, reply: Reply, request: Body) {
+    /// Queues a translated request for the node to handle as if it had arrived in that form.
+    pub(super) fn redispatch(&mut self, reply: Reply, request: Body) {
         self.follow_ups.push_back(FollowUp::Serve(reply, request));
     }
 
-    /// A reply whose answer comes back as [`FollowUp::Resume`] instead of going to the link. `id` must be new.
+    /// Creates a reply handle whose answer comes back as [`FollowUp::Resume`] instead of going to the link. `id` must
+    /// be unique.
     pub(super) fn suspend(&mut self, link: LinkId, id: RequestId, pending: Pending) -> Reply {
         self.suspended.insert((link, id.clone()), pending);
         Reply { link, id: Some(id), turn: None }
     }
 
-    /// Takes the answer to a reply of [`Comm::suspend`]. Returns any other answer.
+    /// Intercepts the answer to a reply handle from [`NodeOutbox::suspend`]. Returns any other answer unchanged.
     fn resume(&mut self, reply: &Reply, body: Option<Body>) -> Option<Body> {
         let Some(pending) = reply.id.clone().and_then(|id| self.suspended.remove(&(reply.link, id))) else {
             return body;
@@ -193,21 +193,21 @@ impl Comm {
     }
 }
 
-/// Only the limits of log lines need time.
-impl StateMachine for Comm {
+/// Only the rate limiting of log lines needs timers.
+impl StateMachine for NodeOutbox {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
-        self.floods.deadline()
+        self.log_limiter.deadline()
     }
 
     fn tick(&mut self, now: Time) {
-        self.floods.tick(now);
+        self.log_limiter.tick(now);
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<()>> {
-        self.floods.outbox()
+        self.log_limiter.outbox()
     }
 
     fn check_invariants(&self) {
@@ -217,6 +217,6 @@ impl StateMachine for Comm {
 }
 
 /// The error for requests to a node that is stopping.
-pub(super) fn stopping(task: &str) -> ErrorAnswer {
+pub(super) fn stopping_error(task: &str) -> ErrorAnswer {
     ErrorAnswer::new(task, ErrorCode::Stopping, "this node stops; ask another")
 }

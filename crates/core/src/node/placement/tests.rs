@@ -1,0 +1,287 @@
+//! Tests of command batches on a master's own workers, some of which are broken. A job's `KEY` is its batch and its
+//! number.
+
+use std::time::Duration;
+
+use mutirao_state_machine::refusals::DISK_IS_FULL;
+use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::setup::{RAISED, SETUP_FAILED};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Durability, JobStatus, ServerId, decode};
+use serde_json::{Value, json};
+
+use crate::node::Node;
+
+const CLIENT: LinkId = LinkId(1000);
+const STEP: Duration = Duration::from_millis(50);
+
+/// A simulated command's outcome. A success takes one second, and a failure takes one [`STEP`].
+#[derive(Clone, Copy)]
+enum CommandOutcome {
+    Ok,
+    Fails,
+    DiskFull,
+    SetupFails,
+    Raises,
+    NoDataset,
+}
+
+/// A master with workers `w0`, `w1`, ... of two slots each.
+struct PlacementBench {
+    node: Node,
+    now: Time,
+    /// Decides a job's outcome from its worker and key.
+    outcome_of: fn(u64, &str) -> CommandOutcome,
+    reports: Vec<(Time, LinkId, Value)>,
+    /// The worker index of every attempt started so far.
+    starts: Vec<u64>,
+    submitted: u64,
+}
+
+impl PlacementBench {
+    fn new(workers: u64, outcome_of: fn(u64, &str) -> CommandOutcome) -> PlacementBench {
+        let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let hour = Duration::from_secs(3600);
+        let config = Config { queue, timeout: hour, forget: hour * 2, forget_owner: hour * 2, ..Config::default() };
+        let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };
+        let node = Node::new(config, identity, 1, Time::ZERO).unwrap();
+        let mut bench =
+            PlacementBench { node, now: Time::ZERO, outcome_of, reports: Vec::new(), starts: Vec::new(), submitted: 0 };
+        let at = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
+        bench.feed(Input::LinkOpened { link: CLIENT, local: at, remote: at });
+        for nth in 0..workers {
+            let link = LinkId(nth * 2);
+            bench.feed(Input::LinkOpened { link, local: at, remote: at });
+            bench.receive(
+                link,
+                &json!({"WORKER": "ALIVE", "WORKER_UUID": format!("w{nth}"), "SLOTS": 2, "SERVICES": ["shell"]}),
+            );
+        }
+        bench
+    }
+
+    fn feed(&mut self, input: Input) {
+        self.node.handle(input, self.now);
+        while let Some(output) = self.node.poll_output() {
+            let Output::Send { link, message } = output else { continue };
+            let Body::Job(order) = message.body else { continue };
+            let worker = link.0 / 2;
+            let printed = json!({"EXIT": 1, "STDERR": "Traceback\nno module named numpy\n"});
+            let (steps, mut report) = match (self.outcome_of)(worker, order.params.as_str().trim_matches('"')) {
+                CommandOutcome::Ok => (20, json!({"STATUS": "OK"})),
+                CommandOutcome::Fails => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 1", "RESULT": printed}))
+                }
+                CommandOutcome::DiskFull => {
+                    (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": format!("{DISK_IS_FULL}: x")}))
+                }
+                CommandOutcome::SetupFails => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{SETUP_FAILED}: x")}))
+                }
+                CommandOutcome::NoDataset => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "x", "CAUSE": "NO_DATASET"}))
+                }
+                CommandOutcome::Raises => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{RAISED}KeyError")}))
+                }
+            };
+            report["TASK"] = "JOB".into();
+            report["WORKER_UUID"] = format!("w{worker}").into();
+            report["JOB_ID"] = order.attempt.job_id.as_str().into();
+            report["ATTEMPT"] = order.attempt.attempt.into();
+            self.reports.push((self.now + STEP * steps, link, report));
+            self.starts.push(worker);
+        }
+    }
+
+    fn receive(&mut self, link: LinkId, line: &Value) {
+        let mut message = decode(line.to_string().as_bytes()).unwrap();
+        // Attach the cause code, as the session layer does on a real link.
+        if line["CAUSE"] == "NO_DATASET" {
+            message.body = message.body.because(Cause::NoDataset);
+        }
+        self.feed(Input::Message { link, message });
+    }
+
+    fn submit(&mut self, batch: &str, count: u64, attempts: u32) {
+        self.submitted += count;
+        for key in (0..count).map(|nth| format!("{batch}{nth}")) {
+            let job =
+                json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": key, "BATCH": batch, "ATTEMPTS": attempts});
+            self.receive(CLIENT, &job);
+        }
+    }
+
+    fn count(&self, status: JobStatus) -> u64 {
+        self.node.queue.counts_by_service().iter().map(|counts| counts.reached(status)).sum()
+    }
+
+    /// Runs until all jobs have finished or `seconds` have passed. Returns the numbers of successes and failures.
+    fn run(&mut self, seconds: u64) -> (u64, u64) {
+        let until = self.now + Duration::from_secs(seconds);
+        loop {
+            let ended = (self.count(JobStatus::Ok), self.count(JobStatus::Nok) + self.count(JobStatus::Buried));
+            if self.now >= until || ended.0 + ended.1 == self.submitted {
+                return ended;
+            }
+            self.now = self.now + STEP;
+            for (_, link, report) in Vec::from_iter(self.reports.extract_if(.., |(at, ..)| *at <= self.now)) {
+                self.receive(link, &report);
+            }
+            self.feed(Input::Tick);
+        }
+    }
+
+    fn starts_on(&self, worker: u64) -> usize {
+        self.starts.iter().filter(|it| **it == worker).count()
+    }
+
+    fn failing(&self) -> Vec<String> {
+        self.node.queue.failing_workers(self.now).map(|it| it.reason).collect()
+    }
+}
+
+fn first_is_broken(worker: u64, key: &str) -> CommandOutcome {
+    if worker == 0 && key.starts_with("py") { CommandOutcome::Fails } else { CommandOutcome::Ok }
+}
+
+#[test]
+fn a_broken_worker_fails_no_job_of_a_batch_is_named_and_still_gets_other_work() {
+    let mut bench = PlacementBench::new(3, first_is_broken);
+    bench.submit("py", 32, 3);
+    assert_eq!(bench.run(9), (32, 0));
+    assert_eq!(bench.failing(), ["worker w0 failed 4 jobs of batch py: exit code 1: no module named numpy"]);
+    bench.submit("other", 6, 3);
+    assert_eq!(bench.run(1), (38, 0));
+}
+
+#[test]
+fn one_healthy_worker_among_many_broken_ones_does_the_whole_batch() {
+    let mut bench =
+        PlacementBench::new(8, |worker, _| if worker == 7 { CommandOutcome::Ok } else { CommandOutcome::Fails });
+    bench.submit("py", 60, 3);
+    assert_eq!(bench.run(31), (60, 0));
+}
+
+#[test]
+fn a_batch_that_fails_everywhere_ends_quickly_and_few_jobs_start_twice() {
+    for (workers, jobs) in [(1, 50), (2, 1), (2, 100), (20, 3), (20, 1000)] {
+        let mut bench = PlacementBench::new(workers, |_, _| CommandOutcome::Fails);
+        bench.submit("py", jobs, 3);
+        assert_eq!(bench.run(2), (0, jobs), "{workers} workers");
+        assert!(bench.starts.len() as u64 <= jobs + 2, "{} starts of {jobs} jobs", bench.starts.len());
+        assert_eq!(bench.failing(), [""; 0]);
+    }
+}
+
+#[test]
+fn bad_jobs_among_good_ones_fail_and_keep_no_worker_idle() {
+    let mut bench = PlacementBench::new(3, |_, key| {
+        if key.ends_with(['0', '1', '2', '3', '4']) { CommandOutcome::Fails } else { CommandOutcome::Ok }
+    });
+    bench.submit("py", 120, 3);
+    assert_eq!(bench.run(12), (60, 60));
+    assert!(bench.starts.len() <= 125, "{} starts", bench.starts.len());
+}
+
+#[test]
+fn a_job_with_one_attempt_never_starts_twice() {
+    let mut bench = PlacementBench::new(3, first_is_broken);
+    bench.submit("py", 32, 1);
+    assert_eq!((bench.run(9), bench.starts.len()), ((28, 4), 32));
+}
+
+#[test]
+fn a_resumed_worker_gets_the_batch_again_at_once() {
+    let mut bench = PlacementBench::new(2, first_is_broken);
+    bench.submit("py", 40, 3);
+    bench.run(2);
+    let before = bench.starts_on(0);
+    bench.outcome_of = |_, _| CommandOutcome::Ok;
+    bench.receive(CLIENT, &json!({"TASK": "CONTROL", "ACTION": "RESUME", "WORKER_UUID": "w0"}));
+    assert_eq!((bench.starts_on(0), bench.failing().len()), (before + 2, 0));
+    assert_eq!(bench.run(10), (40, 0));
+}
+
+#[test]
+#[ignore = "slow: .ci/run long-units"]
+fn a_job_waits_for_disk_space_on_its_only_worker_however_long_that_takes() {
+    let mut bench = PlacementBench::new(1, |_, _| CommandOutcome::DiskFull);
+    bench.submit("py", 1, 1);
+    assert_eq!(bench.run(2000), (0, 0));
+    assert!(bench.starts.len() > 100 && bench.node.queue.has_full_worker(bench.now));
+    bench.outcome_of = |_, _| CommandOutcome::Ok;
+    assert_eq!(bench.run(17), (1, 0));
+}
+
+#[test]
+fn many_unbatched_commands_count_as_a_batch_but_failures_of_a_few_are_final() {
+    let mut bench = PlacementBench::new(2, first_is_broken);
+    for (count, ended) in [(20, (20, 0)), (4, (22, 2))] {
+        bench.submitted += count;
+        (0..count).for_each(|_| bench.receive(CLIENT, &json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": "py"})));
+        assert_eq!(bench.run(11), ended);
+        bench.now = bench.now + Duration::from_secs(3);
+        bench.feed(Input::Tick);
+    }
+}
+
+#[test]
+fn a_setup_that_fails_on_some_workers_costs_no_attempt() {
+    let mut bench =
+        PlacementBench::new(3, |worker, _| if worker < 2 { CommandOutcome::SetupFails } else { CommandOutcome::Ok });
+    bench.submit("py", 20, 1);
+    assert_eq!(bench.run(30), (20, 0));
+    assert_eq!(bench.failing().len(), 2);
+}
+
+#[test]
+fn a_setup_that_fails_everywhere_ends_all_jobs_at_once() {
+    for workers in 1..=3 {
+        let mut bench = PlacementBench::new(workers, |_, _| CommandOutcome::SetupFails);
+        bench.submit("py", 20, 3);
+        assert_eq!(bench.run(1), (0, 20), "{workers} workers");
+    }
+}
+
+#[test]
+fn jobs_wait_for_a_worker_that_sees_their_dataset_and_fail_at_once_if_there_is_none() {
+    let mut bench = PlacementBench::new(3, |worker, key| {
+        if worker == 2 && key.starts_with("seen") { CommandOutcome::Ok } else { CommandOutcome::NoDataset }
+    });
+    bench.submit("seen", 20, 1);
+    assert_eq!(bench.run(30), (20, 0));
+    bench.submit("changed", 20, 3);
+    assert_eq!(bench.run(1), (20, 20));
+}
+
+#[test]
+fn a_function_that_raises_is_not_called_again_elsewhere() {
+    let mut bench = PlacementBench::new(3, |_, _| CommandOutcome::Raises);
+    bench.submit("py", 12, 3);
+    assert_eq!(bench.run(1), (0, 12));
+    assert_eq!((bench.starts.len(), bench.failing().len()), (12, 0));
+}
+
+#[test]
+fn a_worker_with_a_slow_link_gets_only_jobs_that_do_not_delay_the_batch() {
+    // Worker 0 takes 10 s to upload its outputs. In that time, worker 1 runs 20 jobs.
+    for (jobs, starts) in [(12, 2..3), (60, 18..24)] {
+        let mut bench = PlacementBench::new(2, |_, _| CommandOutcome::Ok);
+        bench.submit("large", jobs, 3);
+        while bench.count(JobStatus::Ok) < jobs {
+            assert!(!bench.reports.is_empty());
+            for (_, link, report) in &bench.reports {
+                let job_id = mutirao_wire::JobId::new(report["JOB_ID"].as_str().unwrap()).unwrap();
+                let took = if link.0 == 0 { STEP * 200 } else { STEP };
+                bench.node.queue.delivered(&mutirao_wire::Attempt { job_id, attempt: 1 }, 5 << 20, took, bench.now);
+            }
+            bench.run(1);
+        }
+        assert!(starts.contains(&bench.starts_on(0)), "{:?}", bench.starts);
+        bench.starts.clear();
+        bench.submit("without_files", 4, 3);
+        assert_eq!(bench.starts_on(0), 2);
+    }
+}

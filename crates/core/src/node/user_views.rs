@@ -1,0 +1,83 @@
+//! Per-user views of a node, and per-user quotas on jobs, shared values and leases.
+//!
+//! The core knows nothing of tokens. The caller supplies the user's name, and a predicate for the keys and names that
+//! belong to that user.
+
+use mutirao_wire::shared::{KeyPage, Keys};
+use mutirao_wire::time::Time;
+use mutirao_wire::{
+    BatchName, JobOptions, JobRef, JobsAnswer, JobsQuery, LeasesAnswer, NamesQuery, QueuesAnswer, ServiceName, Submit,
+};
+
+use super::{CoreView, records, values};
+
+impl<'a> CoreView<'a> {
+    /// The user who submitted a job. `None` if the job or its owner is unknown.
+    pub fn owner_of(self, job: &JobRef) -> Option<&'a str> {
+        let queue = &self.node().queue;
+        queue.options_of(queue.find(job)?)?.owner.as_deref()
+    }
+
+    /// The owners of a stored batch, as far as this master knows.
+    pub fn owners_of_batch(self, name: &BatchName) -> Vec<String> {
+        self.node().queue.owners_of(name)
+    }
+
+    /// The full names of the other batches with the same short name as this one.
+    pub fn same_named_batches(self, name: &BatchName) -> Vec<BatchName> {
+        self.node().queue.namesakes_of(name)
+    }
+
+    /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
+    pub fn conflicting_key_owner(self, job: &mutirao_wire::SubmitWith) -> Option<String> {
+        self.node().queue.rival_for_key(&job.submit, &job.options).map(str::to_owned)
+    }
+
+    /// The answer to `JOBS`, restricted to this user's jobs.
+    pub fn user_jobs(self, user: &str, query: &JobsQuery, now: Time) -> JobsAnswer {
+        let node = self.node();
+        let (counts, bytes) = node.queue.counts_of(user);
+        let answer = records::jobs_answer(&node.waits(), &self.config().queue, Some(user), query, now);
+        JobsAnswer { counts, bytes, oldest: None, ..answer }
+    }
+
+    /// A page of the queues that `wanted` accepts. It is given each queue's name, and whether the queue is the default
+    /// or has a share.
+    pub fn queues_where(self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
+        self.node().queue.queues_where(query, wanted)
+    }
+
+    /// A page of the user's own keys. It is empty on a node without shared values.
+    pub fn own_keys(self, query: &Keys, is_own: &dyn Fn(&str) -> bool, now: Time) -> KeyPage {
+        let none = || KeyPage { keys: Vec::new(), more: false };
+        self.values().map_or_else(none, |table| values::page(table, query, is_own, now))
+    }
+
+    /// A page of the user's own leases, from this node's copy of the ledger. `None` if it takes no part in a consensus
+    /// group.
+    pub fn own_leases(self, after: Option<&str>, is_own: &dyn Fn(&str) -> bool) -> Option<LeasesAnswer> {
+        Some(self.node().group.as_ref()?.local_leases(after, is_own))
+    }
+
+    /// The options of a job, if it has any.
+    pub fn options_of(self, job: &JobRef) -> Option<&'a JobOptions> {
+        let queue = &self.node().queue;
+        queue.options_of(queue.find(job)?)
+    }
+
+    /// Whether this job would exceed the user's quota: their unfinished jobs already use as much capacity as remains
+    /// free.
+    pub fn is_at_job_quota(self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
+        self.node().queue.is_share_used(user, submit, options)
+    }
+
+    /// Whether this value would exceed the user's quota: their values already use as much space as remains free.
+    pub fn is_at_value_quota(self, key: &str, size: usize, is_own: impl Fn(&str) -> bool) -> bool {
+        self.node().values.as_ref().is_some_and(|values| values.is_share_used(key, size, is_own))
+    }
+
+    /// Whether this lease would exceed the user's quota: their leases already use as much capacity as remains free.
+    pub fn is_at_lease_quota(self, name: &str, is_own: impl Fn(&str) -> bool) -> bool {
+        self.node().group.as_ref().is_some_and(|group| group.is_share_used(name, is_own))
+    }
+}
