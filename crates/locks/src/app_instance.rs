@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{env, io, thread};
 
 use crossbeam_channel::bounded;
-use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
+use mutirao_group::apps::{GRACE, KillDeadlines, ProcessEvent, ProcessLaunch};
 use mutirao_process::tree::{self, KillSchedule, ProcessTree, TreeExit, TreeOptions};
 use mutirao_runtime::instances::{ProcessEventFn, WatchedProcess};
 use mutirao_wire::cause::Cause;
@@ -25,7 +25,7 @@ const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".js", ".mjs", ".sh", ".rb", ".pl",
 struct InstanceTree(ProcessTree);
 
 impl WatchedProcess for InstanceTree {
-    fn extend(&mut self, limits: Limits) {
+    fn extend(&mut self, limits: KillDeadlines) {
         self.0.extend(lease_of(limits));
     }
 
@@ -42,14 +42,14 @@ impl WatchedProcess for InstanceTree {
     }
 }
 
-fn lease_of(Limits { term_at, kill_at }: Limits) -> KillSchedule {
+fn lease_of(KillDeadlines { term_at, kill_at }: KillDeadlines) -> KillSchedule {
     KillSchedule { term_at, kill_at }
 }
 
 /// Starts an instance with this port, under a watchdog. `files` is the directory with its inputs. Unless it fails, it
 /// reports the output and the end from other threads.
 pub fn launch(
-    launch: &Launch,
+    launch: &ProcessLaunch,
     port: u16,
     files: Option<&Path>,
     notify: ProcessEventFn,
@@ -86,10 +86,10 @@ pub fn launch(
     // Python buffers output to a pipe. A value set by the worker or the app takes precedence.
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
-    command.envs(launch.allotment.iter().flat_map(|grant| mutirao_service::allotment_variables(Some(grant))));
+    command.envs(launch.grant.iter().flat_map(|grant| mutirao_service::allotment_variables(Some(grant))));
     let (output, writer) = tree::pipe()?;
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
-    let lease = (launch.limits != Limits::NONE).then(|| lease_of(launch.limits));
+    let lease = (launch.limits != KillDeadlines::NONE).then(|| lease_of(launch.limits));
     let memory = spec.needs.memory();
     let tree_options = TreeOptions {
         lease,
@@ -103,18 +103,18 @@ pub fn launch(
     let print = Arc::clone(&notify);
     let (reading, read) = bounded::<()>(0);
     thread::Builder::new().name("instance-output".to_owned()).spawn(move || {
-        forward_lines(output, |lines| print(ProcessNews::Printed(lines)));
+        forward_lines(output, |lines| print(ProcessEvent::Printed(lines)));
         drop(reading);
     })?;
     thread::Builder::new().name("instance".to_owned()).spawn(move || {
         waiter.wait_for_first();
-        notify(ProcessNews::Ending);
+        notify(ProcessEvent::Ending);
         let (cause, how) = match waiter.wait() {
             Ok(end) => explain(&end, &missing),
             Err(error) => (Cause::CannotStart, format!("it cannot be started: {error}")),
         };
         let _ = read.recv_timeout(Duration::from_secs(1));
-        notify(ProcessNews::Ended(cause, how));
+        notify(ProcessEvent::Ended(cause, how));
     })?;
     Ok(Box::new(InstanceTree(tree)))
 }

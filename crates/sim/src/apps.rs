@@ -21,7 +21,7 @@
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_group::apps::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_group::apps::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::cause::Cause;
@@ -105,7 +105,7 @@ pub(super) struct SimInstance {
     term_at: Time,
     kill_at: Time,
     /// When TERM and KILL are sent after a stop command. The process may end earlier if its lease expires.
-    stop: Limits,
+    stop: KillDeadlines,
     /// How long the process takes to exit after TERM.
     exit_delay: Duration,
     /// Deliberate fault: the watchdog acts this much too late.
@@ -150,7 +150,7 @@ impl World {
         &mut self,
         host: HostId,
         process: u64,
-        command: ProcessOrder,
+        command: ProcessCommand,
     ) -> InvariantResult {
         let context = &mut self.context;
         let machine = &mut self.machines[host];
@@ -159,27 +159,27 @@ impl World {
         let clock = machine.clock;
         let event = |event| SimStep::Process { host, incarnation, process, event: Some(event) };
         match (command, machine.instances.get_mut(&(incarnation, process))) {
-            (ProcessOrder::Start(launch), _) => {
+            (ProcessCommand::Start(launch), _) => {
                 let instance = random_instance(&launch, machine, process, context);
-                context.schedule_at(now, event(ProcessNews::Started(instance.port)));
+                context.schedule_at(now, event(ProcessEvent::Started(instance.port)));
                 machine.instances.insert((incarnation, process), instance);
             }
-            (ProcessOrder::Extend(limits), Some(it)) if now < it.term_at => {
+            (ProcessCommand::Extend(limits), Some(it)) if now < it.term_at => {
                 it.term_at = it.term_at.max(clock.to_sim_time(limits.term_at));
                 it.kill_at = it.kill_at.max(clock.to_sim_time(limits.kill_at));
             }
-            (ProcessOrder::Stop(kill_at), Some(it)) => {
+            (ProcessCommand::Stop(kill_at), Some(it)) => {
                 it.stop.term_at = it.stop.term_at.min(now);
                 it.stop.kill_at = it.stop.kill_at.min(clock.to_sim_time(kill_at));
             }
-            (ProcessOrder::Check(..), Some(it)) => {
+            (ProcessCommand::Check(..), Some(it)) => {
                 let result = if (it.healthy_at..it.term_at.min(it.stop.term_at)).contains(&now) {
                     Ok(())
                 } else {
                     Err("refused".to_owned())
                 };
                 let at = context.random_time(0, 30);
-                context.schedule_at(at, event(ProcessNews::Checked(result)));
+                context.schedule_at(at, event(ProcessEvent::Checked(result)));
                 return Ok(());
             }
             _ => return Ok(()),
@@ -194,14 +194,14 @@ impl World {
         &mut self,
         host: HostId,
         key: (u64, u64),
-        event: Option<ProcessNews>,
+        event: Option<ProcessEvent>,
     ) -> InvariantResult {
         let now = self.context.now;
         let machine = &mut self.machines[host];
         let has_ended = event.is_none() && machine.instances.get(&key).is_some_and(|it| it.ends_at() <= now);
         let ended = has_ended
             .then(|| machine.instances.remove(&key))
-            .map(|_| ProcessNews::Ended(Cause::Other, "ended".to_owned()));
+            .map(|_| ProcessEvent::Ended(Cause::Other, "ended".to_owned()));
         match event.or(ended).filter(|_| machine.incarnation == key.0) {
             Some(event) => self.deliver(host, MachineEvent::Input(CoreInput::Process(key.1, event))),
             None => Ok(()),
@@ -224,7 +224,12 @@ impl SimMachine {
     }
 }
 
-fn random_instance(launch: &Launch, machine: &SimMachine, process: u64, context: &mut SimContext) -> SimInstance {
+fn random_instance(
+    launch: &ProcessLaunch,
+    machine: &SimMachine,
+    process: u64,
+    context: &mut SimContext,
+) -> SimInstance {
     let variable = |name: &str| {
         let found = launch.variables.iter().find(|(key, _)| *key == name);
         found.and_then(|(_, value)| value.parse::<u64>().ok()).expect("every instance gets this number")
@@ -243,7 +248,7 @@ fn random_instance(launch: &Launch, machine: &SimMachine, process: u64, context:
         crashes_at: if crashes { context.random_time(3000, 30_000) } else { Time::FAR },
         term_at: reached(launch.limits.term_at),
         kill_at: reached(launch.limits.kill_at),
-        stop: Limits { term_at: Time::FAR, kill_at: Time::FAR },
+        stop: KillDeadlines { term_at: Time::FAR, kill_at: Time::FAR },
         watchdog_delay,
         exit_delay: Duration::from_millis(context.rng.one_of(&[0, 10, 300, 60_000])),
         is_worker_stopping: machine.stop_requested_in == machine.incarnation,

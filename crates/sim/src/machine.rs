@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
-use mutirao_group::apps::Session;
+use mutirao_group::apps::WorkerIncarnation;
 use mutirao_loans::course::Book;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
@@ -273,7 +273,7 @@ impl SimMachine {
             // A third of the workers have no state directory, so they do not remember earlier incarnations.
             let follows = (self.incarnation.saturating_sub(4)..self.incarnation)
                 .filter(|_| !(plan.seed + host as u64).is_multiple_of(3));
-            startup.instances(Session {
+            startup.instances(WorkerIncarnation {
                 number: number(self.incarnation),
                 follows: follows.map(number).collect(),
                 machine: host as u64,

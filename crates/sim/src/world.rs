@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_core::{CoreInput, CoreOutput};
-use mutirao_group::apps::ProcessNews;
+use mutirao_group::apps::ProcessEvent;
 use mutirao_state_machine::{Input, Output, Run, RunId};
 use mutirao_wire::time::Time;
 
@@ -40,7 +40,7 @@ pub(super) enum SimStep {
     /// A job run finishes on a worker.
     RunFinished { host: HostId, incarnation: u64, run: RunId },
     /// An event from an app process. Without an event, checks whether the process has exited.
-    Process { host: HostId, incarnation: u64, process: u64, event: Option<ProcessNews> },
+    Process { host: HostId, incarnation: u64, process: u64, event: Option<ProcessEvent> },
     /// A random fault happens.
     Fault,
     /// A fault hits one of two masters that exchange jobs, or the network between them.

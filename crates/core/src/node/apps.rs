@@ -5,7 +5,7 @@
 //! older masters get no unknown messages. The exception is a worker that reconnects to its own master with instances
 //! still running, because their app may have been stopped in the meantime.
 
-use mutirao_group::apps::{Keeper, is_report};
+use mutirao_group::apps::{InstanceRunner, is_report};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
@@ -17,7 +17,7 @@ use super::subjects::{GroupHandler, WorkerSide};
 impl GroupHandler<'_> {
     /// Forwards an app request to the consensus group, adding what this master knows about the sender.
     pub(super) fn on_app_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
-        let is_member = self.group.as_ref().is_some_and(|group| group.proved_on(link).is_some());
+        let is_member = self.group.as_ref().is_some_and(|group| group.authenticated_member(link).is_some());
         let is_open = self.own.config.is_open() && !self.own.protected;
         match &mut body {
             Body::FleetChange(change) => {
@@ -32,7 +32,8 @@ impl GroupHandler<'_> {
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 report.drained = is_from_other_group || self.farm.is_drained(&report.worker);
                 // Anyone who can reach an unauthenticated member could join the group and become its leader.
-                report.open |= !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
+                report.open |=
+                    !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_remote_member());
                 let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();
                 if !elsewhere.is_empty() && !report.instances.is_empty() {
                     let advice = literal!(AppOrders { elsewhere, ..AppOrders::default() });
@@ -81,17 +82,17 @@ impl WorkerSide<'_> {
             return None;
         }
         let allows_anyone = self.own.config.commands_for_anybody;
-        let new = || Box::new(Keeper::new(&self.own.identity, session, worker.capacity(), allows_anyone));
+        let new = || Box::new(InstanceRunner::new(&self.own.identity, session, worker.capacity(), allows_anyone));
         let runner = self.instance_runner.get_or_insert_with(new);
-        runner.own.open = self.exec_policy.master_is_exposed;
+        runner.report_template.open = self.exec_policy.master_is_exposed;
         match id {
             Some(id) => {
                 worker.majority_answered();
-                runner.answered(id, *orders, now);
+                runner.on_orders(id, *orders, now);
                 self.allocate_instances(now);
             }
             None if orders.elsewhere.is_empty() => self.begin_reports(link, now),
-            None => worker.master_misses(&orders.elsewhere, runner.is_in_danger(now), now),
+            None => worker.master_misses(&orders.elsewhere, runner.is_lease_at_risk(now), now),
         }
         None
     }
@@ -99,26 +100,26 @@ impl WorkerSide<'_> {
     fn begin_reports(&mut self, link: LinkId, now: Time) {
         let Some((runner, session)) = self.instance_runner.as_mut().zip(self.outbox.links.get(link)) else { return };
         let bound = Some(self.own.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
-        runner.own.open = self.exec_policy.master_is_exposed;
-        runner.invited(link, bound.unwrap_or(session.local.ip()).to_canonical(), now);
+        runner.report_template.open = self.exec_policy.master_is_exposed;
+        runner.start_reporting(link, bound.unwrap_or(session.local.ip()).to_canonical(), now);
     }
 
     /// Reserves the resources that app instances need, so that jobs cannot use them, and passes the grants to the
     /// instance runner.
     pub(super) fn allocate_instances(&mut self, now: Time) {
         let Some((worker, runner)) = self.worker.as_mut().zip(self.instance_runner.as_mut()) else { return };
-        worker.set_has_apps(runner.keeps_any(), now);
+        worker.set_has_apps(runner.has_live_instances(), now);
         for (fence, grant) in worker.set_aside(&runner.needs(), now) {
-            runner.allotted(fence, grant);
+            runner.set_grant(fence, grant);
         }
     }
 
     /// Starts a graceful shutdown of this worker, which waits for its jobs to finish and its app instances to move.
     pub(super) fn stop_worker(&mut self, now: Time) {
-        let waits = self.instance_runner.as_mut().is_some_and(|runner| runner.leave(now));
+        let waits = self.instance_runner.as_mut().is_some_and(|runner| runner.begin_handover(now));
         if let Some(worker) = &mut self.worker {
             worker.overtime =
-                self.instance_runner.as_ref().and_then(|runner| runner.time_to_leave()).unwrap_or_default();
+                self.instance_runner.as_ref().and_then(|runner| runner.handover_time()).unwrap_or_default();
             worker.linger(waits, now);
             worker.drain(now);
         }

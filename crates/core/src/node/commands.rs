@@ -6,7 +6,7 @@
 //! - A worker refuses to run commands for such a master.
 //! - Such a master does not forward `shell` calls to peers that listen only on loopback.
 
-use mutirao_group::apps::Session;
+use mutirao_group::apps::WorkerIncarnation;
 use mutirao_state_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
@@ -29,7 +29,7 @@ pub(super) struct ExecPolicy {
     /// Whether the worker's master has reported that it serves other machines without requiring a token.
     pub(super) master_is_unauthenticated: bool,
     /// Distinguishes this process from other runs of the same worker. `None` if it cannot run app instances.
-    pub(super) instance_session: Option<Session>,
+    pub(super) instance_session: Option<WorkerIncarnation>,
 }
 
 impl NodeOutbox {

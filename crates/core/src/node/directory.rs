@@ -104,7 +104,7 @@ impl MasterDirectory<'_> {
         let named = accepted.or_else(|| self.registry.peer_of(link).cloned())?;
         let member = self.group.as_deref().filter(|group| group.has_member(&named));
         match member {
-            Some(group) => group.proved_on(link).cloned().filter(|proved| *proved == named),
+            Some(group) => group.authenticated_member(link).cloned().filter(|proved| *proved == named),
             None => Some(named),
         }
     }

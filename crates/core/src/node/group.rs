@@ -1,6 +1,6 @@
 //! Connects the consensus group to the node: passes on messages from members and clients, and carries out the effects.
 
-use mutirao_group::election::PeerMessage;
+use mutirao_group::election::RaftMessage;
 use mutirao_group::group::is_forwarded;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::exercise::ExerciseAnswer;
@@ -15,7 +15,7 @@ use super::worker_side::not_a_master;
 impl GroupHandler<'_> {
     /// Gives the group the current state of the peers, if an update is due.
     pub(super) fn update_group_view(&mut self, now: Time) {
-        if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.wants_look(now)) {
+        if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.is_poll_due(now)) {
             return;
         }
         let mut view = self.registry.masters_seen();
@@ -28,7 +28,7 @@ impl GroupHandler<'_> {
             view.external.extend(external.map(|external| (master.server_id.clone(), external)));
         }
         let Some(group) = &mut self.group else { return };
-        group.look(view, address, now);
+        group.poll_peers(view, address, now);
         let peers = &self.own.config.peers;
         let needs_review = !peers.is_empty() && group.is_stuck(now) && self.is_exercise();
         let contacts = needs_review.then(|| self.registry.contacts(peers));
@@ -61,35 +61,35 @@ impl GroupHandler<'_> {
             return self.refuse_group_request(link, id, &body);
         };
         let peer_message = match body {
-            Body::Elect(elect) => PeerMessage::Elect(*elect),
-            Body::ElectVote(vote) => PeerMessage::Vote(*vote),
-            Body::Agree(agree) => PeerMessage::Agree(*agree),
-            Body::AgreeAnswer(answer) => PeerMessage::Answer(*answer),
+            Body::Elect(elect) => RaftMessage::Elect(*elect),
+            Body::ElectVote(vote) => RaftMessage::Vote(*vote),
+            Body::Agree(agree) => RaftMessage::Agree(*agree),
+            Body::AgreeAnswer(answer) => RaftMessage::Answer(*answer),
             Body::Proof(proof) => {
                 let is_request =
                     matches!(*proof, mutirao_wire::Proof::Challenge { .. } | mutirao_wire::Proof::Response { .. });
                 let reply = (is_request && !link.is_outbound()).then(|| self.outbox.links.take(link, id.clone()));
-                return group.proof(link, id, &proof, reply, now);
+                return group.on_proof(link, id, &proof, reply, now);
             }
             other => {
                 let answer = match other {
                     Body::ElectQuestion => {
-                        group.note_interest();
+                        group.on_leader_queried();
                         with_non_voters(group.elect_answer(now), self.registry)
                     }
                     Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
                     Body::MembersQuestion => match group.members_answer() {
                         Some(answer) => Body::MembersAnswer(Box::new(answer)),
-                        None => Body::Error(Box::new(group.no_group())),
+                        None => Body::Error(Box::new(group.no_group_error())),
                     },
-                    request => return group.asked(link, self.outbox.links.take(link, id), request, now),
+                    request => return group.on_request(link, self.outbox.links.take(link, id), request, now),
                 };
                 return self.outbox.answer(link, id, answer);
             }
         };
-        let task = if matches!(peer_message, PeerMessage::Elect(_) | PeerMessage::Vote(_)) { "ELECT" } else { "AGREE" };
-        let is_request = matches!(peer_message, PeerMessage::Elect(_) | PeerMessage::Agree(_));
-        if !group.peer_message(link, peer_message, now) && is_request && !link.is_outbound() {
+        let task = if matches!(peer_message, RaftMessage::Elect(_) | RaftMessage::Vote(_)) { "ELECT" } else { "AGREE" };
+        let is_request = matches!(peer_message, RaftMessage::Elect(_) | RaftMessage::Agree(_));
+        if !group.on_raft_message(link, peer_message, now) && is_request && !link.is_outbound() {
             let detail = "only members that have proved on this connection that they know the group key may send this";
             let error = ErrorAnswer::new(task, ErrorCode::NotAMember, detail);
             self.outbox.answer(link, id, Body::Error(Box::new(error)));
@@ -114,16 +114,16 @@ impl GroupHandler<'_> {
     pub(super) fn on_group_answer(&mut self, link: LinkId, id: Option<&RequestId>, body: &Body, now: Time) -> bool {
         let Some(group) = &mut self.group else { return false };
         match (id, body) {
-            (Some(id), _) if is_forwarded(id) => group.answered(link, id, body.clone(), now),
-            (_, Body::Admission(admission)) => group.admitted(link, id, (**admission).clone(), now),
+            (Some(id), _) if is_forwarded(id) => group.on_forwarded_answer(link, id, body.clone(), now),
+            (_, Body::Admission(admission)) => group.on_admitted(link, id, (**admission).clone(), now),
             // Ignore a failed proof, because the group retries the challenge itself.
             (Some(id), Body::Error(_)) if id.as_str() == "proof" => {}
             (_, Body::Error(error))
                 if error.code == ErrorCode::NotAMember && matches!(&*error.task, "ELECT" | "AGREE") =>
             {
-                group.unproved(link);
+                group.reset_proof(link);
             }
-            (_, Body::Error(error)) => return group.not_admitted(id, error),
+            (_, Body::Error(error)) => return group.on_admission_refused(id, error),
             _ => return false,
         }
         true

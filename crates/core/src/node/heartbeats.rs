@@ -29,7 +29,7 @@ impl Peers<'_> {
             if (!self.cluster.is_large || (presence.role == Role::Master && !self.registry.is_routine(&presence)))
                 && let Some(group) = self.group.as_mut()
             {
-                group.look_soon(now);
+                group.poll_soon(now);
             }
             self.registry.heard(&presence, remote, now);
             if presence.role == Role::Worker {
@@ -62,7 +62,7 @@ impl Peers<'_> {
         if !answer.presence.as_ref().is_some_and(|claimed| self.registry.is_routine(claimed))
             && let Some(group) = self.group.as_mut()
         {
-            group.look_soon(now);
+            group.poll_soon(now);
         }
         let peer = answer.server_id.clone();
         self.registry.set_course_form(link, details.is_course);

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_group::apps::{ProcessNews, ProcessOrder};
+use mutirao_group::apps::{ProcessCommand, ProcessEvent};
 use mutirao_loans::course::Book;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Batch;
@@ -24,7 +24,7 @@ impl Node {
             values.wall_clock(unix, now);
         }
         if let Some(group) = &mut self.group {
-            group.wall_clock(unix, now);
+            group.set_wall_clock(unix, now);
         }
     }
 
@@ -67,15 +67,15 @@ impl Node {
 
     /// The next command for the process of an app instance.
     #[inline]
-    pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessOrder)> {
+    pub(super) fn poll_process(&mut self) -> Option<(u64, ProcessCommand)> {
         self.instance_runner.as_mut()?.processes.pop_front()
     }
 
-    pub(super) fn on_process_event(&mut self, process: u64, event: ProcessNews, now: Time) {
+    pub(super) fn on_process_event(&mut self, process: u64, event: ProcessEvent, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
         if let Some(runner) = self.instance_runner.as_mut().filter(|_| !self.own.stopped) {
-            runner.heard(process, event, now);
+            runner.on_process_event(process, event, now);
             self.worker_side().allocate_instances(now);
         }
         self.settle(now);
@@ -164,7 +164,7 @@ impl Node {
     pub(super) fn on_group_archived(&mut self, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(group) = &mut self.group {
-            group.archived(result, now);
+            group.on_archived(result, now);
         }
         self.settle(now);
     }

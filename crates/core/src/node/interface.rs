@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_group::apps::{ProcessNews, ProcessOrder};
+use mutirao_group::apps::{ProcessCommand, ProcessEvent};
 use mutirao_loans::course::Book;
 use mutirao_loans::slots::Grant;
 use mutirao_peers::values::Batch;
@@ -70,7 +70,7 @@ pub enum CoreInput {
     /// The neighbour with this name is revoked.
     NeighbourRevoked(String),
     /// An event from the app instance process with this number.
-    Process(u64, ProcessNews),
+    Process(u64, ProcessEvent),
     /// The output of a job's command so far.
     Progress(Box<mutirao_wire::Progress>),
     /// The command of this run has ended, and the next job may start while its outputs are delivered.
@@ -131,7 +131,7 @@ pub enum CoreOutput {
     /// [`Startup::expected_masters`].
     StoreExpectedMasters(Vec<(Address, Occupant)>),
     /// Carry out this command for the app instance process with this number.
-    Process(u64, ProcessOrder),
+    Process(u64, ProcessCommand),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].
     PushFiles(Box<FilePush>),
     /// Delete this file set, unless [`CoreView::file_sets_in_use`] still lists it.

@@ -127,7 +127,7 @@ impl Lending<'_> {
                 // A restarted borrower no longer knows whether the group agreed to the loan, so check the ledger.
                 if let Some(group) = &self.group {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
-                    guests.for_each(|view| view.agreed = group.holds(&view.loan_id));
+                    guests.for_each(|view| view.agreed = group.is_loan_open(&view.loan_id));
                 }
                 // For a course protocol loan, show the epoch used in its messages, which student teams compare with
                 // their logs.
@@ -544,11 +544,11 @@ mod tests {
         let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
         node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.own.now);
         // The test has called the group directly, so the node needs a tick to carry out the effects.
-        node.group.as_mut().unwrap().look_soon(node.own.now);
+        node.group.as_mut().unwrap().poll_soon(node.own.now);
         run(&mut node, LEDGER_CHECK_DELAY / 2);
-        assert!(node.group.as_ref().unwrap().holds(&loan_id));
+        assert!(node.group.as_ref().unwrap().is_loan_open(&loan_id));
         run(&mut node, LEDGER_CHECK_DELAY * 5);
-        assert!(!node.group.as_ref().unwrap().holds(&loan_id));
+        assert!(!node.group.as_ref().unwrap().is_loan_open(&loan_id));
         assert_eq!(node.ledger_check.due, None);
     }
 

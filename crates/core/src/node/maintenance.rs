@@ -81,7 +81,7 @@ impl ControlHandler<'_> {
         if !self.availability().is_retiring() {
             self.maintenance.handovers.clear();
             if let Some(group) = self.group.as_mut() {
-                group.serve_again();
+                group.cancel_retirement();
             }
             return RetirementStep::Continue;
         }
@@ -188,7 +188,7 @@ impl ControlHandler<'_> {
 impl RemainingDuties<'_> {
     /// Whether this master is the leader and another member could take over.
     fn can_transfer_leadership(&self) -> bool {
-        self.group.as_ref().is_some_and(|group| group.heir(|voter| !self.drains.has_master(voter)).is_some())
+        self.group.as_ref().is_some_and(|group| group.successor(|voter| !self.drains.has_master(voter)).is_some())
     }
 
     /// The number of jobs that are running or can still run on this master's workers.
@@ -257,7 +257,7 @@ impl RemainingDuties<'_> {
     /// If the group would lose its majority without this master, the names of the voters that are down. The list is
     /// empty in a group of two.
     fn absent_voters(&self) -> Option<Vec<&str>> {
-        let others = self.group.as_ref()?.fellow_voters();
+        let others = self.group.as_ref()?.other_voters();
         let is_present = |id| {
             self.members().member(id).is_some_and(|member| member.state.is_live()) && !self.members().is_suspect(id)
         };

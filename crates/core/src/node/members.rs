@@ -213,7 +213,7 @@ impl Peers<'_> {
                 _ => self.registry.call(id, Some(address), now),
             }
             if let Some(group) = self.group.as_mut() {
-                group.look_soon(now);
+                group.poll_soon(now);
             }
         }
         let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);

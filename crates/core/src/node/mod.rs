@@ -91,8 +91,8 @@ pub use locality::InputContent;
 use maintenance::RetirementStep;
 use mutirao_farm::calls::{CallKey, Calls};
 use mutirao_farm::farm::Farm;
-use mutirao_group::apps::Keeper;
-use mutirao_group::group::Group;
+use mutirao_group::apps::InstanceRunner;
+use mutirao_group::group::ConsensusGroup;
 use mutirao_loans::course::Course;
 use mutirao_loans::slots::Slots;
 use mutirao_loans::whole::Loans;
@@ -147,9 +147,9 @@ machines::node! {
         /// `None` on a master.
         worker: Option<Box<Worker>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
         /// `None` until this worker's master has apps.
-        instance_runner: Option<Box<Keeper>> = None => on_instance_runner in worker_side,
+        instance_runner: Option<Box<InstanceRunner>> = None => on_instance_runner in worker_side,
         /// `None` if this node takes no part in a consensus group.
-        group: Option<Box<Group>> = None => on_group,
+        group: Option<Box<ConsensusGroup>> = None => on_group,
         /// `None` on a worker.
         loans: Option<Box<Loans>> = None => on_loans,
         /// `None` on a worker.
@@ -439,7 +439,7 @@ impl Node {
             }
             Input::GroupTrouble { reason } => {
                 if let Some(group) = &mut self.group {
-                    group.troubled(reason);
+                    group.set_disk_error(reason);
                 }
             }
             Input::Reported(outcome) => self.status_reporter().on_report_result(outcome),
@@ -622,7 +622,7 @@ impl Node {
             loans.left(&worker, now);
         }
         if let Some(group) = &mut self.group {
-            group.closed(link, now);
+            group.on_link_closed(link, now);
         }
         if let Some(worker) = &mut self.worker {
             worker.hang_up_calls(link);
@@ -632,7 +632,7 @@ impl Node {
             slots.closed(link, reason, now);
         }
         if let Some(runner) = &mut self.instance_runner {
-            runner.closed(link);
+            runner.on_link_closed(link);
         }
         self.jobs().set_reader_slow(link, false);
         self.farm.closed(link, now);

@@ -177,31 +177,31 @@ impl Node {
         }
     }
 
-    pub(super) fn on_group(&mut self, notice: group::Notice, now: Time) {
-        use group::Notice;
+    pub(super) fn on_group(&mut self, notice: group::GroupNotice, now: Time) {
+        use group::GroupNotice;
         match notice {
-            Notice::Watch(address) => self.registry.watch_member(&address, &self.own.config.group, now),
-            Notice::Invite(address) => self.registry.invite(&address, now),
-            Notice::Unwatch(address) => {
+            GroupNotice::Watch(address) => self.registry.watch_member(&address, &self.own.config.group, now),
+            GroupNotice::Invite(address) => self.registry.invite(&address, now),
+            GroupNotice::Unwatch(address) => {
                 if !self.own.config.peers.contains(&address) {
                     self.registry.unwatch(&address);
                 }
             }
-            Notice::AskExercise(address) => {
+            GroupNotice::AskExercise(address) => {
                 let question = Body::Exercise(Box::new(ExerciseQuery { exercise: true }));
                 self.requests.ask(address.clone(), question, RequestPurpose::Exercise(address), now);
             }
-            Notice::Archive => self.must_archive_group = true,
-            Notice::Itself(link) => self.registry.is_self(link, now),
-            Notice::CaughtUp => self.has_caught_up = true,
-            Notice::Hurry => self.registry.hurry(now),
-            Notice::Setting { name, value } => self.group_handler().apply_setting(name, value),
-            Notice::Adopted(adoptions) => self.ownership().on_adopted(adoptions, now),
-            Notice::Answered { mark: ADOPTION_REQUEST, body } => self.ownership().on_adoption_answer(&body, now),
-            Notice::Answered { mark, body } => self.lending().on_proposal_answer(mark, &body, now),
-            Notice::Apps => self.farm.links().into_iter().for_each(|link| self.request_app_reports(link, now)),
-            Notice::Incident(incident) => self.history_handler().publish_incident(*incident),
-            Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + LEDGER_CHECK_DELAY),
+            GroupNotice::Archive => self.must_archive_group = true,
+            GroupNotice::SelfLink(link) => self.registry.is_self(link, now),
+            GroupNotice::CaughtUp => self.has_caught_up = true,
+            GroupNotice::SendHeartbeat => self.registry.hurry(now),
+            GroupNotice::Setting { name, value } => self.group_handler().apply_setting(name, value),
+            GroupNotice::Adopted(adoptions) => self.ownership().on_adopted(adoptions, now),
+            GroupNotice::Answered { tag: ADOPTION_REQUEST, body } => self.ownership().on_adoption_answer(&body, now),
+            GroupNotice::Answered { tag, body } => self.lending().on_proposal_answer(tag, &body, now),
+            GroupNotice::Apps => self.farm.links().into_iter().for_each(|link| self.request_app_reports(link, now)),
+            GroupNotice::Incident(incident) => self.history_handler().publish_incident(*incident),
+            GroupNotice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + LEDGER_CHECK_DELAY),
         }
     }
 
@@ -364,7 +364,7 @@ impl Node {
             }
             RequestPurpose::Exercise(to) => {
                 if let Some(group) = &mut self.group {
-                    group.exercise_answered(&to, answer.ok(), now);
+                    group.on_exercise_answer(&to, answer.ok(), now);
                 }
             }
             RequestPurpose::Values(to) => {

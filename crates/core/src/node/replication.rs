@@ -56,7 +56,11 @@ impl ReplicationHandler<'_> {
     pub(super) fn step_replication(&mut self, now: Time) {
         if let Some(replicator) = &mut self.replicator {
             let parked = self.queue.parked();
-            replicator.set_majority(self.group.as_ref().and_then(|group| group.hears_majority(now)), self.queue, now);
+            replicator.set_majority(
+                self.group.as_ref().and_then(|group| group.has_majority_contact(now)),
+                self.queue,
+                now,
+            );
             replicator.step(self.queue, now);
             self.assignments.may_assign |= self.queue.parked() != parked;
         }

@@ -128,7 +128,7 @@ impl GroupHandler<'_> {
             loans.configure(options.loans);
         }
         if let Some(group) = &mut self.group {
-            group.forget_after(options.forget.max(self.own.config.timeout));
+            group.set_removal_timeout(options.forget.max(self.own.config.timeout));
         }
     }
 }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use mutirao_group::AgreementConfig;
-use mutirao_group::apps::Session;
-use mutirao_group::group::{Entropy, Group, LocalNode};
+use mutirao_group::apps::WorkerIncarnation;
+use mutirao_group::group::{ConsensusGroup, Entropy, LocalNode};
 use mutirao_loans::course;
 use mutirao_loans::course::{Book, Course, Settings};
 use mutirao_loans::slots::{Account, SlotConfig, Slots};
@@ -44,7 +44,7 @@ pub struct Startup {
     is_protected: bool,
     may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
-    instance_session: Option<Session>,
+    instance_session: Option<WorkerIncarnation>,
     resources: Option<Stock>,
     fallback: Option<Address>,
     tag: Option<String>,
@@ -147,7 +147,7 @@ impl Startup {
     }
 
     /// Declares that the event loop can run app instances, as processes under watchdogs.
-    pub fn instances(&mut self, session: Session) {
+    pub fn instances(&mut self, session: WorkerIncarnation) {
         self.instance_session = Some(session);
     }
 
@@ -262,7 +262,7 @@ impl Startup {
             node.wall_clock(wall, now);
         }
         if let Some(group) = node.group.as_mut().filter(|_| self.restore_history.is_catching_up) {
-            group.restored(now);
+            group.mark_restored(now);
         }
         if let Some(group) = &mut node.group {
             group.may_be_exercise = self.may_be_exercise && !self.is_protected;
@@ -328,8 +328,8 @@ impl Node {
             group: self.own.config.group.clone(),
         };
         let times = (self.own.config.timeout, self.own.config.forget);
-        let mut group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
-        group.configured_peers(self.own.config.peers.len());
+        let mut group = ConsensusGroup::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
+        group.set_peer_count(self.own.config.peers.len());
         self.group = Some(Box::new(group));
         self.ledger_check.due = Some(now);
         self.registry.ask_doubles();

@@ -78,6 +78,6 @@ impl<'a> CoreView<'a> {
 
     /// Whether this lease would exceed the user's quota: their leases already use as much capacity as remains free.
     pub fn is_at_lease_quota(self, name: &str, is_own: impl Fn(&str) -> bool) -> bool {
-        self.node().group.as_ref().is_some_and(|group| group.is_share_used(name, is_own))
+        self.node().group.as_ref().is_some_and(|group| group.exceeds_user_share(name, is_own))
     }
 }

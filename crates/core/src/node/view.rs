@@ -275,7 +275,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The consensus group, which holds the apps and their recent history. `None` on a worker.
-    pub fn consensus_group(self) -> Option<&'a mutirao_group::group::Group> {
+    pub fn consensus_group(self) -> Option<&'a mutirao_group::group::ConsensusGroup> {
         self.node().group.as_deref()
     }
 
@@ -547,7 +547,7 @@ impl<'a> CoreView<'a> {
 /// The state of a worker node. On a master, these methods return nothing.
 impl<'a> CoreView<'a> {
     /// The runner of this worker's app instances. `None` until a master has asked for app reports.
-    pub fn instance_runner(self) -> Option<&'a mutirao_group::apps::Keeper> {
+    pub fn instance_runner(self) -> Option<&'a mutirao_group::apps::InstanceRunner> {
         self.node().instance_runner.as_deref()
     }
 

@@ -1,4 +1,4 @@
-//! What the request of a client makes of the record of an app.
+//! Applies a client's request to an app's record.
 
 use std::time::Duration;
 
@@ -9,39 +9,40 @@ use mutirao_wire::apps::{
 use mutirao_wire::files::OF_APP;
 use mutirao_wire::{AppName, ErrorCode, Needs, literal};
 
-use crate::ledger::Apps;
+use crate::ledger::LedgerApps;
 
-const START_WITHIN: Duration = Duration::from_secs(30);
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Refused = (ErrorCode, String);
+type AppChangeError = (ErrorCode, String);
 
-pub(crate) fn not_found(name: &AppName) -> Refused {
+pub(crate) fn not_found(name: &AppName) -> AppChangeError {
     (ErrorCode::NotFound, format!("there is no app `{name}`; `node app ls` lists them"))
 }
 
-/// The record after a change. It may equal the one before.
-pub(crate) fn changed(apps: &Apps, change: &AppChange) -> Result<AppRecord, Refused> {
+/// Returns the app's record with the change applied. It may be unchanged.
+pub(crate) fn apply_change(apps: &LedgerApps, change: &AppChange) -> Result<AppRecord, AppChangeError> {
     let name = change.name();
     let stored = apps.records.get(change.name());
     let running = stored.filter(|record| !record.stopped);
     let existing = |record: Option<&AppRecord>| record.cloned().ok_or_else(|| not_found(name));
-    let (wish, base) = match change {
+    let (request, base) = match change {
         AppChange::Scale { copies, .. } => {
             return Ok(literal!(AppRecord { copies: *copies, ..existing(running)? }));
         }
         AppChange::Stop { .. } => {
             return Ok(literal!(AppRecord { copies: 0, stopped: true, ..existing(stored)? }));
         }
-        AppChange::Update(wish) => (wish, Some(existing(running)?)),
-        AppChange::Run(wish) | AppChange::Apply(wish) => (wish, None),
+        AppChange::Update(request) => (request, Some(existing(running)?)),
+        AppChange::Run(request) | AppChange::Apply(request) => (request, None),
         other => return Err((ErrorCode::BadField, format!("this version does not know the action {}", other.word()))),
     };
-    let spec = spec(wish, base.as_ref().map(|record| &record.current.spec));
-    let spec = spec.and_then(|spec| check(name, &spec).map(|()| spec));
+    let spec = build_spec(request, base.as_ref().map(|record| &record.current.spec));
+    let spec = spec.and_then(|spec| validate_spec(name, &spec).map(|()| spec));
     let spec = spec.map_err(|detail| (ErrorCode::BadField, detail))?;
-    let copies = wish.copies.or(base.as_ref().map(|record| record.copies)).unwrap_or(1);
+    let copies = request.copies.or(base.as_ref().map(|record| record.copies)).unwrap_or(1);
     let fallback = match running {
-        // An update of the same command starts new processes too, because its files may have changed.
+        // An explicit update restarts the processes even if the spec is unchanged, because the program's files may have
+        // changed.
         Some(old) if old.current.spec == spec && base.is_none() => {
             return Ok(literal!(AppRecord { copies, ..old.clone() }));
         }
@@ -49,7 +50,7 @@ pub(crate) fn changed(apps: &Apps, change: &AppChange) -> Result<AppRecord, Refu
             let detail = format!("`{name}` runs with other settings, and nothing was changed; add --update");
             return Err((ErrorCode::WrongState, detail));
         }
-        // An update that has not ended is no safe place to go back to.
+        // An unfinished update is not a safe rollback target.
         Some(old) => Some(old.fallback.clone().unwrap_or_else(|| old.current.clone())),
         None if stored.is_none() && apps.records.len() >= MAX_APPS => {
             return Err((
@@ -70,37 +71,37 @@ pub(crate) fn changed(apps: &Apps, change: &AppChange) -> Result<AppRecord, Refu
     }))
 }
 
-/// The settings of a request. What it leaves out comes from `base`, or has its default.
-fn spec(wish: &Declaration, base: Option<&Spec>) -> Result<Spec, String> {
+/// Builds the spec for a request. Omitted settings come from `base`, or take their defaults.
+fn build_spec(request: &Declaration, base: Option<&Spec>) -> Result<Spec, String> {
     let text = |new: &Option<String>, old: Option<&String>| new.as_ref().or(old).filter(|it| !it.is_empty()).cloned();
-    wish.env.iter().try_for_each(|env| env.check_names()).map_err(|why| format!("ENV: {why}"))?;
+    request.env.iter().try_for_each(|env| env.check_names()).map_err(|why| format!("ENV: {why}"))?;
     Ok(literal!(Spec {
-        command: wish.command.as_ref().or(base.map(|it| &it.command)).cloned().unwrap_or_default(),
-        dir: text(&wish.dir, base.and_then(|it| it.dir.as_ref())),
-        health: text(&wish.health, base.and_then(|it| it.health.as_ref())),
-        start_within: wish.start_within.or(base.map(|it| it.start_within)).unwrap_or(START_WITHIN),
-        lease: wish.lease.or(base.map(|it| it.lease)).unwrap_or(DEFAULT_LEASE),
-        keep_running: wish.keep_running.unwrap_or(base.is_some_and(|it| it.keep_running)),
-        port: wish.port.or(base.and_then(|it| it.port)).filter(|port| *port > 0),
-        stop_within: wish.stop_within.or(base.and_then(|it| it.stop_within)),
-        slots: wish.slots.or(base.map(|it| it.slots)).unwrap_or(0),
-        needs: needs(wish, &base.map(|it| it.needs.clone()).unwrap_or_default())?,
-        input: text(&wish.input, base.and_then(|it| it.input.as_ref())),
-        open: wish.open || base.is_some_and(|it| it.open),
-        env: wish.env.as_ref().or(base.map(|it| &it.env)).cloned().unwrap_or_default(),
+        command: request.command.as_ref().or(base.map(|it| &it.command)).cloned().unwrap_or_default(),
+        dir: text(&request.dir, base.and_then(|it| it.dir.as_ref())),
+        health: text(&request.health, base.and_then(|it| it.health.as_ref())),
+        start_within: request.start_within.or(base.map(|it| it.start_within)).unwrap_or(DEFAULT_START_TIMEOUT),
+        lease: request.lease.or(base.map(|it| it.lease)).unwrap_or(DEFAULT_LEASE),
+        keep_running: request.keep_running.unwrap_or(base.is_some_and(|it| it.keep_running)),
+        port: request.port.or(base.and_then(|it| it.port)).filter(|port| *port > 0),
+        stop_within: request.stop_within.or(base.and_then(|it| it.stop_within)),
+        slots: request.slots.or(base.map(|it| it.slots)).unwrap_or(0),
+        needs: build_needs(request, &base.map(|it| it.needs.clone()).unwrap_or_default())?,
+        input: text(&request.input, base.and_then(|it| it.input.as_ref())),
+        open: request.open || base.is_some_and(|it| it.open),
+        env: request.env.as_ref().or(base.map(|it| &it.env)).cloned().unwrap_or_default(),
     }))
 }
 
-/// The memory and the named amounts that an instance takes after a request.
-fn needs(wish: &Declaration, base: &Needs) -> Result<Needs, String> {
-    let needs = base.with_memory_or_none(wish.memory.or(base.memory()).filter(|bytes| *bytes > 0));
-    match &wish.needs {
+/// The memory and named resources that each instance needs, after applying a request to `base`.
+fn build_needs(request: &Declaration, base: &Needs) -> Result<Needs, String> {
+    let needs = base.with_memory_or_none(request.memory.or(base.memory()).filter(|bytes| *bytes > 0));
+    match &request.needs {
         Some(names) => needs.with_named(names).map_err(|why| format!("NEEDS: {why}")),
         None => Ok(needs),
     }
 }
 
-fn check(name: &AppName, spec: &Spec) -> Result<(), String> {
+fn validate_spec(name: &AppName, spec: &Spec) -> Result<(), String> {
     let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     let size = spec.to_json().as_str().len();
     Err(if name.as_str().len() > MAX_APP_NAME {
@@ -123,9 +124,9 @@ fn check(name: &AppName, spec: &Spec) -> Result<(), String> {
 }
 
 /// The name of a setting, and its value if it has one.
-type Field<'a> = (&'a str, Option<String>);
+type AppSetting<'a> = (&'a str, Option<String>);
 
-/// A line for each difference between two records. It does not show the values of variables.
+/// Describes the differences between two records, one per line. Environment variable values are not shown.
 pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<String> {
     let fields = |AppRecord { copies, current: Revision { spec, .. }, .. }: &AppRecord| {
         [
@@ -145,7 +146,7 @@ pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<Strin
     };
     let old = old.filter(|record| !record.stopped);
     let before = old.map(fields).unwrap_or_default();
-    let line = |((_, old), (name, new)): (Field<'_>, Field<'_>)| match (old, new) {
+    let line = |((_, old), (name, new)): (AppSetting<'_>, AppSetting<'_>)| match (old, new) {
         (None, Some(new)) => Some(format!("+ {name}: {new}")),
         (Some(old), None) => Some(format!("- {name}: {old}")),
         (Some(old), Some(new)) if old != new => Some(format!("~ {name}: {old} -> {new}")),

@@ -1,90 +1,91 @@
-//! Chooses the worker for an instance. It knows the workers' last reports and the leases of one plan, and stores
-//! nothing.
+//! Chooses the worker for an app instance, based on the workers' latest reports and the leases in the current plan. It
+//! keeps no state between plans.
 //!
-//! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app.
-//! Then it counts those on the worker itself, and last those of all apps.
+//! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app. Ties
+//! go to the worker with the fewest instances of the app, and then of all apps.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::AppName;
 use mutirao_wire::apps::Spec;
 use mutirao_wire::time::Time;
 
-use super::reporter::{MachineKey, Reporter};
-use crate::ledger::{Apps, Instance};
+use super::worker_state::{MachineKey, ReportingWorker};
+use crate::ledger::{InstanceLease, LedgerApps};
 
-/// The most instances on a worker. It keeps messages within a line.
-const MAX_ON_WORKER: usize = 64;
+/// Maximum number of instances per worker, which keeps messages within the line limit.
+const MAX_INSTANCES_PER_WORKER: usize = 64;
 
-/// An instance that looks for a worker.
+/// An instance that needs a worker.
 #[derive(Clone, Copy)]
-pub(super) struct Wish<'a> {
+pub(super) struct PlacementRequest<'a> {
     pub(super) app: &'a AppName,
     pub(super) spec: &'a Spec,
-    /// The fencing number of the instance that it replaces.
+    /// The fencing token of the instance to be replaced.
     pub(super) replaces: Option<u64>,
-    /// Whether that instance ends first, so that its port and its room are free.
+    /// Whether the replaced instance stops first, freeing its port and resources.
     pub(super) stops_first: bool,
 }
 
 /// How many other instances of an app are on a machine, and how many on one of its workers.
 pub(super) type Crowding = (usize, usize);
 
-/// What an instance would find on a worker.
-pub(super) struct Offer<'a> {
+/// A worker, evaluated for placing one instance.
+pub(super) struct PlacementCandidate<'a> {
     pub(super) holder: &'a str,
-    pub(super) worker: &'a Reporter,
+    pub(super) worker: &'a ReportingWorker,
     pub(super) crowding: Crowding,
-    /// The other instances of all apps on the worker.
+    /// The number of other instances on the worker, across all apps.
     load: usize,
-    /// Why the worker cannot take it, as the rest of a sentence about the worker.
+    /// Why the worker cannot take the instance, as text to follow the worker's name.
     pub(super) obstacle: Option<&'static str>,
 }
 
 /// An instance that has a lease, or gets one in the current plan.
-struct Placed<'a> {
+struct PlacedInstance<'a> {
     app: &'a AppName,
     spec: &'a Spec,
     fence: Option<u64>,
 }
 
-pub(super) struct Placement<'a> {
-    workers: &'a SortedMap<String, Reporter>,
-    /// By the holder of the leases.
-    placed: SortedMap<&'a str, Vec<Placed<'a>>>,
+pub(super) struct InstancePlacement<'a> {
+    workers: &'a SortedMap<String, ReportingWorker>,
+    /// The placed instances by lease holder.
+    placed: SortedMap<&'a str, Vec<PlacedInstance<'a>>>,
     now: Time,
 }
 
-impl<'a> Placement<'a> {
+impl<'a> InstancePlacement<'a> {
     pub(super) fn new(
-        workers: &'a SortedMap<String, Reporter>,
-        apps: &'a Apps,
-        instances: &'a [Instance],
+        workers: &'a SortedMap<String, ReportingWorker>,
+        apps: &'a LedgerApps,
+        instances: &'a [InstanceLease],
         now: Time,
-    ) -> Placement<'a> {
+    ) -> InstancePlacement<'a> {
         let mut placed = SortedMap::<_, Vec<_>>::new();
         for instance in instances {
-            // A revision that was rolled back is not stored any more. It most likely took what the current one takes.
+            // A revision that was rolled back is no longer stored. Assume that it needs the same resources as the
+            // current one.
             let current = || apps.records.get(&instance.app).map(|record| &record.current.spec);
             if let Some(spec) = apps.spec_of(instance).or_else(current) {
-                let entry = Placed { app: &instance.app, spec, fence: Some(instance.fence) };
+                let entry = PlacedInstance { app: &instance.app, spec, fence: Some(instance.fence) };
                 placed.entry(instance.holder.as_str()).or_default().push(entry);
             }
         }
-        Placement { workers, placed, now }
+        InstancePlacement { workers, placed, now }
     }
 
-    /// Notes a lease that the current plan grants.
-    pub(super) fn add(&mut self, holder: &'a str, Wish { app, spec, .. }: Wish<'a>) {
-        self.placed.entry(holder).or_default().push(Placed { app, spec, fence: None });
+    /// Records a lease granted by the current plan.
+    pub(super) fn add(&mut self, holder: &'a str, PlacementRequest { app, spec, .. }: PlacementRequest<'a>) {
+        self.placed.entry(holder).or_default().push(PlacedInstance { app, spec, fence: None });
     }
 
-    /// An offer for each worker that is not silent.
-    pub(super) fn offers(&self, wish: Wish<'_>) -> Vec<Offer<'a>> {
+    /// Evaluates each worker that is still reporting.
+    pub(super) fn candidates(&self, request: PlacementRequest<'_>) -> Vec<PlacementCandidate<'a>> {
         let on = |holder: &'a str| self.placed.get(&holder).into_iter().flatten();
-        let stays = |it: &&Placed<'_>| wish.replaces.is_none() || it.fence != wish.replaces;
-        let overlaps = |it: &&Placed<'_>| !wish.stops_first || stays(it);
-        let siblings = |holder| on(holder).filter(stays).filter(|it| it.app == wish.app).count();
-        let has_port = |it: &Placed<'_>| wish.spec.port.is_some() && it.spec.port == wish.spec.port;
+        let stays = |it: &&PlacedInstance<'_>| request.replaces.is_none() || it.fence != request.replaces;
+        let overlaps = |it: &&PlacedInstance<'_>| !request.stops_first || stays(it);
+        let siblings = |holder| on(holder).filter(stays).filter(|it| it.app == request.app).count();
+        let has_port = |it: &PlacedInstance<'_>| request.spec.port.is_some() && it.spec.port == request.spec.port;
         // For each machine, the instances of the app and whether the port is taken.
         let mut machines = SortedMap::<MachineKey<'a>, (usize, bool)>::new();
         for (holder, worker) in self.workers.iter() {
@@ -92,41 +93,48 @@ impl<'a> Placement<'a> {
             *count += siblings(holder);
             *is_port_taken |= on(holder).filter(overlaps).any(has_port);
         }
-        let offer = |(holder, worker): (&'a String, &'a Reporter)| {
+        let candidate = |(holder, worker): (&'a String, &'a ReportingWorker)| {
             let (on_machine, is_port_taken) = machines[&worker.machine()];
-            let lacks_room = wish.spec.takes().is_some_and(|needs| {
-                let mut room = worker.room();
-                on(holder).filter(overlaps).filter_map(|it| it.spec.takes()).for_each(|taken| room.take(&taken));
-                !room.fits(&needs)
+            let lacks_resources = request.spec.takes().is_some_and(|needs| {
+                let mut free = worker.total_resources();
+                on(holder).filter(overlaps).filter_map(|it| it.spec.takes()).for_each(|taken| free.take(&taken));
+                !free.fits(&needs)
             });
             let obstacles = [
                 (is_port_taken, "is on a machine where another instance has the port"),
-                (lacks_room, "has given what the instance needs to other instances"),
-                (on(holder).count() >= MAX_ON_WORKER, "has too many instances"),
+                (lacks_resources, "has given what the instance needs to other instances"),
+                (on(holder).count() >= MAX_INSTANCES_PER_WORKER, "has too many instances"),
             ];
             let lack = obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why));
             let crowding = (on_machine, siblings(holder));
             let load = on(holder).filter(stays).count();
-            Offer { holder, worker, crowding, load, obstacle: worker.refusal(wish.spec).or(lack) }
+            PlacementCandidate { holder, worker, crowding, load, obstacle: worker.refusal(request.spec).or(lack) }
         };
-        self.workers.iter().filter(|(_, worker)| self.now < worker.silent_at).map(offer).collect()
+        self.workers.iter().filter(|(_, worker)| self.now < worker.silent_at).map(candidate).collect()
     }
 
-    /// The best of the workers that can take an instance and that `is_allowed`.
-    pub(super) fn best(&self, wish: Wish<'_>, is_allowed: impl Fn(&Offer<'a>) -> bool) -> Option<Offer<'a>> {
-        let able = self.offers(wish).into_iter().filter(|offer| offer.obstacle.is_none() && is_allowed(offer));
-        able.min_by_key(|offer| (offer.crowding, offer.load))
+    /// The best worker that can run the instance and satisfies `is_allowed`.
+    pub(super) fn best(
+        &self,
+        request: PlacementRequest<'_>,
+        is_allowed: impl Fn(&PlacementCandidate<'a>) -> bool,
+    ) -> Option<PlacementCandidate<'a>> {
+        let eligible = self
+            .candidates(request)
+            .into_iter()
+            .filter(|candidate| candidate.obstacle.is_none() && is_allowed(candidate));
+        eligible.min_by_key(|candidate| (candidate.crowding, candidate.load))
     }
 
     /// Why no worker can take an instance. `None` if one can.
-    pub(super) fn obstacle(&self, wish: Wish<'_>) -> Option<String> {
-        let offers = self.offers(wish);
-        if offers.iter().any(|offer| offer.obstacle.is_none()) {
+    pub(super) fn obstacle(&self, request: PlacementRequest<'_>) -> Option<String> {
+        let candidates = self.candidates(request);
+        if candidates.iter().any(|candidate| candidate.obstacle.is_none()) {
             return None;
         }
-        // A worker that is only full says more than one that could never take the instance.
-        let telling = offers.iter().max_by_key(|offer| offer.worker.refusal(wish.spec).is_none());
-        Some(match telling.and_then(|offer| Some((&offer.worker.said.name, offer.obstacle?))) {
+        // A worker that is merely full gives a more useful explanation than one that could never take the instance.
+        let most_relevant = candidates.iter().max_by_key(|candidate| candidate.worker.refusal(request.spec).is_none());
+        Some(match most_relevant.and_then(|candidate| Some((&candidate.worker.sync.name, candidate.obstacle?))) {
             Some((name, why)) => format!("no worker takes it: {name} {why}"),
             None => "no worker with --allow-exec is connected".to_owned(),
         })

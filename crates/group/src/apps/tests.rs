@@ -1,4 +1,4 @@
-//! A leader and the keepers of its workers, joined directly. Processes start and end at once.
+//! Tests of a leader connected directly to its workers' instance runners. Processes start and exit instantly.
 
 use std::time::Duration;
 
@@ -10,95 +10,96 @@ use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
 
-use super::{Keeper, Launch, ProcessNews, ProcessOrder, Scheduler, Session, changes};
-use crate::ledger::tests::Log;
-use crate::ledger::{Apps, LeaseClock, Ledger};
+use super::{AppScheduler, InstanceRunner, ProcessCommand, ProcessEvent, ProcessLaunch, WorkerIncarnation, changes};
+use crate::ledger::tests::TestLedger;
+use crate::ledger::{LeaseClock, Ledger, LedgerApps};
 
 const STEP: Duration = Duration::from_millis(50);
 
-struct Worker {
-    keeper: Keeper,
-    processes: SortedMap<u64, Launch>,
+struct AppTestWorker {
+    runner: InstanceRunner,
+    processes: SortedMap<u64, ProcessLaunch>,
     checked: SortedSet<u64>,
-    is_cut_off: bool,
-    /// A program that exists everywhere but here.
-    lacks: &'static str,
+    is_partitioned: bool,
+    /// A program that is missing only on this worker.
+    missing_program: &'static str,
 }
 
 #[derive(Default)]
-struct Lab {
+struct AppTestCluster {
     ledger: Ledger,
     clock: LeaseClock,
-    scheduler: Scheduler,
-    /// By name. The first letter of a name is its machine.
-    workers: SortedMap<&'static str, Worker>,
+    scheduler: AppScheduler,
+    /// The workers by name. The first letter of a name identifies the machine.
+    workers: SortedMap<&'static str, AppTestWorker>,
     now: Time,
     sessions: u64,
     starts: usize,
-    /// The fewest listed and the most running instances since the last [`Lab::watch`].
+    /// The minimum number of listed instances and the maximum number of running ones since the last
+    /// [`AppTestCluster::reset_stats`].
     extremes: (usize, usize),
 }
 
-impl Lab {
-    /// Workers with one GPU each, and the app `web` with these settings.
-    fn new(workers: &[&'static str], settings: &str) -> Lab {
-        let mut lab = Lab { ledger: Log::founded().ledger, ..Lab::default() };
-        lab.clock.lead(&lab.ledger, lab.now);
+impl AppTestCluster {
+    /// Creates workers with one GPU each, and runs the app `web` with these settings.
+    fn new(workers: &[&'static str], settings: &str) -> AppTestCluster {
+        let mut cluster = AppTestCluster { ledger: TestLedger::founded().ledger, ..AppTestCluster::default() };
+        cluster.clock.lead(&cluster.ledger, cluster.now);
         for name in workers.iter() {
-            lab.start(name);
+            cluster.start(name);
         }
-        lab.change(&format!(r#""ACTION":"RUN","COMMAND":["one"],{settings}"#));
-        lab.pass(3);
-        lab.watch();
-        lab
+        cluster.change(&format!(r#""ACTION":"RUN","COMMAND":["one"],{settings}"#));
+        cluster.advance(3);
+        cluster.reset_stats();
+        cluster
     }
 
-    /// Starts a worker, or starts it again.
+    /// Starts or restarts a worker.
     fn start(&mut self, name: &'static str) {
         self.sessions += 1;
-        let follows = self.workers.get(&name).map(|worker| worker.keeper.own.session).into_iter().collect();
-        let session = Session { number: self.sessions, follows, machine: name.as_bytes()[0].into() };
+        let follows = self.workers.get(&name).map(|worker| worker.runner.report_template.session).into_iter().collect();
+        let session = WorkerIncarnation { number: self.sessions, follows, machine: name.as_bytes()[0].into() };
         let identity = Identity { server_id: ServerId::new(name).unwrap(), name: name.to_owned() };
-        let mut stock = Stock::default();
-        stock.named.add("gpu=1").unwrap();
-        let mut keeper = Keeper::new(&identity, &session, (4, Some(&stock)), false);
-        keeper.invited(LinkId(1), [10, 0, 0, name.as_bytes()[0]].into(), self.now);
+        let mut resources = Stock::default();
+        resources.named.add("gpu=1").unwrap();
+        let mut runner = InstanceRunner::new(&identity, &session, (4, Some(&resources)), false);
+        runner.start_reporting(LinkId(1), [10, 0, 0, name.as_bytes()[0]].into(), self.now);
         self.workers.insert(
             name,
-            Worker {
-                keeper,
+            AppTestWorker {
+                runner,
                 processes: SortedMap::new(),
                 checked: SortedSet::new(),
-                is_cut_off: false,
-                lacks: "broken",
+                is_partitioned: false,
+                missing_program: "broken",
             },
         );
     }
 
-    fn worker(&mut self, name: &'static str) -> &mut Worker {
+    fn worker(&mut self, name: &'static str) -> &mut AppTestWorker {
         self.workers.get_mut(&name).unwrap()
     }
 
     fn change(&mut self, fields: &str) {
         let line = format!(r#"{{"TASK":"FLEET","NAME":"web",{fields}}}"#);
         let Body::FleetChange(change) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
-        let record = changes::changed(self.ledger.apps(), &change).unwrap();
-        self.commit(Apps::set_record(change.name(), Some(&record)));
+        let record = changes::apply_change(self.ledger.apps(), &change).unwrap();
+        self.commit(LedgerApps::set_record(change.name(), Some(&record)));
     }
 
     fn commit(&mut self, command: Command) {
         let entry =
             LedgerEntry { index: self.ledger.index() + 1, term: 1, what: LedgerItem::Command(Box::new(command)) };
         let applied = self.ledger.apply(&entry);
-        self.clock.applied(&entry, &applied, self.now);
+        self.clock.on_applied(&entry, &applied, self.now);
     }
 
-    fn watch(&mut self) {
+    fn reset_stats(&mut self) {
         self.extremes = (usize::MAX, 0);
         self.starts = 0;
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         let until = self.now + Duration::from_secs(seconds);
         while self.now < until {
             self.now = self.now + STEP;
@@ -107,7 +108,7 @@ impl Lab {
             }
             for command in self.clock.due(self.now) {
                 match &command {
-                    Command::Expire { name, .. } if self.scheduler.keeps(name, &self.ledger) => {
+                    Command::Expire { name, .. } if self.scheduler.should_extend_lease(name, &self.ledger) => {
                         self.clock.extend(name, self.now);
                     }
                     _ => self.commit(command),
@@ -123,43 +124,48 @@ impl Lab {
     }
 
     fn step(&mut self, name: &'static str) {
-        let Lab { ledger, clock, scheduler, workers, now, starts, .. } = self;
-        let Worker { keeper, processes, checked, is_cut_off, lacks } = workers.get_mut(&name).unwrap();
-        keeper.tick(*now);
-        while let Some(effect) = keeper.poll_effect() {
+        let AppTestCluster { ledger, clock, scheduler, workers, now, starts, .. } = self;
+        let AppTestWorker { runner, processes, checked, is_partitioned, missing_program } =
+            workers.get_mut(&name).unwrap();
+        runner.tick(*now);
+        while let Some(effect) = runner.poll_effect() {
             let Effect::Output(Output::Send { message, .. }) = effect else { continue };
-            let (Body::FleetSync(said), false) = (message.body, *is_cut_off) else { continue };
-            let orders = scheduler.report(*said, ledger, |it| clock.renewed(&it.lease, it.grant, *now).is_ok(), *now);
-            keeper.answered(&message.id.unwrap(), orders, *now);
+            let (Body::FleetSync(sync), false) = (message.body, *is_partitioned) else { continue };
+            let orders = scheduler.on_report(*sync, ledger, |it| clock.renew(&it.lease, it.grant, *now).is_ok(), *now);
+            runner.on_orders(&message.id.unwrap(), orders, *now);
         }
-        for (fence, needs) in keeper.needs().iter() {
-            keeper.allotted(*fence, Allotment { needs: needs.clone(), ..Allotment::default() }.into());
+        for (fence, needs) in runner.needs().iter() {
+            runner.set_grant(*fence, Allotment { needs: needs.clone(), ..Allotment::default() }.into());
         }
-        while let Some((process, order)) = keeper.processes.pop_front() {
+        while let Some((process, order)) = runner.processes.pop_front() {
             match order {
-                ProcessOrder::Start(launch) if ["broken", *lacks].contains(&&*launch.spec.command[0]) => {
-                    keeper.heard(process, ProcessNews::Ended(Cause::Other, "no such file".to_owned()), *now);
+                ProcessCommand::Start(launch) if ["broken", *missing_program].contains(&&*launch.spec.command[0]) => {
+                    runner.on_process_event(
+                        process,
+                        ProcessEvent::Ended(Cause::Other, "no such file".to_owned()),
+                        *now,
+                    );
                 }
-                ProcessOrder::Start(launch) => {
+                ProcessCommand::Start(launch) => {
                     *starts += 1;
                     processes.insert(process, *launch);
-                    keeper.heard(process, ProcessNews::Started(process as u16), *now);
+                    runner.on_process_event(process, ProcessEvent::Started(process as u16), *now);
                 }
-                ProcessOrder::Stop(_) => {
+                ProcessCommand::Stop(_) => {
                     processes.remove(&process);
-                    keeper.heard(process, ProcessNews::Ended(Cause::Other, "stopped".to_owned()), *now);
+                    runner.on_process_event(process, ProcessEvent::Ended(Cause::Other, "stopped".to_owned()), *now);
                 }
-                // Like most servers, it refuses the first check.
-                ProcessOrder::Check(..) if checked.insert(process) => {
-                    keeper.heard(process, ProcessNews::Checked(Err("refused".to_owned())), *now);
+                // Like most servers, the process refuses the first health check.
+                ProcessCommand::Check(..) if checked.insert(process) => {
+                    runner.on_process_event(process, ProcessEvent::Checked(Err("refused".to_owned())), *now);
                 }
-                ProcessOrder::Check(..) => keeper.heard(process, ProcessNews::Checked(Ok(())), *now),
-                ProcessOrder::Extend(_) => {}
+                ProcessCommand::Check(..) => runner.on_process_event(process, ProcessEvent::Checked(Ok(())), *now),
+                ProcessCommand::Extend(_) => {}
             }
         }
     }
 
-    /// Each process as its worker and its program.
+    /// Lists the running processes as "worker program".
     fn running(&self) -> Vec<String> {
         let all = self.workers.iter().flat_map(|(name, it)| it.processes.values().map(move |launch| (name, launch)));
         all.map(|(name, launch)| format!("{name} {}", launch.spec.command[0])).collect()
@@ -171,156 +177,156 @@ impl Lab {
     }
 
     /// The worker of each index.
-    fn places(&self) -> Vec<String> {
+    fn placements(&self) -> Vec<String> {
         self.view().instances.into_iter().map(|it| it.worker.or(it.report.reason).unwrap()).collect()
     }
 }
 
 #[test]
 fn instances_spread_over_machines_before_they_spread_over_the_workers_of_one() {
-    let lab = Lab::new(&["a1", "a2", "a3", "b", "c"], r#""COPIES":3"#);
-    assert_eq!(lab.places(), ["a1", "b", "c"]);
-    assert_eq!(lab.view().warning, None);
-    let lab = Lab::new(&["a1", "a2"], r#""COPIES":2"#);
-    assert_eq!(lab.places(), ["a1", "a2"]);
-    assert!(lab.view().warning.unwrap().contains("one machine"));
+    let cluster = AppTestCluster::new(&["a1", "a2", "a3", "b", "c"], r#""COPIES":3"#);
+    assert_eq!(cluster.placements(), ["a1", "b", "c"]);
+    assert_eq!(cluster.view().warning, None);
+    let cluster = AppTestCluster::new(&["a1", "a2"], r#""COPIES":2"#);
+    assert_eq!(cluster.placements(), ["a1", "a2"]);
+    assert!(cluster.view().warning.unwrap().contains("one machine"));
 }
 
 #[test]
 fn instances_move_to_new_machines_one_at_a_time_and_overlap_only_if_they_keep_running() {
     for (keeps_running, extremes) in [(false, (2, 3)), (true, (3, 4))] {
-        let mut lab = Lab::new(&["a"], &format!(r#""COPIES":3,"KEEP_RUNNING":{keeps_running}"#));
-        lab.start("b");
-        lab.start("c");
-        lab.pass(60);
-        assert_eq!(lab.running(), ["a one", "b one", "c one"]);
-        assert_eq!((lab.extremes, lab.starts), (extremes, 2));
+        let mut cluster = AppTestCluster::new(&["a"], &format!(r#""COPIES":3,"KEEP_RUNNING":{keeps_running}"#));
+        cluster.start("b");
+        cluster.start("c");
+        cluster.advance(60);
+        assert_eq!(cluster.running(), ["a one", "b one", "c one"]);
+        assert_eq!((cluster.extremes, cluster.starts), (extremes, 2));
     }
 }
 
 #[test]
 fn a_worker_on_which_the_program_fails_is_tried_only_once() {
     for keeps_running in [false, true] {
-        let mut lab = Lab::new(&["a"], &format!(r#""COPIES":2,"KEEP_RUNNING":{keeps_running}"#));
-        lab.start("b");
-        lab.worker("b").lacks = "one";
-        lab.pass(30);
-        lab.watch();
-        lab.pass(60);
-        assert_eq!(lab.places(), ["a", "a"]);
-        assert_eq!((lab.extremes, lab.starts), ((2, 2), 0));
+        let mut cluster = AppTestCluster::new(&["a"], &format!(r#""COPIES":2,"KEEP_RUNNING":{keeps_running}"#));
+        cluster.start("b");
+        cluster.worker("b").missing_program = "one";
+        cluster.advance(30);
+        cluster.reset_stats();
+        cluster.advance(60);
+        assert_eq!(cluster.placements(), ["a", "a"]);
+        assert_eq!((cluster.extremes, cluster.starts), ((2, 2), 0));
     }
 }
 
 #[test]
 fn a_restarted_worker_gets_its_own_indexes_back_long_before_the_lease_ends() {
-    let mut lab = Lab::new(&["a", "b", "c"], r#""COPIES":5,"LEASE_MS":600000"#);
-    let before = lab.places();
-    lab.start("b");
-    lab.start("a");
-    lab.pass(1);
-    assert_eq!(lab.running(), ["c one"], "the guards of the old instances get their second");
-    lab.pass(3);
-    assert!(lab.view().settled);
-    assert_eq!(lab.places(), before);
+    let mut cluster = AppTestCluster::new(&["a", "b", "c"], r#""COPIES":5,"LEASE_MS":600000"#);
+    let before = cluster.placements();
+    cluster.start("b");
+    cluster.start("a");
+    cluster.advance(1);
+    assert_eq!(cluster.running(), ["c one"], "the guards of the old instances get their second");
+    cluster.advance(3);
+    assert!(cluster.view().settled);
+    assert_eq!(cluster.placements(), before);
 }
 
 #[test]
-fn instances_that_keep_running_stay_listed_and_untouched_while_the_leader_hears_nobody() {
-    let mut lab = Lab::new(&["a", "b", "c"], r#""COPIES":3,"KEEP_RUNNING":true"#);
-    lab.workers.values_mut().for_each(|worker| worker.is_cut_off = true);
-    lab.pass(90);
+fn keep_running_instances_stay_listed_and_untouched_while_the_leader_gets_no_reports() {
+    let mut cluster = AppTestCluster::new(&["a", "b", "c"], r#""COPIES":3,"KEEP_RUNNING":true"#);
+    cluster.workers.values_mut().for_each(|worker| worker.is_partitioned = true);
+    cluster.advance(90);
     for name in ["a", "b", "c"] {
-        lab.worker(name).is_cut_off = false;
-        lab.pass(1);
+        cluster.worker(name).is_partitioned = false;
+        cluster.advance(1);
     }
-    lab.pass(30);
-    assert_eq!((lab.extremes, lab.starts), ((3, 3), 0));
+    cluster.advance(30);
+    assert_eq!((cluster.extremes, cluster.starts), ((3, 3), 0));
 }
 
 #[test]
 fn an_instance_that_keeps_running_on_a_cut_off_worker_is_replaced_and_removed_afterwards() {
-    let mut lab = Lab::new(&["a", "b"], r#""COPIES":1,"KEEP_RUNNING":true"#);
-    lab.worker("a").is_cut_off = true;
-    lab.pass(30);
-    assert_eq!(lab.running(), ["a one", "b one"]);
-    assert_eq!(lab.places(), ["b"]);
-    lab.worker("a").is_cut_off = false;
-    lab.pass(2);
-    assert_eq!(lab.running().len(), 2, "proxies get time to read the new list");
-    lab.pass(2);
-    assert_eq!(lab.running(), ["b one"]);
-    assert_eq!(lab.extremes.0, 1);
+    let mut cluster = AppTestCluster::new(&["a", "b"], r#""COPIES":1,"KEEP_RUNNING":true"#);
+    cluster.worker("a").is_partitioned = true;
+    cluster.advance(30);
+    assert_eq!(cluster.running(), ["a one", "b one"]);
+    assert_eq!(cluster.placements(), ["b"]);
+    cluster.worker("a").is_partitioned = false;
+    cluster.advance(2);
+    assert_eq!(cluster.running().len(), 2, "proxies get time to read the new list");
+    cluster.advance(2);
+    assert_eq!(cluster.running(), ["b one"]);
+    assert_eq!(cluster.extremes.0, 1);
 }
 
 #[test]
 fn an_app_that_keeps_running_can_be_stopped_while_a_worker_is_cut_off() {
-    let mut lab = Lab::new(&["a"], r#""KEEP_RUNNING":true"#);
-    lab.worker("a").is_cut_off = true;
-    lab.change(r#""ACTION":"STOP""#);
-    lab.pass(30);
-    assert!(lab.ledger.apps().records.is_empty());
-    lab.worker("a").is_cut_off = false;
-    lab.pass(5);
-    assert_eq!(lab.running(), [""; 0]);
+    let mut cluster = AppTestCluster::new(&["a"], r#""KEEP_RUNNING":true"#);
+    cluster.worker("a").is_partitioned = true;
+    cluster.change(r#""ACTION":"STOP""#);
+    cluster.advance(30);
+    assert!(cluster.ledger.apps().records.is_empty());
+    cluster.worker("a").is_partitioned = false;
+    cluster.advance(5);
+    assert_eq!(cluster.running(), [""; 0]);
 }
 
 #[test]
 fn a_machine_has_one_instance_with_a_fixed_port_and_an_update_stops_it_first() {
-    let mut lab = Lab::new(&["a1", "a2", "b"], r#""COPIES":3,"PORT":8080"#);
-    let places = ["a1", "b", "no worker takes it: b is on a machine where another instance has the port"];
-    assert_eq!(lab.places(), places);
+    let mut cluster = AppTestCluster::new(&["a1", "a2", "b"], r#""COPIES":3,"PORT":8080"#);
+    let placements = ["a1", "b", "no worker takes it: b is on a machine where another instance has the port"];
+    assert_eq!(cluster.placements(), placements);
     for (program, expected) in [("two", "two"), ("broken", "two")] {
-        lab.change(&format!(r#""ACTION":"UPDATE","COMMAND":["{program}"]"#));
-        lab.pass(30);
-        assert_eq!(lab.running(), [format!("a1 {expected}"), format!("b {expected}")]);
-        assert!(!lab.view().updating);
+        cluster.change(&format!(r#""ACTION":"UPDATE","COMMAND":["{program}"]"#));
+        cluster.advance(30);
+        assert_eq!(cluster.running(), [format!("a1 {expected}"), format!("b {expected}")]);
+        assert!(!cluster.view().updating);
     }
-    assert_eq!(lab.extremes, (1, 2));
-    lab.worker("a1").keeper.own.drained = true;
-    lab.pass(10);
-    assert_eq!(lab.running(), ["a2 two", "b two"]);
+    assert_eq!(cluster.extremes, (1, 2));
+    cluster.worker("a1").runner.report_template.drained = true;
+    cluster.advance(10);
+    assert_eq!(cluster.running(), ["a2 two", "b two"]);
 }
 
 #[test]
 fn an_instance_is_updated_in_its_place_if_no_worker_has_room_for_two() {
-    let mut lab = Lab::new(&["a", "b"], r#""COPIES":2,"NEEDS":["gpu"]"#);
-    lab.change(r#""ACTION":"UPDATE","COMMAND":["two"]"#);
-    lab.pass(30);
-    assert_eq!(lab.running(), ["a two", "b two"]);
-    assert_eq!(lab.extremes, (1, 2));
-    lab.change(r#""ACTION":"SCALE","COPIES":3"#);
-    lab.pass(1);
-    assert!(lab.places()[2].ends_with("has given what the instance needs to other instances"));
+    let mut cluster = AppTestCluster::new(&["a", "b"], r#""COPIES":2,"NEEDS":["gpu"]"#);
+    cluster.change(r#""ACTION":"UPDATE","COMMAND":["two"]"#);
+    cluster.advance(30);
+    assert_eq!(cluster.running(), ["a two", "b two"]);
+    assert_eq!(cluster.extremes, (1, 2));
+    cluster.change(r#""ACTION":"SCALE","COPIES":3"#);
+    cluster.advance(1);
+    assert!(cluster.placements()[2].ends_with("has given what the instance needs to other instances"));
 }
 
 #[test]
 fn an_update_that_no_worker_can_run_leaves_the_instances_alone_and_says_why() {
     for (settings, why) in [(r#""SLOTS":5"#, "a lacks what the instance needs"), (r#""PORT":80"#, "a runs an older")] {
-        let mut lab = Lab::new(&["a"], r#""COPIES":1"#);
-        lab.worker("a").keeper.own.machine.take_if(|_| why.contains("older"));
-        lab.pass(1);
-        lab.change(&format!(r#""ACTION":"UPDATE",{settings}"#));
-        lab.pass(30);
-        assert_eq!((lab.extremes, lab.starts), ((1, 1), 0));
-        let waiting = lab.view().instances.remove(0).report;
+        let mut cluster = AppTestCluster::new(&["a"], r#""COPIES":1"#);
+        cluster.worker("a").runner.report_template.machine.take_if(|_| why.contains("older"));
+        cluster.advance(1);
+        cluster.change(&format!(r#""ACTION":"UPDATE",{settings}"#));
+        cluster.advance(30);
+        assert_eq!((cluster.extremes, cluster.starts), ((1, 1), 0));
+        let waiting = cluster.view().instances.remove(0).report;
         assert!(waiting.state == InstanceState::Pending && waiting.reason.unwrap().contains(why));
     }
 }
 
 #[test]
 fn an_instance_that_keeps_running_restarts_on_its_port_and_later_tells_why_it_failed() {
-    let mut lab = Lab::new(&["a"], r#""KEEP_RUNNING":true,"HEALTH":"/""#);
-    let now = lab.now;
-    let worker = lab.worker("a");
+    let mut cluster = AppTestCluster::new(&["a"], r#""KEEP_RUNNING":true,"HEALTH":"/""#);
+    let now = cluster.now;
+    let worker = cluster.worker("a");
     let first = *worker.processes.keys().next().unwrap();
-    worker.is_cut_off = true;
+    worker.is_partitioned = true;
     worker.processes.clear();
-    worker.keeper.heard(first, ProcessNews::Ended(Cause::Other, "exit code 3".to_owned()), now);
-    lab.pass(30);
-    assert_eq!(lab.worker("a").processes.values().next().unwrap().former_port, Some(first as u16));
-    lab.worker("a").is_cut_off = false;
-    lab.pass(1);
-    let report = lab.view().instances.remove(0).report;
+    worker.runner.on_process_event(first, ProcessEvent::Ended(Cause::Other, "exit code 3".to_owned()), now);
+    cluster.advance(30);
+    assert_eq!(cluster.worker("a").processes.values().next().unwrap().former_port, Some(first as u16));
+    cluster.worker("a").is_partitioned = false;
+    cluster.advance(1);
+    let report = cluster.view().instances.remove(0).report;
     assert_eq!((report.state, report.reason.as_deref()), (InstanceState::Ready, Some("exit code 3")));
 }

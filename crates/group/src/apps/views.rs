@@ -1,39 +1,44 @@
-//! What a leader tells users about the apps: why each instance is in its state.
+//! The leader's view of the apps for users, which explains the state of each instance.
 
 use mutirao_sorted::Order;
 use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{AppName, literal};
 
-use super::placement::{Placement, Wish};
-use super::scheduler::Scheduler;
-use crate::ledger::{Instance, Ledger};
+use super::placement::{InstancePlacement, PlacementRequest};
+use super::scheduler::AppScheduler;
+use crate::ledger::{InstanceLease, Ledger};
 
-/// The most instances that are shown of an app, so that it fits into a line.
-const SHOWN: usize = 128;
+/// Maximum number of instances shown per app, so that the answer fits in one line.
+const MAX_SHOWN_INSTANCES: usize = 128;
 
-impl Scheduler {
+impl AppScheduler {
     pub(crate) fn view(&self, query: &AppsQuery, ledger: &Ledger, now: Time) -> AppsAnswer {
-        let instances: Vec<Instance> = ledger.instances().collect();
-        let placement = Placement::new(&self.workers, ledger.apps(), &instances, now);
+        let instances: Vec<InstanceLease> = ledger.instances().collect();
+        let placement = InstancePlacement::new(&self.workers, ledger.apps(), &instances, now);
         let is_asked = |name: &AppName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
         let view = |(name, record): (&AppName, &AppRecord)| {
             let instances = || instances.iter().filter(|instance| instance.app == *name);
             let mut views: Vec<InstanceView> =
                 instances().map(|instance| self.instance_view(instance, record, now)).collect();
-            let copies = record.copies;
+            let wanted = record.copies;
             let revision = record.current.number;
             let updating = record.fallback.is_some();
-            let obstacle = |old: Option<&Instance>| {
+            let obstacle = |old: Option<&InstanceLease>| {
                 let replaces = old.map(|instance| instance.fence);
-                placement.obstacle(Wish { app: name, spec: &record.current.spec, replaces, stops_first: true })
+                placement.obstacle(PlacementRequest {
+                    app: name,
+                    spec: &record.current.spec,
+                    replaces,
+                    stops_first: true,
+                })
             };
             for index in
-                (0..copies).filter(|index| !instances().any(|it| it.index == *index && it.revision == revision))
+                (0..wanted).filter(|index| !instances().any(|it| it.index == *index && it.revision == revision))
             {
                 let old = instances().find(|instance| instance.index == index);
                 let report = literal!(InstanceReport { reason: obstacle(old), ..InstanceReport::default() });
-                // An update that only waits for its turn needs no line of its own.
+                // An instance that is merely waiting for its turn to be updated needs no extra row.
                 if old.is_some() && report.reason.is_none() {
                     continue;
                 }
@@ -42,16 +47,16 @@ impl Scheduler {
             views.order_by_key(|view| (view.index, view.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
             let counts = [views.len(), ledger.apps().ready(name).len()];
-            let settled = !record.stopped && !updating && counts == [copies as usize; 2] && views.iter().all(is_good);
-            views.truncate(SHOWN);
+            let settled = !record.stopped && !updating && counts == [wanted as usize; 2] && views.iter().all(is_good);
+            views.truncate(MAX_SHOWN_INSTANCES);
             literal!(AppView {
                 name: name.clone(),
-                copies,
+                copies: wanted,
                 revision,
                 updating,
                 settled,
                 note: record.note.clone(),
-                warning: self.warning(&instances().collect::<Vec<_>>()).filter(|_| copies > 1),
+                warning: self.warning(&instances().collect::<Vec<_>>()).filter(|_| wanted > 1),
                 instances: views,
             })
         };
@@ -59,11 +64,11 @@ impl Scheduler {
         literal!(AppsAnswer { services: records.map(view).collect(), more: false })
     }
 
-    fn instance_view(&self, instance: &Instance, record: &AppRecord, now: Time) -> InstanceView {
+    fn instance_view(&self, instance: &InstanceLease, record: &AppRecord, now: Time) -> InstanceView {
         let worker = self.workers.get(&instance.holder);
-        let said = self.report_of(instance).cloned();
-        let mut report =
-            said.unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
+        let reported = self.report_of(instance).cloned();
+        let mut report = reported
+            .unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
         report.fence = instance.fence;
         let moves = match self.lapsed.contains(&instance.fence) {
             true => "it may still run there, and is replaced as soon as another worker can take it".to_owned(),
@@ -84,15 +89,15 @@ impl Scheduler {
             }
         }
         let name =
-            worker.map_or_else(|| instance.worker().chars().take(8).collect(), |worker| worker.said.name.clone());
+            worker.map_or_else(|| instance.worker().chars().take(8).collect(), |worker| worker.sync.name.clone());
         literal!(InstanceView { index: instance.index, revision: instance.revision, worker: Some(name), report })
     }
 
     /// Warns if the instances of several indexes are all on one machine.
-    fn warning(&self, instances: &[&Instance]) -> Option<String> {
-        let machine = |instance: &Instance| self.workers.get(&instance.holder).map(|worker| worker.machine());
+    fn warning(&self, instances: &[&InstanceLease]) -> Option<String> {
+        let machine = |instance: &InstanceLease| self.workers.get(&instance.holder).map(|worker| worker.machine());
         let first = instances.first()?;
-        let name = &self.workers.get(&first.holder)?.said.name;
+        let name = &self.workers.get(&first.holder)?.sync.name;
         let is_shared = instances.iter().any(|it| it.index != first.index)
             && instances.iter().all(|it| machine(it) == machine(first));
         is_shared.then(|| format!("all instances are on one machine, that of {name}; if it fails, none is left"))

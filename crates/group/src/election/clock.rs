@@ -1,66 +1,66 @@
 //! The clock of an engine: converts time into ticks of the `raft` crate.
 //!
-//! An election timeout measures silence that this process could have noticed. So time in which its event loop did not
-//! run gives no ticks:
+//! An election timeout should only measure silence that this process was able to observe, so time in which its event
+//! loop did not run produces no ticks:
 //!
-//! - If more than two heartbeats pass between two calls, only one tick counts. A process that was suspended or starved
-//!   first reads its messages, then judges.
-//! - Shorter delays, as reported by [`Clock::delayed`], do not count either.
+//! - If more than two heartbeat intervals pass between two calls, only one tick is counted. A suspended or starved
+//!   process therefore reads its pending messages before it can time out.
+//! - Shorter delays, as reported by [`ElectionClock::record_delay`], do not count either.
 //! - If this loop is late, the leader's is probably late, too, because they often share a machine. So the timeout is
-//!   extended by twice the largest recent delay, up to four times [`Pace::election`]. A recorded delay is halved every
-//!   five seconds. Example: with delays of 80 ms and a timeout of 300 ms, a member stands for election after 460 ms of
-//!   silence.
+//!   extended by twice the largest recent delay, up to four times [`RaftTiming::election`]. A recorded delay is halved
+//!   every five seconds. Example: with delays of 80 ms and a timeout of 300 ms, a member stands for election after 460
+//!   ms of silence.
 
 use std::time::Duration;
 
 use mutirao_wire::time::{Time, micros};
 
-use super::Pace;
+use super::RaftTiming;
 
-/// Ticks in the shortest election timeout. The drawn timeouts have this many different values.
+/// The number of ticks in the minimum election timeout, which is also the number of possible randomised timeouts.
 pub(super) const ELECTION_TICKS: u64 = 25;
-/// The limit of an extended timeout, exclusive.
+/// The exclusive upper bound of an extended election timeout, in ticks.
 pub(super) const MAX_ELECTION_TICKS: u64 = 4 * ELECTION_TICKS;
 /// Time after which a recorded delay is halved.
-const LAG_HALVES: Duration = Duration::from_secs(5);
+const LAG_HALF_LIFE: Duration = Duration::from_secs(5);
 
-/// See the documentation of the module.
+/// Converts elapsed time into Raft ticks, discounting the time in which the event loop did not run.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Clock {
-    pace: Pace,
+pub(super) struct ElectionClock {
+    timing: RaftTiming,
     tick: Duration,
     /// Time up to this point was converted into ticks or ignored.
     counted: Time,
     /// When the loop last ran.
-    seen: Time,
+    last_run: Time,
     lag: Duration,
     lag_since: Time,
-    /// This member lets all others stand for election first.
+    /// Whether this member lets all others stand for election first.
     pub(super) defers: bool,
 }
 
-impl Clock {
-    pub(super) fn new(pace: Pace, now: Time) -> Clock {
-        let tick = Duration::from_micros((micros(pace.election) / ELECTION_TICKS).max(1));
-        Clock { pace, tick, counted: now, seen: now, lag: Duration::ZERO, lag_since: now, defers: false }
+impl ElectionClock {
+    pub(super) fn new(timing: RaftTiming, now: Time) -> ElectionClock {
+        let tick = Duration::from_micros((micros(timing.election) / ELECTION_TICKS).max(1));
+        ElectionClock { timing, tick, counted: now, last_run: now, lag: Duration::ZERO, lag_since: now, defers: false }
     }
 
     /// Sets the time between two heartbeats, which depends on the size of the group.
     pub(super) fn set_heartbeat(&mut self, heartbeat: Duration) {
-        self.pace.heartbeat = heartbeat;
+        self.timing.heartbeat = heartbeat;
     }
 
-    /// Must be called whenever the loop runs.
+    /// Advances the clock. Call it on every iteration of the event loop.
     pub(super) fn observe(&mut self, now: Time) {
-        let gap = now.since(self.seen);
-        if gap > self.pace.heartbeat * 2 {
+        let gap = now.since(self.last_run);
+        if gap > self.timing.heartbeat * 2 {
             self.counted = self.counted.max(now - self.tick);
         }
-        // Future time counts, whatever the delay was.
+        // A recorded delay must not discount time that is still to come.
         self.counted = self.counted.min(now);
-        self.seen = self.seen.max(now);
-        while self.lag > Duration::ZERO && now.since(self.lag_since) >= LAG_HALVES {
-            self.lag_since = self.lag_since + LAG_HALVES;
+        self.last_run = self.last_run.max(now);
+        while self.lag > Duration::ZERO && now.since(self.lag_since) >= LAG_HALF_LIFE {
+            self.lag_since = self.lag_since + LAG_HALF_LIFE;
             self.lag = if self.lag < Duration::from_millis(1) { Duration::ZERO } else { self.lag / 2 };
         }
     }
@@ -72,13 +72,13 @@ impl Clock {
         ticks
     }
 
-    /// Restarts the measurement of silence, because a leader was heard or a new timeout begins.
+    /// Restarts the election timer, because a message from the leader arrived or a new timeout begins.
     pub(super) fn restart(&mut self, now: Time) {
         self.counted = self.counted.max(now);
     }
 
     /// Records that the loop was late by `by` when it last ran.
-    pub(super) fn delayed(&mut self, by: Duration, now: Time) {
+    pub(super) fn record_delay(&mut self, by: Duration, now: Time) {
         self.counted = self.counted + by;
         if by >= self.lag {
             self.lag = by;
@@ -87,7 +87,7 @@ impl Clock {
     }
 
     /// Ticks by which the timeout is currently extended.
-    pub(super) fn stretch(&self) -> u64 {
+    pub(super) fn extra_ticks(&self) -> u64 {
         micros(self.lag).saturating_mul(2) / micros(self.tick) + u64::from(self.defers) * 2 * ELECTION_TICKS
     }
 
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_tick_is_a_share_of_the_election_timeout() {
-        let mut clock = Clock::new(Pace::default(), at(0));
+        let mut clock = ElectionClock::new(RaftTiming::default(), at(0));
         clock.observe(at(49));
         assert_eq!(clock.due(at(49)), 4);
         clock.observe(at(50));
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_suspended_process_counts_one_tick() {
-        let mut clock = Clock::new(Pace::default(), at(0));
+        let mut clock = ElectionClock::new(RaftTiming::default(), at(0));
         clock.observe(at(3_600_000));
         assert_eq!(clock.due(at(3_600_000)), 1);
         assert_eq!(clock.due(at(3_600_000)), 0);
@@ -127,18 +127,18 @@ mod tests {
 
     #[test]
     fn measured_delays_do_not_count_and_stretch_for_a_while() {
-        let mut clock = Clock::new(Pace::default(), at(0));
+        let mut clock = ElectionClock::new(RaftTiming::default(), at(0));
         clock.observe(at(90));
-        clock.delayed(Duration::from_millis(80), at(90));
+        clock.record_delay(Duration::from_millis(80), at(90));
         assert_eq!(clock.due(at(90)), 1);
-        assert_eq!(clock.stretch(), 16, "twice 80 ms in ticks of 10 ms");
+        assert_eq!(clock.extra_ticks(), 16, "twice 80 ms in ticks of 10 ms");
         for ms in (0..=60_000).step_by(50) {
             clock.observe(at(100 + ms));
         }
-        assert_eq!(clock.stretch(), 0);
+        assert_eq!(clock.extra_ticks(), 0);
         clock.due(at(60_100));
-        clock.delayed(Duration::from_secs(1), at(60_100));
-        clock.delayed(Duration::from_secs(1), at(60_100));
+        clock.record_delay(Duration::from_secs(1), at(60_100));
+        clock.record_delay(Duration::from_secs(1), at(60_100));
         clock.observe(at(60_150));
         assert_eq!(clock.after(0), at(60_150), "time after the delay counts");
     }

@@ -1,8 +1,8 @@
 //! Converts between our messages and those of the `raft` crate.
 //!
-//! Our entries are not copied into the crate's. Index and term identify an entry (by the Log Matching property), and
-//! the crate needs only its size and the content of voter changes. So the data of an entry is a constant of about the
-//! right length.
+//! Entry payloads are not copied into `raft` entries. An index and a term identify an entry (by the Log Matching
+//! property), and `raft` needs only its size and the content of voter changes. An entry's data is therefore a
+//! placeholder of about the right length.
 
 use mutirao_sorted::Order;
 use mutirao_wire::{
@@ -14,47 +14,45 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot,
 };
 
-use super::PeerMessage;
+use super::RaftMessage;
 
 /// Placeholder for the data of entries.
-static WEIGHT: [u8; 64 << 10] = [0; 64 << 10];
+static PLACEHOLDER: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The context with which a candidate says that the leader has asked it to stand for election.
+/// The context that marks a vote request as part of a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// Converts an entry for the crate.
-pub(super) fn entry_of(entry: &LedgerEntry) -> Entry {
-    let mut seen = Entry { index: entry.index, term: entry.term, ..Entry::default() };
+/// Converts a ledger entry for the `raft` crate.
+pub(super) fn to_raft_entry(entry: &LedgerEntry) -> Entry {
+    let mut converted = Entry { index: entry.index, term: entry.term, ..Entry::default() };
     match &entry.what {
         LedgerItem::Empty => {}
-        LedgerItem::Command(_) => seen.data = weight_of(&entry.what).into(),
+        LedgerItem::Command(_) => converted.data = placeholder_for(&entry.what).into(),
         LedgerItem::Change(change) => {
-            seen.set_entry_type(EntryType::EntryConfChangeV2);
-            seen.data = conf_change_of(change).write_to_bytes().expect("writing to memory cannot fail").into();
+            converted.set_entry_type(EntryType::EntryConfChangeV2);
+            converted.data = to_conf_change(change).write_to_bytes().expect("writing to memory cannot fail").into();
         }
     }
-    seen
+    converted
 }
 
-/// Placeholder data of about the size of the item. Never empty, because the crate treats entries without data in a
-/// special way.
-pub(super) fn weight_of(item: &LedgerItem) -> &'static [u8] {
-    &WEIGHT[..weight(item).min(WEIGHT.len())]
+/// Placeholder data of about the item's size. It is never empty, because the `raft` crate treats empty entries
+/// specially.
+pub(super) fn placeholder_for(item: &LedgerItem) -> &'static [u8] {
+    &PLACEHOLDER[..estimated_size(item).min(PLACEHOLDER.len())]
 }
 
 /// Estimates the size of an entry on the wire. Called for every entry that is read, so nothing is serialized.
-pub(super) fn weight(item: &LedgerItem) -> usize {
-    /// Field names and numbers.
-    const REST: usize = 100;
+pub(super) fn estimated_size(item: &LedgerItem) -> usize {
+    /// The bytes for field names and numbers.
+    const OVERHEAD: usize = 100;
     let texts = match item {
         LedgerItem::Empty => 0,
         LedgerItem::Change(change) => 8 * (change.add_voters.len() + change.add_learners.len() + change.remove.len()),
         LedgerItem::Command(command) => match &**command {
-            Command::Found { group_id, group, member } => {
-                group_id.as_str().len() + group.len() + weight_of_member(member)
-            }
-            Command::Admit(member) => weight_of_member(member),
-            Command::Move { name, .. } => name.len() + ADDRESS,
+            Command::Found { group_id, group, member } => group_id.as_str().len() + group.len() + member_size(member),
+            Command::Admit(member) => member_size(member),
+            Command::Move { name, .. } => name.len() + ADDRESS_BYTES,
             Command::Remove { reason, .. } => reason.len(),
             Command::Settle { raft_ids } => 20 * raft_ids.len(),
             Command::Set { name, value } => name.len() + value.as_str().len(),
@@ -72,19 +70,19 @@ pub(super) fn weight(item: &LedgerItem) -> usize {
             Command::Recover { group_id, .. } => group_id.as_str().len(),
         },
     };
-    REST + texts
+    OVERHEAD + texts
 }
 
-/// A typical address.
-const ADDRESS: usize = 64;
+/// The size of a typical address.
+const ADDRESS_BYTES: usize = 64;
 
-fn weight_of_member(member: &NewMember) -> usize {
-    member.server_id.as_str().len() + member.state_id.as_str().len() + member.name.len() + ADDRESS
+fn member_size(member: &NewMember) -> usize {
+    member.server_id.as_str().len() + member.state_id.as_str().len() + member.name.len() + ADDRESS_BYTES
 }
 
-/// The content of an entry that the crate has created itself: an empty one, or the end of a joint configuration change.
-/// `None` if the entry is ours.
-pub(super) fn made_by_the_crate(entry: &Entry) -> Option<LedgerItem> {
+/// The content of an entry that the `raft` crate created itself: an empty entry, or the end of a joint configuration
+/// change. `None` for any other entry.
+pub(super) fn raft_internal_item(entry: &Entry) -> Option<LedgerItem> {
     match entry.get_entry_type() {
         _ if !entry.data.is_empty() => None,
         EntryType::EntryNormal => Some(LedgerItem::Empty),
@@ -94,7 +92,7 @@ pub(super) fn made_by_the_crate(entry: &Entry) -> Option<LedgerItem> {
 
 /// Converts a change of voters. It becomes a joint change if it changes more than one member. An empty one ends a joint
 /// change.
-pub(super) fn conf_change_of(change: &VoterChange) -> ConfChangeV2 {
+pub(super) fn to_conf_change(change: &VoterChange) -> ConfChangeV2 {
     let mut conf_change = ConfChangeV2::default();
     let kinds = [
         (&change.remove, ConfChangeType::RemoveNode),
@@ -111,8 +109,8 @@ pub(super) fn conf_change_of(change: &VoterChange) -> ConfChangeV2 {
     conf_change
 }
 
-/// Converts voter sets for the crate.
-pub(super) fn conf_state_of(sets: &VoterSets) -> ConfState {
+/// Converts voter sets for the `raft` crate.
+pub(super) fn to_conf_state(sets: &VoterSets) -> ConfState {
     let numbers = |ids: &[RaftId]| ids.iter().map(|id| id.0).collect::<Vec<u64>>();
     ConfState {
         voters: numbers(&sets.voters),
@@ -124,8 +122,8 @@ pub(super) fn conf_state_of(sets: &VoterSets) -> ConfState {
     }
 }
 
-/// Converts voter sets from the crate, in ascending order.
-pub(super) fn sets_of(state: &ConfState) -> VoterSets {
+/// Converts voter sets from the `raft` crate, in ascending order.
+pub(super) fn to_voter_sets(state: &ConfState) -> VoterSets {
     let ascending = |numbers: &[u64]| {
         let mut ids: Vec<RaftId> = numbers.iter().map(|id| RaftId(*id)).collect();
         ids.order();
@@ -140,30 +138,30 @@ pub(super) fn sets_of(state: &ConfState) -> VoterSets {
     }
 }
 
-/// A snapshot for the crate, without the ledger text.
-pub(super) fn snapshot_of(head: &SnapshotHead) -> Snapshot {
+/// A snapshot for the `raft` crate, without the ledger text.
+pub(super) fn to_raft_snapshot(head: &SnapshotHead) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
     metadata.index = head.index;
     metadata.term = head.term;
-    metadata.set_conf_state(conf_state_of(&head.members));
+    metadata.set_conf_state(to_conf_state(&head.members));
     snapshot
 }
 
-/// The part of a snapshot that describes the ledger text.
-pub(super) fn head_of(snapshot: &Snapshot) -> SnapshotHead {
+/// Extracts a snapshot's metadata.
+pub(super) fn snapshot_head(snapshot: &Snapshot) -> SnapshotHead {
     let metadata = snapshot.get_metadata();
-    SnapshotHead { index: metadata.index, term: metadata.term, members: sets_of(metadata.get_conf_state()) }
+    SnapshotHead { index: metadata.index, term: metadata.term, members: to_voter_sets(metadata.get_conf_state()) }
 }
 
-/// Converts a message of the crate for the wire. `find` returns our entry with an index and a term. `None` if the
-/// message is not sent (snapshots go in chunks, and the crate's forwarding is not used) or an entry is no longer
-/// available.
-pub(super) fn peer_message_of(
+/// Converts a `raft` message to its wire form. `find` looks up a ledger entry by index and term. Returns `None` if the
+/// message is not to be sent (snapshots are sent in chunks, and `raft`'s forwarding is unused), or if an entry is no
+/// longer available.
+pub(super) fn to_peer_message(
     message: &Message,
     envelope: Envelope,
     find: impl Fn(u64, u64) -> Option<LedgerEntry>,
-) -> Option<PeerMessage> {
+) -> Option<RaftMessage> {
     let context = || (!message.context.is_empty()).then(|| String::from_utf8_lossy(&message.context).into_owned());
     let vote = |pre: bool| ElectKind::Vote {
         pre,
@@ -174,11 +172,11 @@ pub(super) fn peer_message_of(
         transfer: message.context == TRANSFER,
     };
     let kind = match message.get_msg_type() {
-        MessageType::MsgRequestPreVote => return Some(PeerMessage::Elect(Elect { envelope, kind: vote(true) })),
-        MessageType::MsgRequestVote => return Some(PeerMessage::Elect(Elect { envelope, kind: vote(false) })),
-        MessageType::MsgTimeoutNow => return Some(PeerMessage::Elect(Elect { envelope, kind: ElectKind::Now })),
+        MessageType::MsgRequestPreVote => return Some(RaftMessage::Elect(Elect { envelope, kind: vote(true) })),
+        MessageType::MsgRequestVote => return Some(RaftMessage::Elect(Elect { envelope, kind: vote(false) })),
+        MessageType::MsgTimeoutNow => return Some(RaftMessage::Elect(Elect { envelope, kind: ElectKind::Now })),
         kind @ (MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse) => {
-            return Some(PeerMessage::Vote(ElectVote {
+            return Some(RaftMessage::Vote(ElectVote {
                 envelope,
                 pre: kind == MessageType::MsgRequestPreVoteResponse,
                 granted: !message.reject,
@@ -192,11 +190,11 @@ pub(super) fn peer_message_of(
             let match_index = message.index;
             let commit_index = message.commit;
             let kind = AgreeAnswerKind::Append { success, match_index, hint, commit_index };
-            return Some(PeerMessage::Answer(AgreeAnswer { envelope, kind }));
+            return Some(RaftMessage::Answer(AgreeAnswer { envelope, kind }));
         }
         MessageType::MsgHeartbeatResponse => {
             let kind = AgreeAnswerKind::Heartbeat { context: context(), commit_index: message.commit };
-            return Some(PeerMessage::Answer(AgreeAnswer { envelope, kind }));
+            return Some(RaftMessage::Answer(AgreeAnswer { envelope, kind }));
         }
         MessageType::MsgAppend => AgreeKind::Append {
             prev_log_index: message.index,
@@ -207,17 +205,17 @@ pub(super) fn peer_message_of(
         MessageType::MsgHeartbeat => AgreeKind::Heartbeat { leader_commit: message.commit, context: context() },
         _ => return None,
     };
-    Some(PeerMessage::Agree(Agree { envelope, kind }))
+    Some(RaftMessage::Agree(Agree { envelope, kind }))
 }
 
-/// Converts a message from the wire for the crate. `None` for chunks of snapshots and their answers, which the crate
-/// does not know.
-pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
+/// Converts a wire message for the `raft` crate. Returns `None` for snapshot chunks and their answers, which are
+/// handled outside it.
+pub(super) fn to_raft_message(peer_message: &RaftMessage) -> Option<Message> {
     let envelope = peer_message.envelope();
     let mut message = Message { from: envelope.from.0, to: envelope.to.0, term: envelope.term, ..Message::default() };
     match peer_message {
-        PeerMessage::Elect(Elect { kind: ElectKind::Now, .. }) => message.set_msg_type(MessageType::MsgTimeoutNow),
-        PeerMessage::Elect(Elect {
+        RaftMessage::Elect(Elect { kind: ElectKind::Now, .. }) => message.set_msg_type(MessageType::MsgTimeoutNow),
+        RaftMessage::Elect(Elect {
             kind: ElectKind::Vote { pre, last_log_index, last_log_term, commit_index, commit_term, transfer },
             ..
         }) => {
@@ -230,7 +228,7 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
                 message.context = TRANSFER.into();
             }
         }
-        PeerMessage::Vote(vote) => {
+        RaftMessage::Vote(vote) => {
             message.set_msg_type(if vote.pre {
                 MessageType::MsgRequestPreVoteResponse
             } else {
@@ -240,13 +238,13 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             message.commit = vote.commit_index;
             message.commit_term = vote.commit_term;
         }
-        PeerMessage::Agree(agree) => match &agree.kind {
+        RaftMessage::Agree(agree) => match &agree.kind {
             AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } => {
                 message.set_msg_type(MessageType::MsgAppend);
                 message.index = *prev_log_index;
                 message.log_term = *prev_log_term;
                 message.commit = *leader_commit;
-                message.set_entries(entries.iter().map(entry_of).collect::<Vec<Entry>>().into());
+                message.set_entries(entries.iter().map(to_raft_entry).collect::<Vec<Entry>>().into());
             }
             AgreeKind::Heartbeat { leader_commit, context } => {
                 message.set_msg_type(MessageType::MsgHeartbeat);
@@ -255,7 +253,7 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             }
             AgreeKind::Snapshot { .. } => return None,
         },
-        PeerMessage::Answer(answer) => match &answer.kind {
+        RaftMessage::Answer(answer) => match &answer.kind {
             AgreeAnswerKind::Append { success, match_index, hint, commit_index } => {
                 message.set_msg_type(MessageType::MsgAppendResponse);
                 message.reject = !success;
@@ -274,10 +272,10 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
     Some(message)
 }
 
-/// A received snapshot, as a message for the crate.
+/// Wraps a received snapshot in a message for the `raft` crate.
 pub(super) fn snapshot_message(from: RaftId, to: RaftId, term: u64, head: &SnapshotHead) -> Message {
     let mut message = Message { from: from.0, to: to.0, term, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
-    message.set_snapshot(snapshot_of(head));
+    message.set_snapshot(to_raft_snapshot(head));
     message
 }

@@ -1,8 +1,8 @@
 //! Keeps the cost of an idle group independent of its size.
 //!
-//! In a group of more than [`FEW_MASTERS`], learners that have all entries get heartbeats in turn, and need no timer.
-//! Voters get them half as often. Election timeouts are the same and entries go to everybody at once, so elections and
-//! commits are as fast as in a small group.
+//! In a group of more than [`FEW_MASTERS`], up-to-date learners get heartbeats in rotation and need no timer, and
+//! voters get heartbeats half as often. Election timeouts are unchanged and entries are still sent to everyone
+//! immediately, so elections and commits are as fast as in a small group.
 
 use std::time::Duration;
 
@@ -12,63 +12,71 @@ use mutirao_wire::time::Time;
 use raft::eraftpb::MessageType;
 
 use super::clock::ELECTION_TICKS;
-use super::engine::Engine;
+use super::engine::RaftEngine;
 
-/// Learners that get each heartbeat.
-const PER_BEAT: usize = 2;
+/// The number of learners that get a heartbeat in each round.
+const LEARNERS_PER_HEARTBEAT: usize = 2;
 
-impl Engine {
-    /// The time between two heartbeats for a member that gets them in turn. `None` if it gets all.
-    pub(crate) fn round_of(&self, id: RaftId) -> Option<Duration> {
-        self.turn_of(id).map(|_| self.beat_every() * self.turns() as u32)
+impl RaftEngine {
+    /// The heartbeat interval of a learner in the rotation. `None` if the member gets every heartbeat.
+    pub(crate) fn rotation_period(&self, id: RaftId) -> Option<Duration> {
+        self.rotation_slot(id).map(|_| self.heartbeat_interval() * self.rotation_len() as u32)
     }
 
     /// The time between two heartbeats. At least two of them still arrive within an election timeout.
-    pub(super) fn beat_every(&self) -> Duration {
-        let is_sparse = self.is_large() && self.pace.heartbeat * 5 <= self.pace.election;
-        self.pace.heartbeat * if is_sparse { 2 } else { 1 }
+    pub(super) fn heartbeat_interval(&self) -> Duration {
+        let is_sparse = self.is_large() && self.timing.heartbeat * 5 <= self.timing.election;
+        self.timing.heartbeat * if is_sparse { 2 } else { 1 }
     }
 
-    /// When a follower counts silence next. In a large group it sleeps until a heartbeat is overdue.
-    pub(super) fn next_count(&self) -> Time {
-        let step = self.ticked + self.pace.heartbeat;
-        if self.is_large() { step.max(self.leader_heard + self.beat_every() + self.pace.heartbeat / 2) } else { step }
+    /// When a follower next checks how long the leader has been silent. In a large group it sleeps until a heartbeat is
+    /// overdue.
+    pub(super) fn next_silence_check(&self) -> Time {
+        let step = self.last_tick + self.timing.heartbeat;
+        if self.is_large() {
+            step.max(self.leader_last_seen + self.heartbeat_interval() + self.timing.heartbeat / 2)
+        } else {
+            step
+        }
     }
 
     fn is_large(&self) -> bool {
-        self.members_now().voters.len() + self.members_now().learners.len() > FEW_MASTERS
+        self.current_members().voters.len() + self.current_members().learners.len() > FEW_MASTERS
     }
 
     /// Drops the queued heartbeats that learners do not need.
-    pub(super) fn spare_learners(&mut self) {
+    pub(super) fn skip_learner_heartbeats(&mut self) {
         let mut messages = std::mem::take(&mut self.raw.raft.msgs);
         let raft = &self.raw.raft;
         messages.retain(|message| {
             message.get_msg_type() != MessageType::MsgHeartbeat
-                || self.turn_of(RaftId(message.to)).is_none_or(|turn| turn == self.beats % self.turns())
+                || self
+                    .rotation_slot(RaftId(message.to))
+                    .is_none_or(|turn| turn == self.heartbeats_sent % self.rotation_len())
                 || raft.prs().get(message.to).is_none_or(|it| it.matched < raft.raft_log.last_index())
-                || !self.is_heard(RaftId(message.to))
+                || !self.is_active(RaftId(message.to))
         });
         self.raw.raft.msgs = messages;
     }
 
-    /// Counts the leader's silence before a message is handled, in place of a timer. A candidate may know before this
-    /// learner that it has become a voter, and it would refuse its vote while it believes that it hears a leader.
+    /// Updates the election timer of a learner in the rotation, which does not tick, before it handles a message. A
+    /// candidate may learn of the learner's promotion first, and the learner would refuse its vote as long as the
+    /// leader appears to be alive.
     pub(super) fn count_silence(&mut self, now: Time) {
-        if self.turn_of(self.me).is_some() {
-            self.ticked = self.now;
-            if now.since(self.leader_heard) >= self.pace.election {
+        if self.rotation_slot(self.me).is_some() {
+            self.last_tick = self.now;
+            if now.since(self.leader_last_seen) >= self.timing.election {
                 self.raw.raft.election_elapsed = ELECTION_TICKS as usize;
             }
         }
     }
 
-    fn turn_of(&self, id: RaftId) -> Option<usize> {
-        let sets = Some(self.members_now()).filter(|_| self.is_large())?;
-        sets.learners.binary_search(&id).ok().map(|at| at / PER_BEAT)
+    fn rotation_slot(&self, id: RaftId) -> Option<usize> {
+        let sets = Some(self.current_members()).filter(|_| self.is_large())?;
+        sets.learners.binary_search(&id).ok().map(|at| at / LEARNERS_PER_HEARTBEAT)
     }
 
-    fn turns(&self) -> usize {
-        self.members_now().learners.len().div_ceil(PER_BEAT)
+    fn rotation_len(&self) -> usize {
+        self.current_members().learners.len().div_ceil(LEARNERS_PER_HEARTBEAT)
     }
 }

@@ -1,5 +1,4 @@
-//! The log in memory, as the engine reads it: the last snapshot and the entries after it. The engine knows which part
-//! is durable.
+//! The in-memory Raft log: the latest snapshot and the entries after it. The engine tracks which part is durable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,29 +7,34 @@ use mutirao_wire::{LedgerEntry, SnapshotHead};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use super::convert::{conf_state_of, entry_of};
+use super::convert::{to_conf_state, to_raft_entry};
 
-/// Entries that stay in memory after a snapshot, so that a follower that lacks only these does not need the whole
-/// ledger.
-pub(super) const KEPT: u64 = 512;
+/// The number of entries kept in memory after a snapshot, so that a slightly lagging follower does not need the whole
+/// snapshot.
+pub(super) const RETAINED_ENTRIES: u64 = 512;
 
 /// A replicated log. Its entries have no gaps, and the first one follows `base`.
 #[derive(Clone, Debug)]
-pub(super) struct Log {
+pub(super) struct RaftLog {
     /// Index and term before the first entry.
     base: (u64, u64),
     entries: VecDeque<LedgerEntry>,
     /// The snapshot, at `base` or later. Index 0 if there is none.
     pub(super) head: SnapshotHead,
     pub(super) text: Arc<str>,
-    /// The hard state that the crate gets when it starts.
-    pub(super) start: HardState,
+    /// The hard state that `raft` is initialised with.
+    pub(super) initial_hard_state: HardState,
 }
 
-impl Log {
+impl RaftLog {
     /// Creates a log from a snapshot and the entries after it.
-    pub(super) fn new(head: SnapshotHead, text: &str, entries: Vec<LedgerEntry>, start: HardState) -> Log {
-        Log { base: (head.index, head.term), entries: entries.into(), head, text: text.into(), start }
+    pub(super) fn new(
+        head: SnapshotHead,
+        text: &str,
+        entries: Vec<LedgerEntry>,
+        initial_hard_state: HardState,
+    ) -> RaftLog {
+        RaftLog { base: (head.index, head.term), entries: entries.into(), head, text: text.into(), initial_hard_state }
     }
 
     /// Index of the last entry, or `base` if there are no entries.
@@ -53,8 +57,8 @@ impl Log {
 
     /// The entry at an index.
     pub(super) fn get(&self, index: u64) -> Option<&LedgerEntry> {
-        let place = index.checked_sub(self.base.0 + 1)?;
-        self.entries.get(usize::try_from(place).ok()?)
+        let position = index.checked_sub(self.base.0 + 1)?;
+        self.entries.get(usize::try_from(position).ok()?)
     }
 
     /// The last `count` entries, oldest first.
@@ -80,9 +84,10 @@ impl Log {
         self.head = head;
     }
 
-    /// Records a snapshot of this member, and drops the entries that it covers, except for the last [`KEPT`].
+    /// Records a snapshot of this member, and drops the entries that it covers, except for the last
+    /// [`RETAINED_ENTRIES`].
     pub(super) fn compact(&mut self, head: SnapshotHead, text: &str) {
-        let until = head.index.saturating_sub(KEPT);
+        let until = head.index.saturating_sub(RETAINED_ENTRIES);
         while self.base.0 < until {
             let Some(entry) = self.entries.pop_front() else { break };
             self.base = (entry.index, entry.term);
@@ -91,7 +96,7 @@ impl Log {
         self.head = head;
     }
 
-    /// Panics if the log contradicts itself.
+    /// Panics if the log is inconsistent.
     pub(super) fn check_invariants(&self) {
         assert!(self.head.index >= self.base.0 && self.head.index <= self.last(), "the snapshot lies within the log");
         assert_eq!(self.term_at(self.head.index), Some(self.head.term), "the snapshot has the term of its entry");
@@ -104,9 +109,9 @@ impl Log {
     }
 }
 
-impl Storage for Log {
+impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.start.clone(), conf_state_of(&self.head.members)))
+        Ok(RaftState::new(self.initial_hard_state.clone(), to_conf_state(&self.head.members)))
     }
 
     fn entries(
@@ -122,8 +127,8 @@ impl Storage for Log {
         if high > self.last() + 1 {
             return Err(StorageError::Unavailable.into());
         }
-        let place = |index: u64| usize::try_from(index - self.base.0 - 1).expect("the index fits in memory");
-        let mut entries: Vec<Entry> = self.entries.range(place(low)..place(high)).map(entry_of).collect();
+        let position = |index: u64| usize::try_from(index - self.base.0 - 1).expect("the index fits in memory");
+        let mut entries: Vec<Entry> = self.entries.range(position(low)..position(high)).map(to_raft_entry).collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
@@ -141,11 +146,11 @@ impl Storage for Log {
         Ok(self.last())
     }
 
-    /// Returns the description alone. The text is sent in chunks.
+    /// Returns only the snapshot's metadata. Its text is sent separately, in chunks.
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
         if self.head.index == 0 || self.head.index < request_index {
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }
-        Ok(super::convert::snapshot_of(&self.head))
+        Ok(super::convert::to_raft_snapshot(&self.head))
     }
 }

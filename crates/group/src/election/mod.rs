@@ -1,21 +1,20 @@
 //! The consensus engine: Raft, from the `raft` crate, with our own messages, storage and randomness.
 //!
-//! The crate makes the decisions. This module protects it and makes it deterministic:
+//! The `raft` crate makes the decisions. This module shields it from bad input and makes it deterministic:
 //!
-//! - It checks every message first, because a commit index beyond the log, gaps between entries, absurd terms or
-//!   unknown senders would make the crate panic.
-//! - It draws the election timeouts from our own seed.
-//! - It holds back messages until what they depend on is durable, as [`Engine::written`] reports.
+//! - Every message is validated first, because a commit index beyond the log, gaps between entries, implausible terms
+//!   or unknown senders would make `raft` panic.
+//! - Election timeouts are drawn from our own seeded generator.
+//! - Messages are held back until the state they depend on is durable, as reported by [`RaftEngine::written`].
 //!
 //! ```text
-//!   node ── step, propose, change, read, tick ──> Engine (RawNode + Log)
-//!        <── Action: Send, Write, Apply, Install, Read, Role ──
+//!   node ── step, propose, change, read, tick ──> RaftEngine (RawNode + RaftLog)
+//!        <── RaftAction: Send, Write, Apply, Install, Read, Role ──
 //! ```
 //!
-//! An engine serves one membership. It starts from a [`mutirao_state_machine::StoredGroup`] that contains one, and ends
-//! when the node leaves the group.
+//! An engine lasts for one group membership. It is created from a [`mutirao_state_machine::StoredGroup`] that holds the
+//! membership, and dropped when the node leaves the group.
 
-mod check;
 mod clock;
 mod convert;
 mod engine;
@@ -28,19 +27,20 @@ mod ready;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod validate;
 
 use std::time::Duration;
 
-pub(crate) use engine::Engine;
+pub(crate) use engine::RaftEngine;
 use mutirao_state_machine::{GroupWrite, LogTicket, Membership, StoredGroup};
 use mutirao_wire::{
     Agree, AgreeAnswer, Elect, ElectVote, Envelope, GroupId, GroupRole, LedgerEntry, RaftId, SnapshotHead, VoterSets,
 };
 
-/// The stored state with which a group starts that has only one voter. `text` is the ledger at `index`, the last index
-/// of `term`. A founder starts at index 1 of term 1, so that joining members get a snapshot first, which tells them who
-/// votes. A joining member starts with its membership alone.
-pub(crate) fn founding(
+/// The initial stored state of a single-voter group. `text` is the ledger at `index`, the last index of `term`. A
+/// founder starts at index 1 of term 1, so that joining members first get a snapshot, which tells them who the voters
+/// are. A joining member starts with only its membership.
+pub(crate) fn initial_state(
     state_id: GroupId,
     membership: Membership,
     (index, term): (u64, u64),
@@ -51,70 +51,69 @@ pub(crate) fn founding(
     StoredGroup { membership: Some(membership), term, commit: index, snapshot, ..StoredGroup::fresh(state_id) }
 }
 
-/// The time settings of an engine.
+/// The timing settings of the Raft engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Pace {
-    /// Time between two heartbeats of a leader. Default 50 ms.
+pub(crate) struct RaftTiming {
+    /// The leader's heartbeat interval. Default 50 ms.
     pub(crate) heartbeat: Duration,
-    /// The shortest silence of the leader after which a member stands for election. The real value is drawn anew each
-    /// time, between this and twice this. With the default of 250 ms, the next commit after the loss of a leader comes
-    /// within 0.6 s.
+    /// The minimum election timeout. The actual timeout is randomised each time, between this and twice this. With the
+    /// default of 250 ms, commits resume within 0.6 s of losing the leader.
     pub(crate) election: Duration,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace { heartbeat: Duration::from_millis(50), election: Duration::from_millis(250) }
+impl Default for RaftTiming {
+    fn default() -> RaftTiming {
+        RaftTiming { heartbeat: Duration::from_millis(50), election: Duration::from_millis(250) }
     }
 }
 
 /// A Raft message between two members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum PeerMessage {
+pub enum RaftMessage {
     /// A request for a vote.
     Elect(Elect),
     /// The answer to a request for a vote.
     Vote(ElectVote),
-    /// A message of the leader: entries, a heartbeat or a part of a snapshot.
+    /// A message from the leader: log entries, a heartbeat or a snapshot chunk.
     Agree(Agree),
-    /// The answer to a message of the leader.
+    /// A response to a message from the leader.
     Answer(AgreeAnswer),
 }
 
-impl PeerMessage {
+impl RaftMessage {
     /// Sender, receiver, group and term.
     pub(crate) fn envelope(&self) -> &Envelope {
         match self {
-            PeerMessage::Elect(elect) => &elect.envelope,
-            PeerMessage::Vote(vote) => &vote.envelope,
-            PeerMessage::Agree(agree) => &agree.envelope,
-            PeerMessage::Answer(answer) => &answer.envelope,
+            RaftMessage::Elect(elect) => &elect.envelope,
+            RaftMessage::Vote(vote) => &vote.envelope,
+            RaftMessage::Agree(agree) => &agree.envelope,
+            RaftMessage::Answer(answer) => &answer.envelope,
         }
     }
 }
 
-/// Something that the group must do for the engine, in this order.
+/// An action that the group must perform for the engine. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Action {
-    /// Send this to a member. It may get lost; the engine repeats what matters.
-    Send { to: RaftId, peer_message: PeerMessage },
-    /// Make it durable, in the order of the tickets, then call [`Engine::written`].
+pub(crate) enum RaftAction {
+    /// Send this message to a member. Delivery is best-effort, because the engine retries where needed.
+    Send { to: RaftId, peer_message: RaftMessage },
+    /// Persist this write, in ticket order, then call [`RaftEngine::written`].
     Write { ticket: LogTicket, write: GroupWrite },
     /// This entry is committed: apply it to the ledger. Each index comes once, in ascending order.
     Apply(LedgerEntry),
     /// A leader has sent a snapshot. It replaces the whole ledger.
     Install { head: SnapshotHead, text: String },
-    /// The answer to [`Engine::read`]: this member still leads, and the ledger is applied at least up to `index`.
-    Read { mark: u64, index: u64 },
+    /// The answer to [`RaftEngine::read`]: this member still leads, and the ledger is applied at least up to `index`.
+    Read { read_id: u64, index: u64 },
     /// This read will not be answered, because this member has lost the leadership.
-    ReadLost { mark: u64 },
+    ReadLost { read_id: u64 },
     /// The role, the term or the leader has changed.
-    Role(Standing),
+    Role(RaftStatus),
 }
 
 /// The role of a member, with the term and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Standing {
+pub(crate) struct RaftStatus {
     pub(crate) role: GroupRole,
     pub(crate) term: u64,
     /// The leader of the term, if known.
@@ -123,8 +122,8 @@ pub(crate) struct Standing {
 
 /// The state of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct LogView {
-    /// Index of the last entry handed out by [`Action::Apply`] or [`Action::Install`].
+pub(crate) struct RaftLogView {
+    /// Index of the last entry handed out by [`RaftAction::Apply`] or [`RaftAction::Install`].
     pub(crate) applied: u64,
     /// Index of the last entry known to be committed.
     pub(crate) committed: u64,
@@ -140,22 +139,22 @@ pub(crate) struct LogView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct MemberProgress {
     pub(crate) id: RaftId,
-    /// The last index that the member has stored durably. It has caught up if this is close to [`LogView::last`].
+    /// The last index that the member has stored durably. It has caught up if this is close to [`RaftLogView::last`].
     pub(crate) matched: u64,
-    /// Whether the leader has heard from it within two election timeouts, not counting the wait for its turn.
-    pub(crate) heard: bool,
+    /// Whether the member has responded within two election timeouts, allowing for the learners' heartbeat rotation.
+    pub(crate) is_active: bool,
 }
 
-/// Why an engine refused something. Its state is unchanged.
+/// Why the engine rejected a request or message. Its state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refused {
+pub(crate) enum RaftRefusal {
     /// This member is not the leader.
     #[error("this node does not lead")]
     NotLeader,
-    /// The leader cannot accept it now, because a change of voters or a transfer is in progress, or too much is
-    /// pending. Try again.
+    /// The leader cannot accept the request now, because a voter change or a leadership transfer is in progress, or too
+    /// much is pending. Try again.
     #[error("{0}")]
-    NotNow(&'static str),
+    TryLater(&'static str),
     /// The message violates the protocol and was ignored. The text names the field.
     #[error("{0}")]
     Invalid(String),

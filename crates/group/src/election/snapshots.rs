@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader                                   member
-//!     │ AGREE SNAPSHOT OFFSET=0                │ Receiving
+//!     │ AGREE SNAPSHOT OFFSET=0                │ SnapshotReceiver
 //!     │ ─────────────────────────────────────> │
 //!     │ <───── AGREE OK SNAPSHOT NEXT=24576 ── │
 //!     │ AGREE SNAPSHOT OFFSET=24576 DONE=true  │
@@ -21,27 +21,27 @@ use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, 
 use raft::{SnapshotStatus, StateRole};
 
 use super::convert::snapshot_message;
-use super::engine::Engine;
-use super::{Action, PeerMessage};
+use super::engine::RaftEngine;
+use super::{RaftAction, RaftMessage};
 
-/// How often a chunk is sent before the leader gives up.
+/// Maximum number of times a chunk is sent before the leader gives up.
 const MAX_TRIES: u32 = 20;
 
 /// A snapshot that is being sent to a member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Sending {
+pub(super) struct SnapshotSender {
     pub(super) head: SnapshotHead,
     text: Arc<str>,
     /// The offset of the current chunk.
     offset: usize,
     tries: u32,
-    again_at: Time,
-    again_after: Duration,
+    retry_at: Time,
+    retry_delay: Duration,
 }
 
-/// The state of a transfer.
+/// The next step of a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum SnapshotSendStep {
     /// Send the chunk at the current offset.
     Send,
     /// Nothing to do now.
@@ -52,19 +52,19 @@ pub(super) enum Progress {
     GaveUp,
 }
 
-impl Sending {
-    /// Starts a transfer. The caller sends the first chunk. Chunks are repeated after `again_after`.
-    pub(super) fn new(head: SnapshotHead, text: Arc<str>, again_after: Duration, now: Time) -> Sending {
-        Sending { head, text, offset: 0, tries: 1, again_at: now + again_after, again_after }
+impl SnapshotSender {
+    /// Starts a transfer. The caller sends the first chunk. Chunks are repeated after `retry_delay`.
+    pub(super) fn new(head: SnapshotHead, text: Arc<str>, retry_delay: Duration, now: Time) -> SnapshotSender {
+        SnapshotSender { head, text, offset: 0, tries: 1, retry_at: now + retry_delay, retry_delay }
     }
 
-    /// When to call [`Sending::tick`].
-    pub(super) fn again_at(&self) -> Time {
-        self.again_at
+    /// When to call [`SnapshotSender::tick`].
+    pub(super) fn retry_at(&self) -> Time {
+        self.retry_at
     }
 
     /// The current chunk: at most [`AGREE_BYTES`] of text, in whole characters.
-    pub(super) fn piece(&self) -> AgreeKind {
+    pub(super) fn chunk(&self) -> AgreeKind {
         let mut end = (self.offset + AGREE_BYTES).min(self.text.len());
         while !self.text.is_char_boundary(end) {
             end -= 1;
@@ -79,70 +79,70 @@ impl Sending {
         }
     }
 
-    /// The member asks for the chunk at `next`. Duplicate answers must not start duplicate transfers. So a request for
-    /// an earlier chunk counts only if the current one was repeated.
-    pub(super) fn wanted(&mut self, index: u64, next: u64, now: Time) -> Progress {
-        let Ok(next) = usize::try_from(next) else { return Progress::Wait };
-        let lawful = next <= self.text.len() && self.text.is_char_boundary(next);
-        if index != self.head.index || !lawful || next == self.offset || (next < self.offset && self.tries == 1) {
-            return Progress::Wait;
+    /// Handles the member's request for the chunk at `next`. A request for an earlier chunk is honoured only if the
+    /// current one has been resent, so that duplicate answers do not cause duplicate transfers.
+    pub(super) fn on_chunk_request(&mut self, index: u64, next: u64, now: Time) -> SnapshotSendStep {
+        let Ok(next) = usize::try_from(next) else { return SnapshotSendStep::Wait };
+        let valid = next <= self.text.len() && self.text.is_char_boundary(next);
+        if index != self.head.index || !valid || next == self.offset || (next < self.offset && self.tries == 1) {
+            return SnapshotSendStep::Wait;
         }
         self.offset = next;
         self.tries = 1;
-        self.again_at = now + self.again_after;
-        if next == self.text.len() { Progress::Done } else { Progress::Send }
+        self.retry_at = now + self.retry_delay;
+        if next == self.text.len() { SnapshotSendStep::Done } else { SnapshotSendStep::Send }
     }
 
     /// Repeats an unanswered chunk, or gives up.
-    pub(super) fn tick(&mut self, now: Time) -> Progress {
-        if now < self.again_at {
-            return Progress::Wait;
+    pub(super) fn tick(&mut self, now: Time) -> SnapshotSendStep {
+        if now < self.retry_at {
+            return SnapshotSendStep::Wait;
         }
         if self.tries == MAX_TRIES {
-            return Progress::GaveUp;
+            return SnapshotSendStep::GaveUp;
         }
         self.tries += 1;
-        self.again_at = now + self.again_after;
-        Progress::Send
+        self.retry_at = now + self.retry_delay;
+        SnapshotSendStep::Send
     }
 }
 
 /// A snapshot that is being received from the leader of a term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Receiving {
+pub(super) struct SnapshotReceiver {
     from: RaftId,
     pub(super) term: u64,
     head: SnapshotHead,
     text: String,
 }
 
-impl Receiving {
+impl SnapshotReceiver {
     /// Adds a valid chunk. Returns the new state, the next offset, and the snapshot if it is complete. A new snapshot,
     /// leader or term discards what `before` contains.
-    pub(super) fn take(
-        before: Option<Receiving>,
+    pub(super) fn add_chunk(
+        before: Option<SnapshotReceiver>,
         (from, term): (RaftId, u64),
         head: SnapshotHead,
         (offset, data, done): (u64, &str, bool),
-    ) -> (Option<Receiving>, u64, Option<(SnapshotHead, String)>) {
+    ) -> (Option<SnapshotReceiver>, u64, Option<(SnapshotHead, String)>) {
         let same = before.filter(|it| it.from == from && it.term == term && it.head == head);
-        let mut receiving = same.unwrap_or_else(|| Receiving { from, term, head, text: String::new() });
-        if offset == receiving.text.len() as u64 {
-            receiving.text.push_str(data);
+        let mut snapshot_receiver = same.unwrap_or_else(|| SnapshotReceiver { from, term, head, text: String::new() });
+        if offset == snapshot_receiver.text.len() as u64 {
+            snapshot_receiver.text.push_str(data);
             if done {
-                let next = receiving.text.len() as u64;
-                return (None, next, Some((receiving.head, receiving.text)));
+                let next = snapshot_receiver.text.len() as u64;
+                return (None, next, Some((snapshot_receiver.head, snapshot_receiver.text)));
             }
         }
-        let next = receiving.text.len() as u64;
-        (Some(receiving), next, None)
+        let next = snapshot_receiver.text.len() as u64;
+        (Some(snapshot_receiver), next, None)
     }
 }
 
-impl Engine {
-    /// Another process now runs this member. If its data directory was restored from a backup, entries may be missing.
-    /// So this leader determines again how far the member's log reaches. Otherwise it would wait for ever for answers.
-    pub(crate) fn restarted(&mut self, id: RaftId, now: Time) {
+impl RaftEngine {
+    /// Handles the restart of member `id` by probing the end of its log again. If its data directory was restored from
+    /// a backup, it may have lost entries, and the leader would otherwise wait for its answers forever.
+    pub(crate) fn on_member_restarted(&mut self, id: RaftId, now: Time) {
         self.observe(now);
         if self.raw.raft.state != StateRole::Leader || id == self.me {
             return;
@@ -153,34 +153,35 @@ impl Engine {
             progress.become_probe();
             progress.next_idx = next;
             progress.pending_snapshot = 0;
-            self.sendings.remove(&id);
+            self.snapshot_senders.remove(&id);
         }
         self.settle();
     }
 
-    pub(super) fn take_piece(&mut self, envelope: &Envelope, head: SnapshotHead, piece: (u64, &str, bool)) {
+    pub(super) fn on_snapshot_chunk(&mut self, envelope: &Envelope, head: SnapshotHead, chunk: (u64, &str, bool)) {
         let raft = &self.raw.raft;
         if raft.term != envelope.term || raft.leader_id != envelope.from.0 || raft.state != StateRole::Follower {
-            // A chunk shows who leads, like a heartbeat.
+            // A chunk identifies the leader, so treat it as a heartbeat too.
             let kind = AgreeKind::Heartbeat { leader_commit: 0, context: None };
-            let _ = self.take_peer_message(PeerMessage::Agree(Agree { envelope: envelope.clone(), kind }));
+            let _ = self.step_raft(RaftMessage::Agree(Agree { envelope: envelope.clone(), kind }));
         }
         self.raw.raft.election_elapsed = 0;
         self.clock.restart(self.now);
         if head.index <= self.raw.raft.raft_log.committed {
-            // This member already has newer entries, and the crate tells the leader.
-            self.receiving = None;
+            // This member already has newer entries, which `raft` reports to the leader.
+            self.snapshot_receiver = None;
             self.step_snapshot(envelope, head, None);
             return;
         }
         let last_index = head.index;
         let sender = (envelope.from, envelope.term);
-        let (receiving, next, whole) = Receiving::take(self.receiving.take(), sender, head, piece);
-        self.receiving = receiving;
+        let (snapshot_receiver, next, whole) =
+            SnapshotReceiver::add_chunk(self.snapshot_receiver.take(), sender, head, chunk);
+        self.snapshot_receiver = snapshot_receiver;
         let kind = AgreeAnswerKind::Piece { last_index, next };
         let envelope_back = self.envelope(envelope.from, envelope.term);
-        let peer_message = PeerMessage::Answer(AgreeAnswer { envelope: envelope_back, kind });
-        self.effects.push_back(Action::Send { to: envelope.from, peer_message });
+        let peer_message = RaftMessage::Answer(AgreeAnswer { envelope: envelope_back, kind });
+        self.effects.push_back(RaftAction::Send { to: envelope.from, peer_message });
         if let Some((head, text)) = whole {
             self.step_snapshot(envelope, head, Some(text));
         }
@@ -189,32 +190,32 @@ impl Engine {
     pub(super) fn step_snapshot(&mut self, envelope: &Envelope, mut head: SnapshotHead, text: Option<String>) {
         let sets = &mut head.members;
         if ![&sets.voters, &sets.learners, &sets.voters_outgoing].into_iter().any(|ids| ids.contains(&self.me)) {
-            // The snapshot is older than the admission of this member, so the crate would reject it. Add this member as
-            // a learner, which has no vote. The entry that admitted it follows.
-            let place = sets.learners.partition_point(|id| *id < self.me);
-            sets.learners.insert(place, self.me);
+            // The snapshot predates this member's admission, so `raft` would reject it. Add this member as a non-voting
+            // learner; the entry that admitted it follows.
+            let position = sets.learners.partition_point(|id| *id < self.me);
+            sets.learners.insert(position, self.me);
         }
         let message = snapshot_message(envelope.from, self.me, envelope.term, &head);
         self.stashed_text = text;
         let _ = self.raw.step(message);
-        self.draw(false);
+        self.draw_timeout(false);
         self.take_ready_all();
         self.stashed_text = None;
     }
 
-    pub(super) fn go_on_sending(&mut self, to: RaftId, progress: Progress) {
+    pub(super) fn advance_snapshot(&mut self, to: RaftId, progress: SnapshotSendStep) {
         let status = match progress {
-            Progress::Wait => return,
-            Progress::Send => {
-                let Some(sending) = self.sendings.get(&to) else { return };
-                let agree = Agree { envelope: self.envelope(to, self.raw.raft.term), kind: sending.piece() };
-                return self.effects.push_back(Action::Send { to, peer_message: PeerMessage::Agree(agree) });
+            SnapshotSendStep::Wait => return,
+            SnapshotSendStep::Send => {
+                let Some(sender) = self.snapshot_senders.get(&to) else { return };
+                let agree = Agree { envelope: self.envelope(to, self.raw.raft.term), kind: sender.chunk() };
+                return self.effects.push_back(RaftAction::Send { to, peer_message: RaftMessage::Agree(agree) });
             }
-            Progress::Done => SnapshotStatus::Finish,
-            Progress::GaveUp => SnapshotStatus::Failure,
+            SnapshotSendStep::Done => SnapshotStatus::Finish,
+            SnapshotSendStep::GaveUp => SnapshotStatus::Failure,
         };
-        // Without this report, the crate would send nothing more to the member.
-        self.sendings.remove(&to);
+        // Without this report, the `raft` crate would send nothing more to the member.
+        self.snapshot_senders.remove(&to);
         self.raw.report_snapshot(to.0, status);
     }
 }
@@ -234,60 +235,69 @@ mod tests {
         Time::from_micros(ms * 1000)
     }
 
-    fn sending(text: &str) -> Sending {
-        Sending::new(head(), text.into(), Duration::from_millis(200), at(0))
+    fn sender(text: &str) -> SnapshotSender {
+        SnapshotSender::new(head(), text.into(), Duration::from_millis(200), at(0))
     }
 
-    fn take(before: Option<Receiving>, piece: &AgreeKind) -> (Option<Receiving>, u64, Option<String>) {
-        let AgreeKind::Snapshot { offset, data, done, .. } = piece else { panic!("{piece:?}") };
-        let (receiving, next, whole) = Receiving::take(before, (RaftId(1), 3), head(), (*offset, data.as_str(), *done));
-        (receiving, next, whole.map(|(_, text)| text))
+    fn take(before: Option<SnapshotReceiver>, chunk: &AgreeKind) -> (Option<SnapshotReceiver>, u64, Option<String>) {
+        let AgreeKind::Snapshot { offset, data, done, .. } = chunk else { panic!("{chunk:?}") };
+        let (snapshot_receiver, next, whole) =
+            SnapshotReceiver::add_chunk(before, (RaftId(1), 3), head(), (*offset, data.as_str(), *done));
+        (snapshot_receiver, next, whole.map(|(_, text)| text))
     }
 
     #[test]
-    fn pieces_come_together_again_at_whole_characters() {
+    fn chunks_split_at_character_boundaries_and_reassemble() {
         let text = "ação ".repeat(20_000);
-        let mut sending = sending(&text);
-        let mut receiving = None;
-        let mut pieces = 0;
+        let mut sending = sender(&text);
+        let mut snapshot_receiver = None;
+        let mut chunks = 0;
         loop {
-            let piece = sending.piece();
-            pieces += 1;
+            let chunk = sending.chunk();
+            chunks += 1;
             let (next, whole);
-            (receiving, next, whole) = take(receiving, &piece);
-            let progress = sending.wanted(9, next, at(0));
+            (snapshot_receiver, next, whole) = take(snapshot_receiver, &chunk);
+            let progress = sending.on_chunk_request(9, next, at(0));
             if let Some(whole) = whole {
-                assert_eq!((whole, progress), (text.clone(), Progress::Done));
+                assert_eq!((whole, progress), (text.clone(), SnapshotSendStep::Done));
                 break;
             }
-            assert_eq!(progress, Progress::Send);
+            assert_eq!(progress, SnapshotSendStep::Send);
         }
-        assert_eq!(pieces, text.len().div_ceil(AGREE_BYTES));
+        assert_eq!(chunks, text.len().div_ceil(AGREE_BYTES));
     }
 
     #[test]
-    fn doubled_answers_are_not_answered_twice_and_a_restarted_member_gets_all() {
-        let mut sending = sending(&"x".repeat(3 * AGREE_BYTES));
+    fn duplicate_answers_are_not_answered_twice_and_a_restarted_member_gets_all() {
+        let mut sending = sender(&"x".repeat(3 * AGREE_BYTES));
         let second = AGREE_BYTES as u64;
-        assert_eq!(sending.wanted(9, second, at(1)), Progress::Send);
-        assert_eq!(sending.wanted(9, second, at(2)), Progress::Wait);
-        assert_eq!(sending.wanted(9, 0, at(3)), Progress::Wait, "a late answer");
-        assert_eq!(sending.wanted(8, 2 * second, at(3)), Progress::Wait, "an answer for another snapshot is ignored");
-        assert_eq!(sending.wanted(9, u64::MAX, at(3)), Progress::Wait);
-        assert_eq!(sending.tick(at(201)), Progress::Send);
-        assert_eq!(sending.wanted(9, 0, at(202)), Progress::Send, "the receiver was restarted and has nothing");
+        assert_eq!(sending.on_chunk_request(9, second, at(1)), SnapshotSendStep::Send);
+        assert_eq!(sending.on_chunk_request(9, second, at(2)), SnapshotSendStep::Wait);
+        assert_eq!(sending.on_chunk_request(9, 0, at(3)), SnapshotSendStep::Wait, "a late answer");
+        assert_eq!(
+            sending.on_chunk_request(8, 2 * second, at(3)),
+            SnapshotSendStep::Wait,
+            "an answer for another snapshot is ignored"
+        );
+        assert_eq!(sending.on_chunk_request(9, u64::MAX, at(3)), SnapshotSendStep::Wait);
+        assert_eq!(sending.tick(at(201)), SnapshotSendStep::Send);
+        assert_eq!(
+            sending.on_chunk_request(9, 0, at(202)),
+            SnapshotSendStep::Send,
+            "the receiver was restarted and has nothing"
+        );
     }
 
     #[test]
-    fn who_never_answers_is_given_up() {
-        let mut sending = sending("x");
+    fn a_transfer_to_a_silent_member_is_abandoned() {
+        let mut sending = sender("x");
         let mut now = at(0);
         let mut sent = 1;
         loop {
             now = now + Duration::from_millis(200);
             match sending.tick(now) {
-                Progress::Send => sent += 1,
-                Progress::GaveUp => break,
+                SnapshotSendStep::Send => sent += 1,
+                SnapshotSendStep::GaveUp => break,
                 other => panic!("{other:?}"),
             }
         }
@@ -295,22 +305,22 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_begins_anew() {
-        let (first, next, _) = Receiving::take(None, (RaftId(1), 3), head(), (0, "ab", false));
+    fn a_new_leader_restarts_the_transfer() {
+        let (first, next, _) = SnapshotReceiver::add_chunk(None, (RaftId(1), 3), head(), (0, "ab", false));
         assert_eq!(next, 2);
-        let (second, next, _) = Receiving::take(first, (RaftId(2), 4), head(), (2, "cd", true));
+        let (second, next, _) = SnapshotReceiver::add_chunk(first, (RaftId(2), 4), head(), (2, "cd", true));
         assert_eq!(next, 0, "a transfer from another leader is not continued");
-        let (_, _, whole) = Receiving::take(second, (RaftId(2), 4), head(), (0, "abcd", true));
+        let (_, _, whole) = SnapshotReceiver::add_chunk(second, (RaftId(2), 4), head(), (0, "abcd", true));
         assert_eq!(whole.unwrap().1, "abcd");
     }
 
     #[test]
-    fn the_empty_ledger_is_one_piece() {
-        let (_, next, whole) = take(None, &sending("").piece());
+    fn the_empty_ledger_is_one_chunk() {
+        let (_, next, whole) = take(None, &sender("").chunk());
         assert_eq!((next, whole.as_deref()), (0, Some("")));
         assert_eq!(
-            sending("").wanted(9, 0, at(0)),
-            Progress::Wait,
+            sender("").on_chunk_request(9, 0, at(0)),
+            SnapshotSendStep::Wait,
             "the answer to the last chunk is the APPEND answer"
         );
     }

@@ -1,4 +1,4 @@
-//! The active membership of this node in a group: the Raft engine, the ledger, and the links to the other members.
+//! This node's state as a member of a group: the Raft engine, the ledger, and the links to the other members.
 
 use std::time::Duration;
 
@@ -8,146 +8,146 @@ use mutirao_state_machine::{FEW_MASTERS, LinkId, Membership};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 
-use super::policy::{Known, Policy};
-use super::proof::Proofs;
-use super::twins::Twins;
-use crate::apps::{Incidents, Logs, Scheduler};
-use crate::election::{Engine, Standing};
+use super::duplicate_ids::DuplicateIds;
+use super::policy::{MemberHealth, VoterPolicy};
+use super::proof::LinkProofs;
+use crate::apps::{AppScheduler, IncidentTracker, LeaderLogs};
+use crate::election::{RaftEngine, RaftStatus};
 use crate::ledger::{LeaseClock, Ledger};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
 pub(super) const SNAPSHOT_EVERY: u64 = 4096;
 
 /// A learner counts as caught up if it lacks at most this many committed entries.
-const NEARLY: u64 = 64;
+const MAX_CAUGHT_UP_LAG: u64 = 64;
 
-/// The active membership of this node in a group.
+/// This node's state as a member of a group.
 #[derive(Debug)]
 pub(super) struct ActiveMember {
     pub(super) membership: Membership,
-    pub(super) engine: Engine,
+    pub(super) engine: RaftEngine,
     pub(super) ledger: Ledger,
     pub(super) clock: LeaseClock,
-    /// Empty unless this member leads.
-    pub(super) scheduler: Scheduler,
-    /// Empty unless this member leads.
-    pub(super) logs: Logs,
-    pub(super) incidents: Incidents,
-    pub(super) policy: Policy,
-    pub(super) proofs: Proofs,
+    /// The app scheduler. Empty unless this member is the leader.
+    pub(super) scheduler: AppScheduler,
+    /// The apps' logs. Empty unless this member is the leader.
+    pub(super) logs: LeaderLogs,
+    pub(super) incidents: IncidentTracker,
+    pub(super) policy: VoterPolicy,
+    pub(super) proofs: LinkProofs,
     /// Ids of other members that two processes use at once.
-    pub(super) twins: Twins,
-    /// Until when this node's own id counts as used by two processes.
-    pub(super) twin_until: Option<Time>,
-    pub(super) standing: Standing,
-    /// When each member last sent a message on a proven link.
-    pub(super) heard: SortedMap<RaftId, Time>,
+    pub(super) duplicates: DuplicateIds,
+    /// The time until which this node's id is considered to be in use by a second process.
+    pub(super) duplicate_until: Option<Time>,
+    pub(super) raft_status: RaftStatus,
+    /// When each member last sent a message on an authenticated link.
+    pub(super) last_seen: SortedMap<RaftId, Time>,
     /// The ledger version that each member understands. See [`mutirao_wire::LEDGER_VERSION`].
     pub(super) versions: SortedMap<RaftId, u64>,
-    /// The last known process of each member.
-    pub(super) runs: SortedMap<RaftId, String>,
-    /// The largest `AHEAD` that was proposed here. See [`super::fences`].
-    pub(super) ahead: u64,
-    /// Since when no leader is known.
-    pub(super) leaderless: Option<Time>,
+    /// The id of each member's last known process, used to detect restarts.
+    pub(super) incarnations: SortedMap<RaftId, String>,
+    /// The largest fencing token offset (`AHEAD`) that this member has proposed. See [`super::fences`].
+    pub(super) fence_offset: u64,
+    /// When this member lost track of the leader, if it knows none.
+    pub(super) leaderless_since: Option<Time>,
     /// Index of the membership change that must be applied before this leader starts the next one.
-    pub(super) change: Option<u64>,
-    /// Another member has refused this one because the ledger records its removal.
+    pub(super) pending_change: Option<u64>,
+    /// Whether another member has rejected this one because the ledger records its removal.
     pub(super) refused: bool,
     /// Whether a majority was missing at the last check.
-    pub(super) was_without: bool,
-    /// When a member that hears nothing checks next whether it still belongs to the group.
-    pub(super) doubts: Time,
-    /// Other groups of the same name: when each was first seen, and whether it could admit a member when it was
+    pub(super) lacked_quorum: bool,
+    /// When this member next checks that it still belongs to the group, if it receives no messages.
+    pub(super) recheck_at: Time,
+    /// Other groups with the same name, each with the time it was first seen and whether it could admit members when
     /// last reported.
-    pub(super) strangers: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
+    pub(super) other_groups: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
     /// The first leader that this member has known since its start.
     pub(super) first_leader: Option<RaftId>,
     /// The latest leader that was reported.
     pub(super) last_leader: Option<RaftId>,
-    /// When another one was first seen to lead.
-    pub(super) succeeded: Option<Time>,
-    /// The voters as the log last named them.
+    /// When a leader other than the first was first seen.
+    pub(super) leader_changed_at: Option<Time>,
+    /// The voters as they were last written to the node's log output.
     pub(super) logged_voters: Vec<RaftId>,
 }
 
 impl ActiveMember {
-    pub(super) fn new(membership: Membership, engine: Engine, ledger: Ledger, now: Time) -> ActiveMember {
+    pub(super) fn new(membership: Membership, engine: RaftEngine, ledger: Ledger, now: Time) -> ActiveMember {
         ActiveMember {
-            standing: engine.standing(),
+            raft_status: engine.status(),
             membership,
             engine,
             ledger,
             clock: LeaseClock::default(),
-            scheduler: Scheduler::default(),
-            logs: Logs::default(),
-            incidents: Incidents::default(),
-            policy: Policy::default(),
-            proofs: Proofs::default(),
-            twins: Twins::default(),
-            twin_until: None,
-            heard: SortedMap::new(),
+            scheduler: AppScheduler::default(),
+            logs: LeaderLogs::default(),
+            incidents: IncidentTracker::default(),
+            policy: VoterPolicy::default(),
+            proofs: LinkProofs::default(),
+            duplicates: DuplicateIds::default(),
+            duplicate_until: None,
+            last_seen: SortedMap::new(),
             versions: SortedMap::new(),
-            runs: SortedMap::new(),
-            ahead: 0,
-            leaderless: Some(now),
-            change: None,
+            incarnations: SortedMap::new(),
+            fence_offset: 0,
+            leaderless_since: Some(now),
+            pending_change: None,
             refused: false,
-            was_without: false,
-            doubts: now,
-            strangers: SortedMap::new(),
+            lacked_quorum: false,
+            recheck_at: now,
+            other_groups: SortedMap::new(),
             first_leader: None,
             last_leader: None,
-            succeeded: None,
+            leader_changed_at: None,
             logged_voters: Vec::new(),
         }
     }
 
-    /// Whether this member was removed for good. A removed member that still votes is heard, because the removal may
-    /// need its vote.
+    /// Whether this member was removed for good. Messages from a removed member that still votes are accepted, because
+    /// the removal may need its vote.
     pub(super) fn was_removed(&self, raft_id: RaftId) -> bool {
-        self.ledger.is_past(raft_id) && !self.voters().contains(&raft_id) && self.engine.is_sure()
+        self.ledger.is_former_member(raft_id) && !self.voters().contains(&raft_id) && self.engine.is_vote_durable()
     }
 
     /// Records the ledger version of a member that has proved its identity, and whether its process was restarted.
-    pub(super) fn has_proved(&mut self, link: LinkId, now: Time) {
-        let Some(party) = self.proofs.party(link) else { return };
-        self.versions.insert(party.raft_id, party.ledger);
-        let raft_id = party.raft_id;
-        let run = party.run.clone();
-        if self.runs.insert(raft_id, run.clone()).is_some_and(|before| before != run) {
-            self.engine.restarted(raft_id, now);
+    pub(super) fn on_identity_proved(&mut self, link: LinkId, now: Time) {
+        let Some(identity) = self.proofs.identity(link) else { return };
+        self.versions.insert(identity.raft_id, identity.ledger);
+        let raft_id = identity.raft_id;
+        let run = identity.run.clone();
+        if self.incarnations.insert(raft_id, run.clone()).is_some_and(|before| before != run) {
+            self.engine.on_member_restarted(raft_id, now);
         }
     }
 
-    pub(super) fn leads(&self) -> bool {
-        self.standing.role == GroupRole::Leader
+    pub(super) fn is_leader(&self) -> bool {
+        self.raft_status.role == GroupRole::Leader
     }
 
-    /// Its term, if it leads and has applied all entries of earlier terms.
+    /// This member's term, if it leads and has applied all entries of earlier terms.
     pub(super) fn current_term(&self) -> Option<u64> {
-        (self.leads() && self.engine.is_current()).then_some(self.standing.term)
+        (self.is_leader() && self.engine.is_current()).then_some(self.raft_status.term)
     }
 
-    /// Whether the group is large and has a leader and all its voters, and no member is joining, leaving or doubled.
+    /// Whether the group is large, has a leader and all its voters, and no member is joining, leaving or duplicated.
     pub(super) fn is_large_and_settled(&self) -> bool {
         let count = self.ledger.members().count();
         let is_complete =
             |sets: VoterSets| sets.voters.len() == MAX_VOTERS && sets.learners.len() + MAX_VOTERS == count;
         count > FEW_MASTERS
             && is_complete(self.engine.view().members)
-            && self.standing.leader.is_some()
-            && self.twin_until.is_none()
-            && !self.twins.exist()
+            && self.raft_status.leader.is_some()
+            && self.duplicate_until.is_none()
+            && !self.duplicates.has_duplicates()
             && self.ledger.member(self.membership.raft_id).is_some()
     }
 
-    /// The link on which requests are forwarded.
+    /// The link on which requests are forwarded to the leader.
     pub(super) fn leader_link(&self) -> Option<LinkId> {
-        self.proofs.link_to(self.standing.leader?, true)
+        self.proofs.link_to(self.raft_status.leader?, true)
     }
 
-    /// The members that have this as their id or their name.
+    /// The members whose id or name is `id`.
     pub(super) fn named(&self, id: &ServerId) -> impl Iterator<Item = (RaftId, &NewMember)> {
         self.ledger.members().filter(move |(_, member)| member.server_id == *id || member.name == id.as_str())
     }
@@ -159,48 +159,49 @@ impl ActiveMember {
         all.into_iter().collect()
     }
 
-    /// Voters other than this node that were silent for this long.
-    pub(super) fn silent(&self, silence: Duration, now: Time) -> Vec<RaftId> {
+    /// The other voters that have sent nothing for `silence`.
+    pub(super) fn silent_voters(&self, silence: Duration, now: Time) -> Vec<RaftId> {
         let own = self.membership.raft_id;
-        let heard = |id: &RaftId| self.heard.get(id).is_some_and(|at| *at + silence > now);
-        self.voters().into_iter().filter(|id| *id != own && !heard(id)).collect()
+        let seen = |id: &RaftId| self.last_seen.get(id).is_some_and(|at| *at + silence > now);
+        self.voters().into_iter().filter(|id| *id != own && !seen(id)).collect()
     }
 
-    /// The silent voters, if no leader is heard and too few voters for a majority are heard.
-    pub(super) fn missing(&self, patience: Duration, now: Time) -> Option<Vec<RaftId>> {
-        let is_leaderless = match self.standing.leader {
-            None => self.leaderless.is_some_and(|since| since + patience <= now),
-            // A learner never stands for election, so it would believe in a silent leader for ever.
-            Some(_) => self.standing.role == GroupRole::Learner && !self.hears_leader(patience * 2, now),
+    /// The silent voters, if neither a leader nor a majority of the voters is responding.
+    pub(super) fn missing_voters(&self, timeout: Duration, now: Time) -> Option<Vec<RaftId>> {
+        let is_leaderless = match self.raft_status.leader {
+            None => self.leaderless_since.is_some_and(|since| since + timeout <= now),
+            // A learner never stands for election, so without this check it would trust a dead leader forever.
+            Some(_) => self.raft_status.role == GroupRole::Learner && !self.has_leader_contact(timeout * 2, now),
         };
-        let silent = is_leaderless.then(|| self.silent(patience, now))?;
+        let silent = is_leaderless.then(|| self.silent_voters(timeout, now))?;
         self.lacks_majority(&silent).then_some(silent)
     }
 
-    /// Whether the leader or a majority of the voters has been heard within this time.
-    pub(super) fn hears_majority(&self, within: Duration, now: Time) -> bool {
-        self.hears_leader(within, now) || !self.lacks_majority(&self.silent(within, now))
+    /// Whether the leader or a majority of the voters has sent a message within this time.
+    pub(super) fn has_majority_contact(&self, within: Duration, now: Time) -> bool {
+        self.has_leader_contact(within, now) || !self.lacks_majority(&self.silent_voters(within, now))
     }
 
-    /// Whether another member leads and has been heard within this time. Learners of a large group get more time.
-    fn hears_leader(&self, within: Duration, now: Time) -> bool {
-        let round = self.engine.round_of(self.membership.raft_id).unwrap_or_default();
-        let heard = self.standing.leader.and_then(|leader| self.heard.get(&leader));
-        heard.is_some_and(|at| *at + round * 2 + within > now)
+    /// Whether another member is the leader and has sent a message within this time. Learners in a large group allow
+    /// extra time for the heartbeat rotation.
+    fn has_leader_contact(&self, within: Duration, now: Time) -> bool {
+        let round = self.engine.rotation_period(self.membership.raft_id).unwrap_or_default();
+        let seen = self.raft_status.leader.and_then(|leader| self.last_seen.get(&leader));
+        seen.is_some_and(|at| *at + round * 2 + within > now)
     }
 
     fn lacks_majority(&self, silent: &[RaftId]) -> bool {
         // A joint configuration change needs a majority of the old voters and one of the new voters.
         let VoterSets { voters, voters_outgoing, .. } = self.engine.view().members;
         let lacks = |set: &Vec<RaftId>| {
-            let there = set.iter().filter(|id| !silent.contains(id)).count();
-            there * 2 <= set.len() && !set.is_empty()
+            let responsive = set.iter().filter(|id| !silent.contains(id)).count();
+            responsive * 2 <= set.len() && !set.is_empty()
         };
         lacks(&voters) || lacks(&voters_outgoing)
     }
 
-    /// The members, in the form that the leader's policy needs.
-    pub(super) fn known(&self, view: &View) -> Vec<Known> {
+    /// The health of each member, as input for the leader's voter policy.
+    pub(super) fn member_states(&self, view: &View) -> Vec<MemberHealth> {
         let progress = self.engine.progress();
         let log = self.engine.view();
         let own = self.membership.raft_id;
@@ -208,13 +209,14 @@ impl ActiveMember {
             let is_own = raft_id == own;
             let linked = self.proofs.link_to(raft_id, true).is_some();
             let progress = progress.iter().find(|progress| progress.id == raft_id);
-            let alive = view.is_alive(&member.server_id) && !self.twins.is_doubled(&member.server_id);
-            Known {
+            let alive = view.is_alive(&member.server_id) && !self.duplicates.is_duplicated(&member.server_id);
+            MemberHealth {
                 raft_id,
                 server_id: member.server_id.clone(),
                 address: member.address.clone(),
                 reachable: is_own || (linked && alive),
-                caught_up: is_own || progress.is_some_and(|it| it.matched + NEARLY > log.committed && it.heard),
+                caught_up: is_own
+                    || progress.is_some_and(|it| it.matched + MAX_CAUGHT_UP_LAG > log.committed && it.is_active),
             }
         };
         self.ledger.members().map(member).collect()
@@ -227,15 +229,15 @@ impl ActiveMember {
             return if raft_id == self.membership.raft_id { Status::Alive } else { Status::Timeout };
         }
         match view.master(&member.server_id) {
-            Some(sight) if sight.alive && self.proofs.link_to(raft_id, true).is_some() => Status::Alive,
+            Some(master) if master.alive && self.proofs.link_to(raft_id, true).is_some() => Status::Alive,
             Some(_) => Status::Timeout,
             None => Status::Unknown,
         }
     }
 
     /// Whether this node founded the group, is its only member, and the ledger contains nothing worth keeping.
-    pub(super) fn is_bare(&self) -> bool {
-        // The ledger of a joining member looks the same until it is filled, so only the founder may conclude this.
+    pub(super) fn is_unused(&self) -> bool {
+        // A joining member's ledger also looks empty until it has caught up, so only the founder can tell.
         let founder = self.membership.raft_id == RaftId(1);
         // After a restart, entries that are not applied yet may have admitted a member.
         let knows_all = self.engine.view().last == self.ledger.index();

@@ -1,18 +1,18 @@
-//! An *exercise group* never had a secret or user data. It follows today's `--peer`, because yesterday's partner will
-//! not come back.
+//! Replaces a stale *exercise group*: a classroom group that never had a secret or user data. The master follows its
+//! current `--peer` instead, because the partner from an earlier lesson will not come back.
 //!
-//! A master sets its exercise group aside when all of these hold:
+//! A master archives and leaves its exercise group when all of these hold:
 //!
 //! 1. The group has no quorum.
-//! 2. A master that `--peer` names answers that it has the same group name and is an exercise too.
+//! 2. A master listed in `--peer` reports the same group name, and is also in an exercise.
 //! 3. `--peer` names no member, or a node that is not in the group answers at the address of a member.
 //!
-//! Silence never counts as evidence, so an outage or a partition changes nothing. A group whose members were all on this
-//! machine also makes way for a peer that cannot answer the question, such as another team's program.
+//! Silence never counts as evidence, so an outage or a partition changes nothing. A group whose members were all on
+//! this machine is also dropped in favour of a peer that does not support the query, such as another team's program.
 //!
 //! ```text
-//!   review_exercise ── Notice::AskExercise ──> exercise_answered
-//!                   └─ Notice::Archive ──────> archived ──> the next review leaves the group
+//!   review_exercise ── GroupNotice::AskExercise ──> on_exercise_answer
+//!                   └─ GroupNotice::Archive ──────> on_archived ──> the next review leaves the group
 //! ```
 
 use std::time::Duration;
@@ -24,48 +24,48 @@ use mutirao_wire::exercise::ExerciseAnswer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, ErrorCode, LedgerItem, RaftId};
 
-use super::Notice;
+use super::GroupNotice;
 use super::active_member::ActiveMember;
-use super::separate::can_admit;
-use super::state_machine::Group;
+use super::other_groups::can_admit;
+use super::state_machine::ConsensusGroup;
 
-/// How long the members get to connect before anybody is asked.
+/// How long the members get to connect before any peer is queried.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Pause between an answer and the next question to the same master.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// The delay between an answer and the next question to the same master.
+const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Pause after the group could not be archived.
-const ARCHIVE_AGAIN: Duration = Duration::from_secs(10);
+/// The retry delay after a failure to archive the group.
+const ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// What a master has found out since it became stuck.
+/// The answers that a master has collected since it became unable to elect a leader.
 #[derive(Debug)]
-pub(super) struct Review {
-    /// Nothing is asked or decided before this time.
-    from: Time,
-    inquiries: SortedMap<Address, Inquiry>,
-    archive: Archive,
-    /// The masters whose leaderless exercise groups the search ignores.
+pub(super) struct ExerciseReview {
+    /// No query is sent and no decision is made before this time.
+    not_before: Time,
+    inquiries: SortedMap<Address, ExerciseInquiry>,
+    archive: ArchiveState,
+    /// The masters in leaderless exercise groups, which the search for a group ignores.
     ignored: Vec<Address>,
 }
 
 #[derive(Debug, Default)]
-struct Inquiry {
+struct ExerciseInquiry {
     /// When to ask next. [`Time::FAR`] while a question is pending.
     due: Time,
     answer: Option<ExerciseAnswer>,
-    /// Whether the master has a group, and is of a release that does not know the question.
+    /// Whether the master has a group but runs a release that does not support the query.
     is_older: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Archive {
+enum ArchiveState {
     Missing,
     Requested,
     Stored,
 }
 
-impl Review {
+impl ExerciseReview {
     fn answer(&self, address: &Address) -> Option<&ExerciseAnswer> {
         self.inquiries.get(address)?.answer.as_ref()
     }
@@ -100,16 +100,16 @@ impl Review {
             || active.has_member_at(&contact.address)
     }
 
-    /// The view without the groups that are not worth waiting for.
+    /// Returns `view` without the ignored leaderless masters.
     pub(super) fn filtered(&self, view: &View) -> View {
         let mut filtered = view.clone();
-        filtered.masters.retain(|sight| !(self.ignored.contains(&sight.address) && is_leaderless(view, sight)));
+        filtered.masters.retain(|master| !(self.ignored.contains(&master.address) && is_leaderless(view, master)));
         filtered
     }
 }
 
-fn is_leaderless(view: &View, sight: &Sight) -> bool {
-    sight.alive && sight.presence.group_id.is_some() && !can_admit(view, sight)
+fn is_leaderless(view: &View, master: &Sight) -> bool {
+    master.alive && master.presence.group_id.is_some() && !can_admit(view, master)
 }
 
 impl ActiveMember {
@@ -121,9 +121,9 @@ impl ActiveMember {
     }
 }
 
-impl Group {
-    /// Whether there never was a secret, and the ledger and its log show no setting, lock or app. A restored member
-    /// cannot know.
+impl ConsensusGroup {
+    /// Whether this is only a classroom exercise group: it never had a secret, and its ledger and log contain no
+    /// setting, lock or app. Always false for a restored member that is still catching up.
     pub fn is_exercise(&self) -> bool {
         let Some(active) = &self.active else { return self.may_be_exercise };
         let is_data = |item: &LedgerItem| matches!(item, LedgerItem::Command(it) if matches!(**it, Command::Set { .. } | Command::Acquire { .. }));
@@ -135,16 +135,16 @@ impl Group {
             && !active.engine.entries_tail(usize::MAX).iter().any(|entry| is_data(&entry.what))
     }
 
-    /// Whether this master cannot elect a leader with its peers as things are.
+    /// Whether this master is currently unable to elect a leader with its peers.
     pub fn is_stuck(&self, now: Time) -> bool {
         let Some(active) = &self.active else {
-            return self.view.masters.iter().any(|sight| is_leaderless(&self.view, sight));
+            return self.view.masters.iter().any(|master| is_leaderless(&self.view, master));
         };
-        // The sole voter of a short local experiment has a quorum, but would never join another group.
-        let is_left_over = active.heard.is_empty() && active.ledger.next_raft_id() > RaftId(2) && self.is_local();
+        // The last voter of an old local experiment has a quorum by itself, but would never join another group.
+        let is_left_over = active.last_seen.is_empty() && active.ledger.next_raft_id() > RaftId(2) && self.is_local();
         let is_in_other =
             |it: &Sight| it.presence.group_id.as_ref().is_some_and(|id| *id != active.membership.group_id);
-        self.missing(now).is_some() || is_left_over && self.view.masters.iter().any(is_in_other)
+        self.missing_voters(now).is_some() || is_left_over && self.view.masters.iter().any(is_in_other)
     }
 
     /// Whether all members were on this machine.
@@ -152,18 +152,18 @@ impl Group {
         self.ledger().members().all(|(_, it)| it.address.is_loopback() || it.address.host == self.own.address.host)
     }
 
-    /// Call this after each [`Group::look`]. `contacts` is `None` unless this master [is stuck](Group::is_stuck) and an
-    /// exercise.
+    /// Call this after each [`ConsensusGroup::poll_peers`]. `contacts` is `None` unless this master [is
+    /// stuck](ConsensusGroup::is_stuck) and an exercise.
     pub fn review_exercise(&mut self, contacts: Option<&[Contact]>, now: Time) {
         let review = self.review.take();
         let Some(contacts) = contacts else { return };
-        let mut review = review.unwrap_or_else(|| Review {
-            from: now + GRACE,
+        let mut review = review.unwrap_or_else(|| ExerciseReview {
+            not_before: now + GRACE,
             inquiries: SortedMap::new(),
-            archive: Archive::Missing,
+            archive: ArchiveState::Missing,
             ignored: Vec::new(),
         });
-        if now < review.from {
+        if now < review.not_before {
             self.review = Some(review);
             return;
         }
@@ -174,25 +174,26 @@ impl Group {
         let can_found = partners.iter().any(|it| it.responder == Responder::Master(None));
         review.ignored = if can_found { others.iter().map(|it| it.address.clone()).collect() } else { Vec::new() };
         match (self.why_obsolete(&review, contacts), review.archive) {
-            (Some(_), Archive::Missing) => {
-                review.archive = Archive::Requested;
-                self.out.notice(Notice::Archive);
+            (Some(_), ArchiveState::Missing) => {
+                review.archive = ArchiveState::Requested;
+                self.out.notice(GroupNotice::Archive);
             }
-            (Some(why), Archive::Stored) => {
-                self.give_up(&format!("it was only an exercise, and {why}"), now);
-                // The registry refuses a partner with a group of its own at the address of a former member.
-                return partners.iter().for_each(|it| self.out.notice(Notice::Invite(it.address.clone())));
+            (Some(why), ArchiveState::Stored) => {
+                self.leave_group(&format!("it was only an exercise, and {why}"), now);
+                // Invite the partners, because the registry would refuse a master with its own group at a former
+                // member's address.
+                return partners.iter().for_each(|it| self.out.notice(GroupNotice::Invite(it.address.clone())));
             }
             _ => {}
         }
         self.review = Some(review);
     }
 
-    /// Asks the masters that answer heartbeats, unless all of them are in this group.
-    fn inquire(&mut self, review: &mut Review, contacts: &[Contact], now: Time) {
+    /// Queries the masters that answer heartbeats, unless they are all in this group.
+    fn inquire(&mut self, review: &mut ExerciseReview, contacts: &[Contact], now: Time) {
         let masters = || contacts.iter().filter(|it| matches!(it.responder, Responder::Master(_)));
-        let fellow = self.active.as_ref().map(|active| Responder::Master(Some(active.membership.group_id.clone())));
-        if masters().all(|it| Some(&it.responder) == fellow.as_ref()) {
+        let own_group = self.active.as_ref().map(|active| Responder::Master(Some(active.membership.group_id.clone())));
+        if masters().all(|it| Some(&it.responder) == own_group.as_ref()) {
             return review.inquiries.clear();
         }
         review.inquiries.retain(|address, _| masters().any(|it| it.address == *address));
@@ -200,17 +201,17 @@ impl Group {
             let inquiry = review.inquiries.entry(address.clone()).or_default();
             if inquiry.due <= now {
                 inquiry.due = Time::FAR;
-                self.out.notice(Notice::AskExercise(address.clone()));
+                self.out.notice(GroupNotice::AskExercise(address.clone()));
             }
         }
     }
 
-    /// Why the group is to be set aside. `None`: it stays.
-    fn why_obsolete(&self, review: &Review, contacts: &[Contact]) -> Option<String> {
+    /// Why the group should be set aside, or `None` if it should stay.
+    fn why_obsolete(&self, review: &ExerciseReview, contacts: &[Contact]) -> Option<String> {
         let active = self.active.as_ref()?;
         let named = || contacts.iter().filter(|it| it.is_named);
         let has_partner = named().any(|it| review.is_exercise(&it.address, &self.own.group));
-        // A member may have data that has not reached this one.
+        // Another member may hold user data that has not been replicated to this one.
         let has_data = |it: &Contact| review.answer(&it.address).is_some_and(|answer| !answer.exercise);
         if contacts.iter().any(|it| has_data(it) && review.may_be_member(active, it)) {
             return None;
@@ -224,17 +225,18 @@ impl Group {
         has_partner.then(|| format!("a new node answers at {}", new.address))
     }
 
-    /// Takes the outcome of [`Notice::AskExercise`]. `None`: there was no answer.
-    pub fn exercise_answered(&mut self, address: &Address, body: Option<Body>, now: Time) {
+    /// Handles the response to [`GroupNotice::AskExercise`], or `None` if there was none.
+    pub fn on_exercise_answer(&mut self, address: &Address, body: Option<Body>, now: Time) {
         let Some(inquiry) = self.review.as_mut().and_then(|review| review.inquiries.get_mut(address)) else { return };
         let is_older = matches!(body, Some(Body::MembersAnswer(_)));
         let answer = match body {
             Some(Body::ExerciseAnswer(answer)) => Some(*answer),
-            // An older master without a group has no ledger, and has asked for no token. If it had shared values, this
-            // master would have them too.
+            // An older master without a group counts as an exercise: it has no ledger and required no token, and any
+            // shared values would have reached this master too.
             Some(Body::Error(error)) if error.code == ErrorCode::NoGroup => {
-                let sight = self.view.masters.iter().find(|sight| sight.alive && sight.address == *address).cloned();
-                sight.map(|Sight { server_id, group, .. }| ExerciseAnswer {
+                let master =
+                    self.view.masters.iter().find(|master| master.alive && master.address == *address).cloned();
+                master.map(|Sight { server_id, group, .. }| ExerciseAnswer {
                     server_id,
                     group,
                     group_id: None,
@@ -243,18 +245,20 @@ impl Group {
             }
             _ => None,
         };
-        *inquiry = Inquiry { due: now + ASK_AGAIN, answer, is_older };
+        *inquiry = ExerciseInquiry { due: now + QUERY_INTERVAL, answer, is_older };
     }
 
-    /// Takes the outcome of [`Notice::Archive`]. After an error the group stays, and the copy is tried again.
-    pub fn archived(&mut self, result: Result<(), String>, now: Time) {
-        let Some(review) = self.review.as_mut().filter(|review| review.archive == Archive::Requested) else { return };
-        review.archive = if result.is_ok() { Archive::Stored } else { Archive::Missing };
+    /// Handles the result of [`GroupNotice::Archive`]. On failure, the group is kept and archiving is retried.
+    pub fn on_archived(&mut self, result: Result<(), String>, now: Time) {
+        let Some(review) = self.review.as_mut().filter(|review| review.archive == ArchiveState::Requested) else {
+            return;
+        };
+        review.archive = if result.is_ok() { ArchiveState::Stored } else { ArchiveState::Missing };
         if let Err(why) = result {
-            review.from = now + ARCHIVE_AGAIN;
+            review.not_before = now + ARCHIVE_RETRY_DELAY;
             review.inquiries.clear();
             self.out.log(LogLevel::Warn, format!("the old group cannot be set aside: {why}; trying again"));
         }
-        self.look_soon(now);
+        self.poll_soon(now);
     }
 }

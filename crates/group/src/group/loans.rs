@@ -1,7 +1,7 @@
-//! Entries of the ledger about workers: adoptions of orphans, and loans.
+//! The ledger entries about workers: loans, and adoptions of *orphans* (workers whose master has failed).
 //!
-//! Only members may request them. The leader chooses the new owner of an orphan by the loads in heartbeats, so that the
-//! orphans of a failed master spread over the group.
+//! Only members may request these entries. The leader chooses each orphan's new owner by the loads reported in
+//! heartbeats, so that a failed master's workers are spread across the group.
 
 use mutirao_sorted::Order;
 use mutirao_state_machine::LinkId;
@@ -13,16 +13,16 @@ use mutirao_wire::{
     ServerId, Turn,
 };
 
-use super::pending::PATIENCE;
-use super::state_machine::Group;
+use super::pending::REQUEST_TIMEOUT;
+use super::state_machine::ConsensusGroup;
 use crate::ledger::Ledger;
 
-impl Group {
-    /// Sends this node's own request to the group. The answer is a [`super::Notice::Answered`] with this `mark`.
-    /// It comes within five seconds plus an election.
-    pub fn ask(&mut self, mark: u64, action: LoanAction, now: Time) {
-        let reply = Reply { link: LinkId::OWN, id: None, turn: Turn::new(mark) };
-        self.asked(LinkId::OWN, reply, Body::LoanAction(Box::new(action)), now);
+impl ConsensusGroup {
+    /// Sends this node's own request to the group. The answer is a [`super::GroupNotice::Answered`] with this `tag`,
+    /// and comes within five seconds plus an election.
+    pub fn ask(&mut self, tag: u64, action: LoanAction, now: Time) {
+        let reply = Reply { link: LinkId::OWN, id: None, turn: Turn::new(tag) };
+        self.on_request(LinkId::OWN, reply, Body::LoanAction(Box::new(action)), now);
     }
 
     /// Whether a master belongs to the group, as far as this node knows.
@@ -31,10 +31,10 @@ impl Group {
     }
 
     /// The member that has proved its identity on this link.
-    pub fn proved_on(&self, link: LinkId) -> Option<&ServerId> {
+    pub fn authenticated_member(&self, link: LinkId) -> Option<&ServerId> {
         let active = self.active.as_ref()?;
-        let party = active.proofs.party(link)?;
-        active.ledger.member(party.raft_id).map(|member| &member.server_id)
+        let identity = active.proofs.identity(link)?;
+        active.ledger.member(identity.raft_id).map(|member| &member.server_id)
     }
 
     /// The address of a member.
@@ -53,7 +53,7 @@ impl Group {
     }
 
     /// Whether a loan is open, as far as this node knows.
-    pub fn holds(&self, loan: &LoanId) -> bool {
+    pub fn is_loan_open(&self, loan: &LoanId) -> bool {
         self.ledger().loans().any(|one| one.loan_id == *loan)
     }
 
@@ -71,7 +71,9 @@ impl Group {
                     let detail = "WORKERS: the leader sees their owners ALIVE, so they are not orphans";
                     return Err((ErrorCode::WrongState, detail.to_owned()));
                 }
-                Ok(Command::Adopt { workers: spread(&workers, master, self.ledger(), &self.view, &self.own.server_id) })
+                Ok(Command::Adopt {
+                    workers: assign_orphans(&workers, master, self.ledger(), &self.view, &self.own.server_id),
+                })
             }
             LoanAction::Renew { .. } | LoanAction::Recall { .. } => {
                 Err((ErrorCode::BadField, "ACTION: expected RECORD or ADOPT in a request to the group".to_owned()))
@@ -87,12 +89,18 @@ impl Group {
     }
 }
 
-const _: () = assert!(PATIENCE.as_secs() == 5, "the documentation of `ask` says so");
+const _: () = assert!(REQUEST_TIMEOUT.as_secs() == 5, "the documentation of `ask` says so");
 
-/// Chooses an owner for each orphan: the ALIVE member with the most waiting jobs per worker, or without waiting jobs
-/// the one with the fewest workers. Each assignment counts at once. The orphans are not counted as workers of `host`,
-/// where they currently are.
-fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, own_id: &ServerId) -> Vec<Adoption> {
+/// Chooses an owner for each orphan: the ALIVE member with the most waiting jobs per worker or, if no jobs are waiting,
+/// the one with the fewest workers. Each assignment is taken into account for the next. The orphans do not count as
+/// workers of their current `host`.
+fn assign_orphans(
+    orphans: &[&Orphan],
+    host: &ServerId,
+    ledger: &Ledger,
+    view: &View,
+    own_id: &ServerId,
+) -> Vec<Adoption> {
     // Waiting jobs, workers and id of each member.
     let mut masters: Vec<(u64, u64, &ServerId)> = ledger
         .members()
@@ -110,7 +118,7 @@ fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, ow
     masters.dedup_by_key(|(.., id)| *id);
     let mut adoptions = Vec::new();
     for orphan in orphans {
-        // Among equals, the smallest id wins.
+        // Ties go to the smallest id.
         let candidates = masters.iter_mut().filter(|(.., id)| **id != orphan.owner);
         let product = |pending: u64, workers: u64| (u128::from(pending) + 1) * (u128::from(workers) + 1);
         let best = candidates.reduce(|best, it| if product(it.0, best.1) > product(best.0, it.1) { it } else { best });
@@ -156,7 +164,7 @@ mod tests {
         ledger
     }
 
-    fn sight(nth: u64, alive: bool, load: (u64, u64)) -> Sight {
+    fn master_view(nth: u64, alive: bool, load: (u64, u64)) -> Sight {
         Sight {
             implementation: mutirao_state_machine::masters::Implementation::Native,
             server_id: server(nth),
@@ -175,44 +183,44 @@ mod tests {
         (0..count).map(|nth| Orphan { worker: worker(nth), owner: server(owner), generation: 0 }).collect()
     }
 
-    fn given(view: &View, members: u64, orphans: &[Orphan]) -> Vec<u64> {
+    fn adoption_counts(view: &View, members: u64, orphans: &[Orphan]) -> Vec<u64> {
         let orphans: Vec<&Orphan> = orphans.iter().collect();
-        let adoptions = spread(&orphans, &server(9), &ledger(members), view, &server(1));
+        let adoptions = assign_orphans(&orphans, &server(9), &ledger(members), view, &server(1));
         (1..=members).map(|nth| adoptions.iter().filter(|it| it.owner == server(nth)).count() as u64).collect()
     }
 
     #[test]
-    fn orphans_go_where_the_most_jobs_wait_for_a_worker_and_else_where_the_fewest_workers_are() {
-        let masters = vec![sight(2, true, (0, 4)), sight(3, true, (0, 1)), sight(4, false, (0, 0))];
+    fn orphans_go_to_the_longest_queue_per_worker_or_else_to_the_fewest_workers() {
+        let masters = vec![master_view(2, true, (0, 4)), master_view(3, true, (0, 1)), master_view(4, false, (0, 0))];
         let view = View { masters, own_load: (0, 1), ..View::default() };
         assert_eq!(
-            given(&view, 4, &orphans(2, 4)),
+            adoption_counts(&view, 4, &orphans(2, 4)),
             [1, 0, 1, 0],
             "neither the missing master nor the one with many workers"
         );
         assert_eq!(
-            given(&view, 4, &orphans(8, 4)),
+            adoption_counts(&view, 4, &orphans(8, 4)),
             [4, 1, 3, 0],
             "assignments count at once: five, five and four workers"
         );
-        let masters = vec![sight(2, true, (200, 4)), sight(3, true, (3, 1))];
+        let masters = vec![master_view(2, true, (200, 4)), master_view(3, true, (3, 1))];
         let view = View { masters, own_load: (0, 0), ..View::default() };
-        assert_eq!(given(&view, 4, &orphans(3, 4)), [0, 3, 0, 0]);
+        assert_eq!(adoption_counts(&view, 4, &orphans(3, 4)), [0, 3, 0, 0]);
     }
 
     #[test]
-    fn the_orphans_themselves_are_no_workers_of_the_master_where_they_are() {
-        let view = View { masters: vec![sight(2, true, (0, 4))], own_load: (0, 0), ..View::default() };
+    fn orphans_do_not_count_as_workers_of_their_host() {
+        let view = View { masters: vec![master_view(2, true, (0, 4))], own_load: (0, 0), ..View::default() };
         let orphans = orphans(4, 3);
         let orphans: Vec<&Orphan> = orphans.iter().collect();
-        let adoptions = spread(&orphans, &server(2), &ledger(3), &view, &server(1));
+        let adoptions = assign_orphans(&orphans, &server(2), &ledger(3), &view, &server(1));
         assert_eq!(adoptions.iter().filter(|it| it.owner == server(1)).count(), 2, "two stay");
     }
 
     #[test]
-    fn nobody_adopts_where_nobody_is_and_the_owner_never_does() {
-        let view = View { masters: vec![sight(2, false, (0, 0))], own_load: (0, 0), ..View::default() };
+    fn only_a_live_master_other_than_the_owner_adopts() {
+        let view = View { masters: vec![master_view(2, false, (0, 0))], own_load: (0, 0), ..View::default() };
         let orphans = orphans(1, 1);
-        assert_eq!(given(&view, 2, &orphans), [0, 0], "this node is the owner, and the other is gone");
+        assert_eq!(adoption_counts(&view, 2, &orphans), [0, 0], "this node is the owner, and the other is gone");
     }
 }

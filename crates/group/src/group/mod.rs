@@ -1,40 +1,42 @@
-//! The group of a master: founding and joining it, its members, and the requests that its members must agree on.
+//! A master's consensus group: founding and joining it, its membership, and the requests that its members must agree
+//! on.
 //!
 //! ```text
-//!   no group ── Search ──> found one, or ask to join ──> ActiveMember: Raft engine, ledger, leases, proofs
+//!   no group ── search ──> found one, or ask to join ──> ActiveMember: Raft engine, ledger, leases, proofs
 //!      ^                                                   │
 //!      └──────── removed, left, told to join another ──────┘
 //!
 //!   client ── request ──> any member ── forwarded ──> leader ── engine ──> ledger ──> answer
 //! ```
 //!
-//! A [`active_member::ActiveMember`] is the active membership of this node. The node passes in the state of its peers
-//! ([`Group::look`]), messages of members ([`Group::peer_message`], [`Group::proof`]) and requests of clients
-//! ([`Group::asked`]), and carries out the [`Effect`]s.
+//! An [`active_member::ActiveMember`] holds this node's state while it belongs to a group. The node passes in the state
+//! of its peers ([`ConsensusGroup::poll_peers`]), messages from members ([`ConsensusGroup::on_raft_message`],
+//! [`ConsensusGroup::on_proof`]) and client requests ([`ConsensusGroup::on_request`]), and executes the
+//! [`GroupEffect`]s.
 
 mod active_member;
 mod answers;
 mod apps;
+mod duplicate_ids;
 mod exercise;
 mod fences;
 mod founding;
 mod loans;
 mod membership;
-mod pair;
+mod other_groups;
 mod pending;
 mod policy;
 mod proof;
+mod quotas;
 mod requests;
 mod restored;
 mod retire;
-mod room;
 mod secret;
-mod separate;
-mod show;
 mod state_machine;
 #[cfg(test)]
 mod tests;
-mod twins;
+mod unused_pair;
+mod views;
 mod voters;
 
 use std::time::Duration;
@@ -44,20 +46,21 @@ use mutirao_state_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
-pub use state_machine::{Group, LocalNode};
+pub use state_machine::{ConsensusGroup, LocalNode};
 
-/// Settings for the agreement among the masters of a group.
+/// The consensus (Raft) settings for the masters of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct AgreementConfig {
-    /// How many masters must see each other before one of them founds a group. Default none: a master without peers
-    /// founds one at once, others after the timeout. Range 1 to 5. If unsure, none on one machine, and the number of
-    /// masters in production.
+    /// How many masters must see each other before one of them founds a group. Range 1 to 5. By default it is unset: a
+    /// master without peers founds a group immediately, and others after the timeout. If unsure, leave it unset on a
+    /// single machine, and set it to the number of masters in production.
     pub expect: Option<u32>,
-    /// Time between two heartbeats of the leader to a member. Default 50 ms, range 5 ms to 10 s, at most a third of
-    /// `election`. If unsure, the default on a LAN, and more than the worst round-trip time elsewhere.
+    /// The leader's heartbeat interval. Default 50 ms, range 5 ms to 10 s, and at most a third of `election`. If
+    /// unsure, use the default on a LAN, and more than the worst round-trip time elsewhere.
     pub heartbeat: Duration,
-    /// Election timeout: the silence of the leader after which other members stand for election. Each member draws a
-    /// value between this and twice this. Default 250 ms, range 20 ms to 60 s. If unsure, five heartbeats.
+    /// The election timeout: how long the leader may be silent before other members stand for election. Each member
+    /// picks a random value between this and twice this. Default 250 ms, range 20 ms to 60 s. If unsure, use five
+    /// heartbeat intervals.
     pub election: Duration,
 }
 
@@ -77,10 +80,10 @@ impl AgreementConfig {
     }
 }
 
-/// The role of a master in its group.
+/// A master's Raft role and term in its consensus group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct GroupStanding {
-    /// Its role.
+    /// The master's Raft role.
     pub role: GroupRole,
     /// The latest known term; 0 without a group.
     pub term: u64,
@@ -90,50 +93,51 @@ pub struct GroupStanding {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct GroupView {
     pub group_id: GroupId,
-    /// The number of this member in the group.
+    /// This member's Raft id.
     pub raft_id: RaftId,
     pub term: u64,
     pub role: GroupRole,
-    /// The leader, as far as known.
+    /// The current leader, if known.
     pub leader: Option<RaftId>,
     /// Index of the last entry in the ledger.
     pub applied: u64,
-    /// The voters, as far as known.
+    /// The voter sets as this member knows them.
     pub voters: VoterSets,
 }
 
-type Effect = mutirao_state_machine::Effect<Notice>;
+type GroupEffect = mutirao_state_machine::Effect<GroupNotice>;
 
-/// What [`Group`] tells the rest of the node.
+/// Notices from [`ConsensusGroup`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
-    /// The answer to [`Group::ask`].
-    Answered { mark: u64, body: Body },
-    /// A member listens at this address: keep calling it.
+pub enum GroupNotice {
+    /// The answer to [`ConsensusGroup::ask`].
+    Answered { tag: u64, body: Body },
+    /// A member listens at this address: keep a connection to it.
     Watch(Address),
-    /// The operator has told this node to join the master at this address: call it, whatever its cluster.
+    /// The operator has told this node to join the master at this address: connect to it, whatever its cluster.
     Invite(Address),
-    /// No member listens at this address any more. Configured peers are still called.
+    /// No member listens at this address any more. Connections to configured peers are kept.
     Unwatch(Address),
-    /// Ask the master at this address whether it is an exercise, then call [`Group::exercise_answered`].
+    /// Ask the master at this address whether its group is only a classroom exercise, then call
+    /// [`ConsensusGroup::on_exercise_answer`].
     AskExercise(Address),
-    /// Keep a copy of the stored group, then call [`Group::archived`].
+    /// Archive a copy of the stored group state, then call [`ConsensusGroup::on_archived`].
     Archive,
     /// This link leads back to this node.
-    Itself(LinkId),
-    /// The part of the heartbeats about the group has changed: send one now.
-    Hurry,
-    /// The state of a restored member is no longer outdated.
+    SelfLink(LinkId),
+    /// The group information in heartbeats has changed: send one now.
+    SendHeartbeat,
+    /// This member has caught up after being restored from a backup.
     CaughtUp,
     /// The open loans in the ledger may have changed.
     LoansChanged,
     /// The group has apps, and their records may have changed.
     Apps,
-    /// Something has happened to an app. The node gives the event its number.
+    /// An app incident to publish. The node assigns the event's sequence number.
     Incident(Box<mutirao_wire::incident::Incident>),
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
-    /// Apply a setting of the group. `None`: the group has none any more. The value is in jobs, milliseconds or
-    /// thousandths of a CPU.
+    /// Apply a group-wide setting, or clear it if `value` is `None`. The unit is jobs, milliseconds or thousandths of a
+    /// CPU.
     Setting { name: SettingName, value: Option<u64> },
 }

@@ -9,18 +9,18 @@ use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LeaseAction, RaftId, RequestId};
 
-/// How long a request waits for a leader, and then for the leader's answer. Longer than any election that a majority
-/// can hold.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a request waits for a leader, and then for the leader's answer. This exceeds the duration of any election
+/// while a majority is reachable.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay before the refusal of a tick that is years ahead.
-const REFUSED_AFTER: Duration = Duration::from_secs(1);
+/// The delay before refusing a schedule tick that is years in the future.
+const REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The most requests that may wait at a time.
+/// Maximum number of requests that may wait at a time.
 pub(super) const MAX_WAITING: usize = 10_000;
 
 /// The prefix of the `ID` of forwarded requests.
-const FORWARDED: &str = "group-";
+const FORWARDED_PREFIX: &str = "group-";
 
 /// A pending request with its sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -29,12 +29,12 @@ pub(super) struct PendingRequest {
     pub(super) body: Body,
     /// The deadline for an answer.
     pub(super) until: Time,
-    /// Whether another member has forwarded it. If so, it is not forwarded again.
-    pub(super) by_member: bool,
-    /// Whether a previous leader has got it and may have executed it.
-    pub(super) may_be_done: bool,
-    /// Whether the sender's connection is closed. A lease that it is granted is given back.
-    pub(super) is_gone: bool,
+    /// Whether another member forwarded the request. If so, it is not forwarded again.
+    pub(super) is_forwarded: bool,
+    /// Whether a previous leader received the request and may have executed it.
+    pub(super) may_have_executed: bool,
+    /// Whether the sender's connection has closed. If so, any lease granted to the request is released again.
+    pub(super) sender_gone: bool,
 }
 
 impl PendingRequest {
@@ -51,64 +51,65 @@ impl PendingRequest {
 
 /// The requests that a closed link affects.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Closed {
+pub(super) struct ClosedLinkRequests {
     /// Requests that were forwarded over this link and not answered.
     pub(super) unanswered: Vec<PendingRequest>,
-    /// Lease requests whose sender used this link and that wait at a leader, with the link to the leader and their `ID`
-    /// there.
+    /// The forwarded lease requests whose client used this link, each with the link to the leader and the `ID` it was
+    /// forwarded under.
     pub(super) abandoned: Vec<(LinkId, RequestId, PendingRequest)>,
 }
 
 /// What a request waits for, and what is known about it if its deadline passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum WaitingFor {
-    /// A leader. Nothing was done.
+    /// Waiting for a leader. Nothing was done.
     Leader,
-    /// A lease that another holder has.
+    /// Waiting for a lease that another holder has.
     Lease,
-    /// The refusal of a tick that is years ahead. Nothing was done.
+    /// Waiting for the delayed refusal of a tick that is years ahead. Nothing was done.
     Tick,
-    /// A majority to commit the entry. It may still be committed.
+    /// Waiting for a majority to commit the entry. It may still be committed.
     Agreement { index: u64, term: u64 },
-    /// A majority to confirm that this node leads. Nothing was done.
+    /// Waiting for a majority to confirm that this node leads. Nothing was done.
     Confirmation,
-    /// The leader's answer on this link. The request may have been executed.
+    /// Waiting for the leader's answer on this link. The request may have been executed.
     Answer(LinkId),
-    /// This member to become leader.
+    /// Waiting for this member to become leader.
     Transfer(RaftId),
 }
 
-/// The number orders the requests that wait for the same thing, oldest first.
-type Key = (WaitingFor, u64);
+/// The key of a pending request: what it is waiting for, and a sequence number that orders such requests by age.
+type WaitKey = (WaitingFor, u64);
 
-fn keys(first: WaitingFor, last: WaitingFor) -> RangeInclusive<Key> {
+fn keys(first: WaitingFor, last: WaitingFor) -> RangeInclusive<WaitKey> {
     (first, 0)..=(last, u64::MAX)
 }
 
-/// What became of a proposed entry.
+/// The outcome of a proposed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// It was committed.
-    Agreed(PendingRequest),
+pub(super) enum ProposalOutcome {
+    /// The entry was committed.
+    Committed(PendingRequest),
     /// Another entry was committed at its index, so it was not executed.
     Displaced(PendingRequest),
 }
 
 /// Whether an answer with this `ID` belongs to a forwarded request.
 pub fn is_forwarded(id: &RequestId) -> bool {
-    id.as_str().starts_with(FORWARDED)
+    id.as_str().starts_with(FORWARDED_PREFIX)
 }
 
 /// All pending requests, by what they wait for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct PendingRequests {
-    waiting: SortedMap<Key, PendingRequest>,
+    waiting: SortedMap<WaitKey, PendingRequest>,
     /// The last granted request of each lease that a member forwarded. Its sender may disappear before it gets the
     /// answer.
     granted: SortedMap<String, (LinkId, Option<RequestId>, u64)>,
-    /// The last number of a confirmation or a forwarded request. Never reused, because answers may be late.
+    /// The counter for confirmation tags and forwarded request ids. Values are never reused, because answers may arrive
+    /// late.
     next: u64,
-    /// No deadline is earlier than this. It is recomputed only when it has passed, because it is read at every input.
+    /// A lower bound on all deadlines. It is read on every input, so it is recomputed only once it has passed.
     earliest: Option<Time>,
 }
 
@@ -125,123 +126,133 @@ impl PendingRequests {
         self.waiting.range(keys(first, last)).filter(|(_, pending)| pending.acquires()).count()
     }
 
-    fn insert(&mut self, key: Key, pending: PendingRequest) {
+    fn insert(&mut self, key: WaitKey, pending: PendingRequest) {
         self.earliest = Some(self.earliest.map_or(pending.until, |earliest| earliest.min(pending.until)));
         self.waiting.insert(key, pending);
     }
 
-    /// Lets a request wait behind the others that wait for the same thing.
-    fn push(&mut self, what: WaitingFor, pending: PendingRequest) {
-        let number = self.waiting.range(keys(what, what)).next_back().map_or(0, |((_, last), _)| last + 1);
-        self.insert((what, number), pending);
+    /// Queues a request behind the others that are waiting for the same thing.
+    fn push(&mut self, waiting_for: WaitingFor, pending: PendingRequest) {
+        let number =
+            self.waiting.range(keys(waiting_for, waiting_for)).next_back().map_or(0, |((_, last), _)| last + 1);
+        self.insert((waiting_for, number), pending);
     }
 
     fn take_if(
         &mut self,
-        range: impl RangeBounds<Key>,
+        range: impl RangeBounds<WaitKey>,
         wanted: impl Fn(WaitingFor, &PendingRequest) -> bool,
-    ) -> impl Iterator<Item = (Key, PendingRequest)> {
-        let found = self.waiting.range(range).filter(|((what, _), pending)| wanted(*what, pending));
-        let found: Vec<Key> = found.map(|(key, _)| *key).collect();
+    ) -> impl Iterator<Item = (WaitKey, PendingRequest)> {
+        let found = self.waiting.range(range).filter(|((waiting_for, _), pending)| wanted(*waiting_for, pending));
+        let found: Vec<WaitKey> = found.map(|(key, _)| *key).collect();
         found.into_iter().filter_map(|key| self.waiting.remove_entry(&key))
     }
 
-    fn take_all(&mut self, what: WaitingFor) -> Vec<PendingRequest> {
-        self.take_if(keys(what, what), |_, _| true).map(|(_, pending)| pending).collect()
+    fn take_all(&mut self, waiting_for: WaitingFor) -> Vec<PendingRequest> {
+        self.take_if(keys(waiting_for, waiting_for), |_, _| true).map(|(_, pending)| pending).collect()
     }
 
-    fn take_first(&mut self, what: WaitingFor, wanted: impl Fn(&PendingRequest) -> bool) -> Option<PendingRequest> {
-        let (&key, _) = self.waiting.range(keys(what, what)).find(|(_, pending)| wanted(pending))?;
+    fn take_first(
+        &mut self,
+        waiting_for: WaitingFor,
+        wanted: impl Fn(&PendingRequest) -> bool,
+    ) -> Option<PendingRequest> {
+        let (&key, _) = self.waiting.range(keys(waiting_for, waiting_for)).find(|(_, pending)| wanted(pending))?;
         self.waiting.remove(&key)
     }
 
-    /// A proposal cannot be withdrawn, so its request stays although the sender is gone.
-    fn mark_proposals(&mut self, is_gone: impl Fn(&PendingRequest) -> bool) {
-        for ((what, _), pending) in &mut self.waiting {
-            pending.is_gone |= matches!(what, WaitingFor::Agreement { .. }) && is_gone(pending);
+    /// Marks the proposed requests whose sender has disconnected. They stay queued, because a proposal cannot be
+    /// withdrawn.
+    fn mark_proposals(&mut self, sender_gone: impl Fn(&PendingRequest) -> bool) {
+        for ((waiting_for, _), pending) in &mut self.waiting {
+            pending.sender_gone |= matches!(waiting_for, WaitingFor::Agreement { .. }) && sender_gone(pending);
         }
     }
 
-    /// Lets a request wait for a leader.
+    /// Queues a request until a leader is known.
     pub(super) fn hold(&mut self, pending: PendingRequest) {
         self.push(WaitingFor::Leader, pending);
     }
 
-    /// Takes the requests that wait for a leader.
+    /// Takes the requests that are waiting for a leader.
     pub(super) fn take_held(&mut self) -> Vec<PendingRequest> {
         self.take_all(WaitingFor::Leader)
     }
 
-    /// Lets a request wait until the entry of this index and term is committed.
+    /// Queues a request until the entry with this index and term is committed.
     pub(super) fn propose(&mut self, index: u64, term: u64, pending: PendingRequest) {
         self.push(WaitingFor::Agreement { index, term }, pending);
     }
 
-    /// The entry of this index and term was committed. Returns the requests that waited for this index.
-    pub(super) fn agreed(&mut self, index: u64, term: u64) -> Vec<Fate> {
-        // If a snapshot skips an index, the requests that wait for it run into their deadline. They may have been
-        // executed.
+    /// Takes the requests that were waiting for `index`, now that an entry of `term` has been committed there.
+    pub(super) fn on_committed(&mut self, index: u64, term: u64) -> Vec<ProposalOutcome> {
+        // If a snapshot skips an index, the requests waiting for it time out, and may have been executed.
         let entry = |term| WaitingFor::Agreement { index, term };
         self.take_if(keys(entry(0), entry(u64::MAX)), |_, _| true)
-            .map(
-                |((what, _), pending)| {
-                    if what == entry(term) { Fate::Agreed(pending) } else { Fate::Displaced(pending) }
-                },
-            )
+            .map(|((waiting_for, _), pending)| {
+                if waiting_for == entry(term) {
+                    ProposalOutcome::Committed(pending)
+                } else {
+                    ProposalOutcome::Displaced(pending)
+                }
+            })
             .collect()
     }
 
-    /// Lets a request wait for a confirmation. Returns the number of the confirmation.
-    pub(super) fn read(&mut self, pending: PendingRequest) -> u64 {
+    /// Queues a request until the leadership is confirmed. Returns the tag that identifies the confirmation.
+    pub(super) fn await_confirmation(&mut self, pending: PendingRequest) -> u64 {
         self.next += 1;
         self.insert((WaitingFor::Confirmation, self.next), pending);
         self.next
     }
 
     /// Takes the request that waited for this confirmation.
-    pub(super) fn confirmed(&mut self, mark: u64) -> Option<PendingRequest> {
-        self.waiting.remove(&(WaitingFor::Confirmation, mark))
+    pub(super) fn take_confirmed(&mut self, tag: u64) -> Option<PendingRequest> {
+        self.waiting.remove(&(WaitingFor::Confirmation, tag))
     }
 
-    /// Lets a request wait for the leader's answer on this link. Returns the `ID` to forward it with.
+    /// Queues a request until the leader answers on this link. Returns the `ID` to forward it with.
     pub(super) fn forward(&mut self, link: LinkId, pending: PendingRequest) -> Option<RequestId> {
         self.next += 1;
         self.insert((WaitingFor::Answer(link), self.next), pending);
-        RequestId::new(format!("{FORWARDED}{}", self.next))
+        RequestId::new(format!("{FORWARDED_PREFIX}{}", self.next))
     }
 
     /// Takes the request that the leader has answered on this link.
-    pub(super) fn answered(&mut self, link: LinkId, id: &RequestId) -> Option<PendingRequest> {
-        let number = id.as_str().strip_prefix(FORWARDED)?.parse().ok()?;
+    pub(super) fn take_answered(&mut self, link: LinkId, id: &RequestId) -> Option<PendingRequest> {
+        let number = id.as_str().strip_prefix(FORWARDED_PREFIX)?.parse().ok()?;
         self.waiting.remove(&(WaitingFor::Answer(link), number))
     }
 
     /// Removes requests whose sender used this link, and returns those that were forwarded over it.
-    pub(super) fn closed(&mut self, link: LinkId) -> Closed {
+    pub(super) fn on_link_closed(&mut self, link: LinkId) -> ClosedLinkRequests {
         let unanswered = self.take_all(WaitingFor::Answer(link));
-        let is_gone = |pending: &PendingRequest| pending.reply.link == link;
-        self.mark_proposals(is_gone);
-        let gone = self.take_if(.., |what, pending| is_gone(pending) && !matches!(what, WaitingFor::Agreement { .. }));
-        let abandoned = gone.filter(|(_, pending)| pending.acquires()).filter_map(|((what, number), pending)| {
-            let WaitingFor::Answer(over) = what else { return None };
-            Some((over, RequestId::new(format!("{FORWARDED}{number}"))?, pending))
+        let sender_gone = |pending: &PendingRequest| pending.reply.link == link;
+        self.mark_proposals(sender_gone);
+        let gone = self.take_if(.., |waiting_for, pending| {
+            sender_gone(pending) && !matches!(waiting_for, WaitingFor::Agreement { .. })
         });
-        Closed { unanswered, abandoned: abandoned.collect() }
+        let abandoned =
+            gone.filter(|(_, pending)| pending.acquires()).filter_map(|((waiting_for, number), pending)| {
+                let WaitingFor::Answer(over) = waiting_for else { return None };
+                Some((over, RequestId::new(format!("{FORWARDED_PREFIX}{number}"))?, pending))
+            });
+        ClosedLinkRequests { unanswered, abandoned: abandoned.collect() }
     }
 
-    /// Cancels a lease request because a member says that its sender is gone. Returns the request if it still waited.
-    /// If its entry is being committed, the lease will be given back.
+    /// Cancels a forwarded lease request whose client has disconnected. Returns the request if it was still queued. If
+    /// it was already proposed, the lease is released once granted.
     pub(super) fn cancel(&mut self, link: LinkId, id: &RequestId) -> Option<PendingRequest> {
-        let is_it = |pending: &PendingRequest| {
+        let matches = |pending: &PendingRequest| {
             pending.reply.link == link && pending.reply.id.as_ref() == Some(id) && pending.acquires()
         };
-        self.mark_proposals(is_it);
+        self.mark_proposals(matches);
         let not_proposed = [WaitingFor::Lease, WaitingFor::Leader, WaitingFor::Confirmation];
-        not_proposed.into_iter().find_map(|what| self.take_first(what, is_it))
+        not_proposed.into_iter().find_map(|waiting_for| self.take_first(waiting_for, matches))
     }
 
-    /// Records the request and the entry of the last grant of a lease.
-    pub(super) fn granted(&mut self, name: &str, reply: &Reply, index: u64) {
+    /// Records the request and log index of a lease's latest grant.
+    pub(super) fn record_grant(&mut self, name: &str, reply: &Reply, index: u64) {
         self.granted.insert(name.to_owned(), (reply.link, reply.id.clone(), index));
     }
 
@@ -251,12 +262,12 @@ impl PendingRequests {
         (*over == link && asked.as_ref() == Some(id)).then_some(*index)
     }
 
-    /// Forgets the last grant of a lease that has become free.
-    pub(super) fn freed(&mut self, name: &str) {
+    /// Clears the record of a lease's last grant, once the lease is free.
+    pub(super) fn clear_grant(&mut self, name: &str) {
         self.granted.remove(name);
     }
 
-    /// Lets a request wait for a lease.
+    /// Queues a request until its lease becomes free.
     pub(super) fn await_lease(&mut self, pending: PendingRequest) {
         self.push(WaitingFor::Lease, pending);
     }
@@ -267,7 +278,7 @@ impl PendingRequests {
         self.take_first(WaitingFor::Lease, waits)
     }
 
-    /// Takes all requests that wait for leases, because this node no longer leads.
+    /// Takes all requests waiting for leases, because this node is no longer the leader.
     pub(super) fn take_lease_waiters(&mut self) -> Vec<PendingRequest> {
         self.granted.clear();
         self.take_all(WaitingFor::Lease)
@@ -276,11 +287,11 @@ impl PendingRequests {
     /// Delays a refusal. A client with a wrong clock would otherwise take the lease and claim the tick again in a fast
     /// loop.
     pub(super) fn delay(&mut self, pending: PendingRequest, now: Time) {
-        self.push(WaitingFor::Tick, PendingRequest { until: now + REFUSED_AFTER, ..pending });
+        self.push(WaitingFor::Tick, PendingRequest { until: now + REFUSAL_DELAY, ..pending });
     }
 
-    /// Lets a request wait until this member leads. Only one transfer is possible at a time, so an earlier one is
-    /// dispatched anew.
+    /// Queues a request until member `to` is the leader. Only one transfer is possible at a time, so any earlier
+    /// request is dispatched again.
     pub(super) fn hold_transfer(&mut self, pending: PendingRequest, to: RaftId) {
         if let Some((before, _)) = self.take_transfer() {
             self.hold(before);
@@ -288,25 +299,25 @@ impl PendingRequests {
         self.push(WaitingFor::Transfer(to), pending);
     }
 
-    /// Takes the request that waits for a new leader.
+    /// Takes the pending leadership transfer request, with its target.
     pub(super) fn take_transfer(&mut self) -> Option<(PendingRequest, RaftId)> {
         let (&key, _) = self.waiting.range((WaitingFor::Transfer(RaftId(0)), 0)..).next()?;
         let WaitingFor::Transfer(to) = key.0 else { return None };
         Some((self.waiting.remove(&key)?, to))
     }
 
-    /// When [`PendingRequests::overdue`] is due, or earlier.
+    /// When [`PendingRequests::take_overdue`] is due, or earlier.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.earliest
     }
 
     /// Takes the requests whose deadline has passed, with what they waited for.
-    pub(super) fn overdue(&mut self, now: Time) -> Vec<(PendingRequest, WaitingFor)> {
+    pub(super) fn take_overdue(&mut self, now: Time) -> Vec<(PendingRequest, WaitingFor)> {
         if self.earliest.is_none_or(|earliest| earliest > now) {
             return Vec::new();
         }
         let over = self.take_if(.., |_, pending| pending.until <= now);
-        let over = over.map(|((what, _), pending)| (pending, what)).collect();
+        let over = over.map(|((waiting_for, _), pending)| (pending, waiting_for)).collect();
         self.earliest = self.waiting.values().map(|pending| pending.until).min();
         over
     }
@@ -330,18 +341,18 @@ mod tests {
             reply,
             body,
             until: Time::from_micros(until),
-            by_member: false,
-            may_be_done: false,
-            is_gone: false,
+            is_forwarded: false,
+            may_have_executed: false,
+            sender_gone: false,
         }
     }
 
     #[test]
-    fn each_is_answered_at_its_time_at_the_latest() {
+    fn each_request_is_answered_by_its_deadline() {
         let mut requests = PendingRequests::default();
         requests.hold(pending_request(2, 10));
         requests.propose(7, 1, pending_request(4, 20));
-        requests.read(pending_request(6, 30));
+        requests.await_confirmation(pending_request(6, 30));
         requests.forward(LinkId(1), pending_request(8, 40));
         requests.await_lease(pending_request(10, 50));
         assert_eq!(requests.len(), 5);
@@ -355,23 +366,23 @@ mod tests {
         for (nth, wanted) in wanted.into_iter().enumerate() {
             let due = Time::from_micros(10 * (nth as u64 + 1));
             assert_eq!(requests.deadline(), Some(due));
-            let over = requests.overdue(due);
+            let over = requests.take_overdue(due);
             assert_eq!(over.iter().map(|(_, wanted)| *wanted).collect::<Vec<_>>(), [wanted]);
         }
         assert_eq!((requests.len(), requests.deadline()), (0, None));
     }
 
     #[test]
-    fn nobody_is_late_though_others_were_answered_and_an_idle_queue_wants_nothing() {
+    fn deadlines_survive_other_answers_and_an_idle_queue_has_none() {
         let mut requests = PendingRequests::default();
         requests.propose(7, 1, pending_request(2, 10));
         requests.propose(8, 1, pending_request(4, 20));
-        assert_eq!(requests.agreed(7, 1).len(), 1);
+        assert_eq!(requests.on_committed(7, 1).len(), 1);
         assert!(requests.deadline().is_some_and(|due| due <= Time::from_micros(20)));
-        assert_eq!(requests.overdue(Time::from_micros(10)), []);
+        assert_eq!(requests.take_overdue(Time::from_micros(10)), []);
         assert_eq!((requests.deadline(), requests.len()), (Some(Time::from_micros(20)), 1));
-        assert_eq!(requests.agreed(8, 1).len(), 1);
-        assert_eq!(requests.overdue(Time::from_micros(20)), []);
+        assert_eq!(requests.on_committed(8, 1).len(), 1);
+        assert_eq!(requests.take_overdue(Time::from_micros(20)), []);
         assert_eq!((requests.deadline(), requests.len()), (None, 0));
     }
 
@@ -381,35 +392,36 @@ mod tests {
         requests.propose(7, 1, pending_request(2, 10));
         requests.propose(7, 3, pending_request(4, 10));
         assert_eq!(
-            requests.agreed(7, 3),
-            [Fate::Displaced(pending_request(2, 10)), Fate::Agreed(pending_request(4, 10))]
+            requests.on_committed(7, 3),
+            [ProposalOutcome::Displaced(pending_request(2, 10)), ProposalOutcome::Committed(pending_request(4, 10))]
         );
-        assert_eq!(requests.agreed(7, 3), []);
+        assert_eq!(requests.on_committed(7, 3), []);
     }
 
     #[test]
-    fn an_answer_counts_on_the_link_that_was_asked_alone() {
+    fn an_answer_is_accepted_only_on_the_link_of_its_request() {
         let mut requests = PendingRequests::default();
         let id = requests.forward(LinkId(1), pending_request(8, 40)).unwrap();
         assert!(is_forwarded(&id));
-        assert_eq!(requests.answered(LinkId(5), &id), None);
-        assert_eq!(requests.answered(LinkId(1), &id), Some(pending_request(8, 40)));
-        assert_eq!(requests.answered(LinkId(1), &id), None);
+        assert_eq!(requests.take_answered(LinkId(5), &id), None);
+        assert_eq!(requests.take_answered(LinkId(1), &id), Some(pending_request(8, 40)));
+        assert_eq!(requests.take_answered(LinkId(1), &id), None);
     }
 
     #[test]
-    fn who_hangs_up_waits_no_more_and_what_was_asked_there_comes_back() {
+    fn a_closed_link_drops_its_requests_and_returns_the_forwarded_ones() {
         let mut requests = PendingRequests::default();
         requests.hold(pending_request(2, 10));
         requests.forward(LinkId(1), pending_request(4, 40));
-        assert_eq!(requests.closed(LinkId(2)).unanswered, []);
-        assert_eq!(requests.closed(LinkId(1)).unanswered, [pending_request(4, 40)]);
+        assert_eq!(requests.on_link_closed(LinkId(2)).unanswered, []);
+        assert_eq!(requests.on_link_closed(LinkId(1)).unanswered, [pending_request(4, 40)]);
         assert_eq!(requests.len(), 0);
     }
     #[test]
-    fn who_hangs_up_while_it_waits_for_a_lease_elsewhere_is_told_of_there() {
+    fn a_disconnected_lease_waiter_is_reported_to_the_leader() {
         let acquire = || {
-            let action = LeaseAction::Acquire { holder: "me".to_owned(), ttl: Duration::from_secs(5), wait: PATIENCE };
+            let action =
+                LeaseAction::Acquire { holder: "me".to_owned(), ttl: Duration::from_secs(5), wait: REQUEST_TIMEOUT };
             Body::Lease(Box::new(mutirao_wire::LeaseRequest { name: "backup".to_owned(), action }))
         };
         let mut follower = PendingRequests::default();
@@ -419,12 +431,15 @@ mod tests {
         let reply = Reply { link: LinkId(2), id: Some(id.clone()), turn: None };
         let waits = PendingRequest { reply, body: acquire(), ..pending_request(2, 40) };
         leader.await_lease(waits.clone());
-        let abandoned = follower.closed(LinkId(8)).abandoned;
+        let abandoned = follower.on_link_closed(LinkId(8)).abandoned;
         assert_eq!(abandoned.iter().map(|(over, id, _)| (*over, id)).collect::<Vec<_>>(), [(LinkId(1), &id)]);
         assert_eq!(leader.cancel(LinkId(4), &id), None, "another member's");
         assert_eq!(leader.cancel(LinkId(2), &id), Some(waits.clone()));
         leader.propose(7, 1, waits.clone());
         assert_eq!(leader.cancel(LinkId(2), &id), None);
-        assert_eq!(leader.agreed(7, 1), [Fate::Agreed(PendingRequest { is_gone: true, ..waits })]);
+        assert_eq!(
+            leader.on_committed(7, 1),
+            [ProposalOutcome::Committed(PendingRequest { sender_gone: true, ..waits })]
+        );
     }
 }

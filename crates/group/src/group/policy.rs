@@ -1,12 +1,13 @@
-//! Decides who votes. The leader takes one step at a time, so that the voters are the members that are reachable.
+//! The leader's policy for promoting and removing members. It makes one change at a time, with the aim that the voters
+//! are the reachable members.
 //!
 //! ```text
 //!   in the ledger, unknown to Raft ──────────────> learner
-//!   learner, caught up, ALIVE for ten heartbeats ─> voter, at most five, if with it one more may fail; else after three timeouts. Those that
-//!                                                   agreed to the founding: at once
+//!   learner, caught up, ALIVE for ten heartbeats ─> voter (at most five) if that adds fault tolerance, else after
+//!                                                   three timeouts. Founding members are promoted immediately
 //!   voter, TIMEOUT for --forget ─────────────────> removed, if the rest keeps a majority
 //!   older member of the same id or address, silent > removed, once the newer one has caught up; a voter is replaced in one joint change
-//!   removed from the ledger ─────────────────────> neither voter nor learner, then settled: it may go
+//!   removed from the ledger ─────────────────────> neither voter nor learner, then settled, so that it may leave
 //! ```
 
 use std::time::Duration;
@@ -17,20 +18,20 @@ use mutirao_wire::{Address, Command, MAX_VOTERS, RaftId, ServerId, VoterChange, 
 
 /// The state of a member, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Known {
+pub(super) struct MemberHealth {
     pub(super) raft_id: RaftId,
     pub(super) server_id: ServerId,
     pub(super) address: Address,
-    /// Whether a proven link leads to it and the registry does not show it as TIMEOUT. Always true for the leader
-    /// itself.
+    /// Whether there is an authenticated link to the member, and the registry does not show it as TIMEOUT. Always true
+    /// for the leader itself.
     pub(super) reachable: bool,
-    /// Whether its log contains all committed entries, or nearly all.
+    /// Whether the member's log contains all committed entries, or nearly all.
     pub(super) caught_up: bool,
 }
 
-/// The next step.
+/// The leader's next change to the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum VoterStep {
     /// Change the set of voters.
     Change(VoterChange),
     /// Propose this command.
@@ -39,41 +40,41 @@ pub(super) enum Step {
     HandOver(RaftId),
 }
 
-/// The state of the policy.
+/// Tracks how long each member has been reachable or unreachable, to decide who votes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Policy {
+pub(super) struct VoterPolicy {
     since: SortedMap<RaftId, (bool, Time)>,
     /// Members that agreed that this node founds the group. They become voters as soon as they have caught up.
     pub(super) founders: SortedSet<ServerId>,
 }
 
-/// The times of the policy.
+/// The delays before members are promoted or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Patience {
-    /// A learner that is reachable for this long becomes a voter if that lets one more member fail.
-    pub(super) prove: Duration,
-    /// A learner that is reachable for this long becomes a voter in any case. A second or fourth voter adds a copy of
-    /// the ledger but no fault tolerance, and a second one stops the group if it leaves at once.
+pub(super) struct VoterTimeouts {
+    /// How long a learner must be reachable before it is promoted, if that increases the group's fault tolerance.
+    pub(super) fast_promote: Duration,
+    /// How long a learner must be reachable before it is promoted regardless. A second or fourth voter adds a copy of
+    /// the ledger but no fault tolerance, and a second voter blocks the group if it leaves again right away.
     pub(super) promote: Duration,
-    /// A member that is gone for this long is removed.
+    /// How long a member must be unreachable before it is removed.
     pub(super) forget: Duration,
 }
 
-impl Policy {
-    /// Starts anew, because a new leader has observed nobody yet.
-    pub(super) fn begin(&mut self) {
+impl VoterPolicy {
+    /// Clears all observations, because a new leader starts without any.
+    pub(super) fn reset(&mut self) {
         self.since.clear();
     }
 
-    /// This process did not run for `lost`. That time must not count as absence of others.
-    pub(super) fn excuse(&mut self, lost: Duration) {
+    /// Discounts a suspension of this process for `lost`, which must not count as other members' absence.
+    pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
         for (_, since) in self.since.values_mut() {
             *since = *since + lost;
         }
     }
 
-    /// Records who is reachable. Called at each check.
-    pub(super) fn look(&mut self, members: &[Known], now: Time) {
+    /// Records which members are reachable. Called at each check.
+    pub(super) fn observe(&mut self, members: &[MemberHealth], now: Time) {
         self.since.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
         for member in members {
             let entry = self.since.entry(member.raft_id).or_insert((member.reachable, now));
@@ -83,7 +84,7 @@ impl Policy {
         }
     }
 
-    fn is_for(&self, id: RaftId, reachable: bool, time: Duration, now: Time) -> bool {
+    fn has_been(&self, id: RaftId, reachable: bool, time: Duration, now: Time) -> bool {
         self.since.get(&id).is_some_and(|(is, since)| *is == reachable && *since + time <= now)
     }
 
@@ -91,28 +92,33 @@ impl Policy {
     /// while no change is in progress.
     pub(super) fn step(
         &self,
-        members: &[Known],
+        members: &[MemberHealth],
         sets: &VoterSets,
         own: RaftId,
-        patience: Patience,
+        timeouts: VoterTimeouts,
         now: Time,
-    ) -> Option<Step> {
-        let known: SortedMap<RaftId, &Known> = members.iter().map(|member| (member.raft_id, member)).collect();
-        self.drop_strangers(&known, sets, own)
-            .or_else(|| teach(&known, sets))
+    ) -> Option<VoterStep> {
+        let known: SortedMap<RaftId, &MemberHealth> = members.iter().map(|member| (member.raft_id, member)).collect();
+        self.drop_removed(&known, sets, own)
+            .or_else(|| add_new_learners(&known, sets))
             .or_else(|| self.replace(members, own))
-            .or_else(|| self.promote(members, sets, patience, now))
-            .or_else(|| self.forget(members, sets, own, patience, now))
+            .or_else(|| self.promote(members, sets, timeouts, now))
+            .or_else(|| self.forget(members, sets, own, timeouts, now))
     }
 
     /// Removes voters and learners that are not in the ledger any more. A newer member of the same server votes
     /// instead.
-    fn drop_strangers(&self, known: &SortedMap<RaftId, &Known>, sets: &VoterSets, own: RaftId) -> Option<Step> {
+    fn drop_removed(
+        &self,
+        known: &SortedMap<RaftId, &MemberHealth>,
+        sets: &VoterSets,
+        own: RaftId,
+    ) -> Option<VoterStep> {
         let gone = |id: &&RaftId| !known.contains_key(id);
         let remove: Vec<RaftId> = sets.voters.iter().chain(&sets.learners).filter(gone).copied().collect();
         if remove.contains(&own) {
-            let heir = sets.voters.iter().find(|id| known.get(id).is_some_and(|member| member.reachable));
-            return heir.map(|heir| Step::HandOver(*heir));
+            let successor = sets.voters.iter().find(|id| known.get(id).is_some_and(|member| member.reachable));
+            return successor.map(|successor| VoterStep::HandOver(*successor));
         }
         if remove.is_empty() {
             return None;
@@ -120,70 +126,88 @@ impl Policy {
         // Change only one voter at a time, so that the old and new majorities are nearly the same.
         let voter = remove.iter().find(|id| sets.voters.contains(id)).copied();
         let Some(voter) = voter else {
-            return Some(Step::Change(VoterChange { remove, ..VoterChange::default() }));
+            return Some(VoterStep::Change(VoterChange { remove, ..VoterChange::default() }));
         };
         let is_newest =
-            |member: &Known| !known.values().any(|it| it.raft_id > member.raft_id && same_place(it, member));
+            |member: &MemberHealth| !known.values().any(|it| it.raft_id > member.raft_id && is_same_server(it, member));
         let ready = |id: &&RaftId| known.get(id).is_some_and(|it| it.caught_up && it.reachable && is_newest(it));
         let add_voters = sets.learners.iter().find(ready).into_iter().copied().collect();
-        Some(Step::Change(VoterChange { add_voters, remove: vec![voter], ..VoterChange::default() }))
+        Some(VoterStep::Change(VoterChange { add_voters, remove: vec![voter], ..VoterChange::default() }))
     }
 
-    /// Removes a silent member if a newer one has the same server id or address. It has lost its state.
-    fn replace(&self, members: &[Known], own: RaftId) -> Option<Step> {
+    /// Removes an unreachable member that has lost its state and rejoined as a newer member with the same server id or
+    /// address.
+    fn replace(&self, members: &[MemberHealth], own: RaftId) -> Option<VoterStep> {
         let lost = members.iter().filter(|old| old.raft_id != own && !old.reachable);
         let replaced = lost.filter_map(|old| {
             let newer = members
                 .iter()
-                .find(|new| new.raft_id > old.raft_id && same_place(new, old) && new.caught_up && new.reachable)?;
+                .find(|new| new.raft_id > old.raft_id && is_same_server(new, old) && new.caught_up && new.reachable)?;
             Some((old, newer))
         });
         let (old, newer) = replaced.min_by_key(|(old, _)| old.raft_id)?;
         let reason = format!("replaced by member {} after it lost its state", newer.raft_id);
-        Some(Step::Propose(Command::Remove { raft_id: old.raft_id, reason }))
+        Some(VoterStep::Propose(Command::Remove { raft_id: old.raft_id, reason }))
     }
 
     /// Makes all ready learners voters in one step, up to the limit.
-    fn promote(&self, members: &[Known], sets: &VoterSets, patience: Patience, now: Time) -> Option<Step> {
+    fn promote(
+        &self,
+        members: &[MemberHealth],
+        sets: &VoterSets,
+        timeouts: VoterTimeouts,
+        now: Time,
+    ) -> Option<VoterStep> {
         let voters = sets.voters.len();
         let ready = |time: Duration| -> Vec<RaftId> {
-            let proved = |member: &Known| {
-                self.founders.contains(&member.server_id) || self.is_for(member.raft_id, true, time, now)
+            let proved = |member: &MemberHealth| {
+                self.founders.contains(&member.server_id) || self.has_been(member.raft_id, true, time, now)
             };
             let ready = members.iter().filter(|member| {
                 sets.learners.contains(&member.raft_id) && member.reachable && member.caught_up && proved(member)
             });
             ready.map(|member| member.raft_id).take(MAX_VOTERS.saturating_sub(voters)).collect()
         };
-        let spare = |voters: usize| voters.saturating_sub(1) / 2;
-        let soon = ready(patience.prove);
-        let add_voters = if spare(voters + soon.len()) > spare(voters) { soon } else { ready(patience.promote) };
-        (!add_voters.is_empty()).then(|| Step::Change(VoterChange { add_voters, ..VoterChange::default() }))
+        let fault_tolerance = |voters: usize| voters.saturating_sub(1) / 2;
+        let soon = ready(timeouts.fast_promote);
+        let add_voters =
+            if fault_tolerance(voters + soon.len()) > fault_tolerance(voters) { soon } else { ready(timeouts.promote) };
+        (!add_voters.is_empty()).then(|| VoterStep::Change(VoterChange { add_voters, ..VoterChange::default() }))
     }
 
-    /// Removes a member that is gone for long, if a majority of the remaining voters is reachable.
-    fn forget(&self, members: &[Known], sets: &VoterSets, own: RaftId, patience: Patience, now: Time) -> Option<Step> {
-        let gone = |member: &&Known| member.raft_id != own && self.is_for(member.raft_id, false, patience.forget, now);
+    /// Removes a member that has been unreachable for too long, provided that a majority of the remaining voters is
+    /// reachable.
+    fn forget(
+        &self,
+        members: &[MemberHealth],
+        sets: &VoterSets,
+        own: RaftId,
+        timeouts: VoterTimeouts,
+        now: Time,
+    ) -> Option<VoterStep> {
+        let gone = |member: &&MemberHealth| {
+            member.raft_id != own && self.has_been(member.raft_id, false, timeouts.forget, now)
+        };
         let member = members.iter().find(gone)?;
         let left: Vec<&RaftId> = sets.voters.iter().filter(|id| **id != member.raft_id).collect();
-        let there = members.iter().filter(|other| other.reachable && left.contains(&&other.raft_id)).count();
-        if there * 2 <= left.len() {
+        let reachable = members.iter().filter(|other| other.reachable && left.contains(&&other.raft_id)).count();
+        if reachable * 2 <= left.len() {
             return None;
         }
-        let reason = format!("it was gone for {} s", Seconds(patience.forget));
-        Some(Step::Propose(Command::Remove { raft_id: member.raft_id, reason }))
+        let reason = format!("it was gone for {} s", Seconds(timeouts.forget));
+        Some(VoterStep::Propose(Command::Remove { raft_id: member.raft_id, reason }))
     }
 }
 
 /// Adds members that Raft does not know yet as learners.
-fn teach(known: &SortedMap<RaftId, &Known>, sets: &VoterSets) -> Option<Step> {
-    let taught =
+fn add_new_learners(known: &SortedMap<RaftId, &MemberHealth>, sets: &VoterSets) -> Option<VoterStep> {
+    let is_in_raft =
         |id: &RaftId| sets.voters.contains(id) || sets.learners.contains(id) || sets.learners_next.contains(id);
-    let add_learners: Vec<RaftId> = known.keys().filter(|id| !taught(id)).copied().collect();
-    (!add_learners.is_empty()).then(|| Step::Change(VoterChange { add_learners, ..VoterChange::default() }))
+    let add_learners: Vec<RaftId> = known.keys().filter(|id| !is_in_raft(id)).copied().collect();
+    (!add_learners.is_empty()).then(|| VoterStep::Change(VoterChange { add_learners, ..VoterChange::default() }))
 }
 
-fn same_place(one: &Known, other: &Known) -> bool {
+fn is_same_server(one: &MemberHealth, other: &MemberHealth) -> bool {
     one.server_id == other.server_id || one.address == other.address
 }
 
@@ -191,12 +215,15 @@ fn same_place(one: &Known, other: &Known) -> bool {
 mod tests {
     use super::*;
 
-    const PATIENCE: Patience =
-        Patience { prove: Duration::from_secs(1), promote: Duration::from_secs(18), forget: Duration::from_secs(600) };
+    const TIMEOUTS: VoterTimeouts = VoterTimeouts {
+        fast_promote: Duration::from_secs(1),
+        promote: Duration::from_secs(18),
+        forget: Duration::from_secs(600),
+    };
     const OWN: RaftId = RaftId(1);
 
-    fn known(nth: u64) -> Known {
-        Known {
+    fn known(nth: u64) -> MemberHealth {
+        MemberHealth {
             raft_id: RaftId(nth),
             server_id: ServerId::new(format!("server-{nth}")).unwrap(),
             address: format!("10.0.0.{nth}:9101").parse().unwrap(),
@@ -210,39 +237,39 @@ mod tests {
         VoterSets { voters: ids(voters), learners: ids(learners), ..VoterSets::default() }
     }
 
-    fn step_at(policy: &Policy, members: &[Known], sets: &VoterSets, secs: u64) -> Option<Step> {
-        policy.step(members, sets, OWN, PATIENCE, Time::ZERO + Duration::from_secs(secs))
+    fn step_at(policy: &VoterPolicy, members: &[MemberHealth], sets: &VoterSets, secs: u64) -> Option<VoterStep> {
+        policy.step(members, sets, OWN, TIMEOUTS, Time::ZERO + Duration::from_secs(secs))
     }
 
-    fn change(add_voters: &[u64], add_learners: &[u64], remove: &[u64]) -> Option<Step> {
+    fn change(add_voters: &[u64], add_learners: &[u64], remove: &[u64]) -> Option<VoterStep> {
         let ids = |ids: &[u64]| ids.iter().map(|id| RaftId(*id)).collect();
         let add_voters = ids(add_voters);
         let add_learners = ids(add_learners);
         let remove = ids(remove);
-        Some(Step::Change(VoterChange { add_voters, add_learners, remove }))
+        Some(VoterStep::Change(VoterChange { add_voters, add_learners, remove }))
     }
 
     #[test]
-    fn who_is_admitted_learns_first_and_votes_after_three_timeouts() {
-        let mut policy = Policy::default();
+    fn a_new_member_is_a_learner_first_and_votes_after_three_timeouts() {
+        let mut policy = VoterPolicy::default();
         let members = [known(1), known(2)];
-        policy.look(&members, Time::ZERO);
+        policy.observe(&members, Time::ZERO);
         assert_eq!(step_at(&policy, &members, &sets(&[1], &[]), 0), change(&[], &[2], &[]));
         assert_eq!(step_at(&policy, &members, &sets(&[1], &[2]), 17), None);
         assert_eq!(step_at(&policy, &members, &sets(&[1], &[2]), 18), change(&[2], &[], &[]));
-        let behind = [known(1), Known { caught_up: false, ..known(2) }];
+        let behind = [known(1), MemberHealth { caught_up: false, ..known(2) }];
         assert_eq!(step_at(&policy, &behind, &sets(&[1], &[2]), 18), None);
-        let away = [known(1), Known { reachable: false, ..known(2) }];
-        policy.look(&away, Time::ZERO + Duration::from_secs(17));
-        policy.look(&members, Time::ZERO + Duration::from_secs(18));
+        let away = [known(1), MemberHealth { reachable: false, ..known(2) }];
+        policy.observe(&away, Time::ZERO + Duration::from_secs(17));
+        policy.observe(&members, Time::ZERO + Duration::from_secs(18));
         assert_eq!(step_at(&policy, &members, &sets(&[1], &[2]), 19), None, "it begins again");
     }
 
     #[test]
-    fn who_makes_a_failover_possible_votes_as_soon_as_it_has_proved_itself() {
-        let mut policy = Policy::default();
-        let members: Vec<Known> = (1..=5).map(known).collect();
-        policy.look(&members, Time::ZERO);
+    fn a_learner_that_adds_fault_tolerance_is_promoted_quickly() {
+        let mut policy = VoterPolicy::default();
+        let members: Vec<MemberHealth> = (1..=5).map(known).collect();
+        policy.observe(&members, Time::ZERO);
         assert_eq!(step_at(&policy, &members[..3], &sets(&[1], &[2, 3]), 0), None);
         assert_eq!(step_at(&policy, &members[..3], &sets(&[1], &[2, 3]), 1), change(&[2, 3], &[], &[]));
         assert_eq!(step_at(&policy, &members[..2], &sets(&[1], &[2]), 1), None, "two voters tolerate no failure");
@@ -256,33 +283,34 @@ mod tests {
     }
 
     #[test]
-    fn who_let_the_founder_found_votes_at_once_and_all_together() {
+    fn founding_members_are_promoted_at_once_and_together() {
         let founders = [known(2).server_id, known(3).server_id].into();
-        let mut policy = Policy { founders, ..Policy::default() };
+        let mut policy = VoterPolicy { founders, ..VoterPolicy::default() };
         let members = [known(1), known(2), known(3)];
-        policy.look(&members, Time::ZERO);
+        policy.observe(&members, Time::ZERO);
         assert_eq!(step_at(&policy, &members, &sets(&[1], &[2, 3]), 0), change(&[2, 3], &[], &[]));
     }
 
     #[test]
-    fn five_vote_and_the_others_learn() {
-        let mut policy = Policy::default();
-        let members: Vec<Known> = (1..=7).map(known).collect();
-        policy.look(&members, Time::ZERO);
+    fn members_beyond_five_voters_stay_learners() {
+        let mut policy = VoterPolicy::default();
+        let members: Vec<MemberHealth> = (1..=7).map(known).collect();
+        policy.observe(&members, Time::ZERO);
         assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3, 4], &[5, 6, 7]), 18), change(&[5], &[], &[]));
         assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3, 4, 5], &[6, 7]), 18), None);
     }
 
     #[test]
-    fn who_is_gone_for_long_is_removed_if_a_majority_is_left() {
-        let mut policy = Policy::default();
-        let members = [known(1), known(2), Known { reachable: false, ..known(3) }];
-        policy.look(&members, Time::ZERO);
+    fn a_long_absent_member_is_removed_if_a_majority_is_left() {
+        let mut policy = VoterPolicy::default();
+        let members = [known(1), known(2), MemberHealth { reachable: false, ..known(3) }];
+        policy.observe(&members, Time::ZERO);
         assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3], &[]), 599), None);
         let removed = step_at(&policy, &members, &sets(&[1, 2, 3], &[]), 600);
-        assert!(matches!(removed, Some(Step::Propose(Command::Remove { raft_id: RaftId(3), .. }))), "{removed:?}");
-        let two_gone = [known(1), Known { reachable: false, ..known(2) }, Known { reachable: false, ..known(3) }];
-        policy.look(&two_gone, Time::ZERO);
+        assert!(matches!(removed, Some(VoterStep::Propose(Command::Remove { raft_id: RaftId(3), .. }))), "{removed:?}");
+        let two_gone =
+            [known(1), MemberHealth { reachable: false, ..known(2) }, MemberHealth { reachable: false, ..known(3) }];
+        policy.observe(&two_gone, Time::ZERO);
         assert_eq!(
             step_at(&policy, &two_gone, &sets(&[1, 2, 3], &[]), 1200),
             None,
@@ -291,22 +319,22 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_this_process_did_not_run_makes_nobody_gone() {
-        let mut policy = Policy::default();
-        let members = [known(1), known(2), Known { reachable: false, ..known(3) }];
-        policy.look(&members, Time::ZERO);
-        policy.excuse(Duration::from_secs(1000));
+    fn a_suspension_of_the_leader_does_not_count_as_absence() {
+        let mut policy = VoterPolicy::default();
+        let members = [known(1), known(2), MemberHealth { reachable: false, ..known(3) }];
+        policy.observe(&members, Time::ZERO);
+        policy.compensate_for_suspend(Duration::from_secs(1000));
         assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3], &[]), 1001), None);
     }
 
     #[test]
     fn a_voter_that_lost_its_state_is_replaced_in_one_joint_change() {
-        let mut policy = Policy::default();
-        let reborn = Known { raft_id: RaftId(4), ..known(3) };
-        let members = [known(1), known(2), Known { reachable: false, ..known(3) }, reborn.clone()];
-        policy.look(&members, Time::ZERO);
+        let mut policy = VoterPolicy::default();
+        let reborn = MemberHealth { raft_id: RaftId(4), ..known(3) };
+        let members = [known(1), known(2), MemberHealth { reachable: false, ..known(3) }, reborn.clone()];
+        policy.observe(&members, Time::ZERO);
         let now = sets(&[1, 2, 3], &[4]);
-        let Some(Step::Propose(Command::Remove { raft_id, .. })) = step_at(&policy, &members, &now, 1) else {
+        let Some(VoterStep::Propose(Command::Remove { raft_id, .. })) = step_at(&policy, &members, &now, 1) else {
             panic!()
         };
         assert_eq!(raft_id, RaftId(3));
@@ -316,8 +344,8 @@ mod tests {
 
     #[test]
     fn a_leader_that_was_removed_hands_over_first() {
-        let policy = Policy::default();
+        let policy = VoterPolicy::default();
         let members = [known(2), known(3)];
-        assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3], &[]), 0), Some(Step::HandOver(RaftId(2))));
+        assert_eq!(step_at(&policy, &members, &sets(&[1, 2, 3], &[]), 0), Some(VoterStep::HandOver(RaftId(2))));
     }
 }

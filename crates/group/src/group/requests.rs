@@ -1,4 +1,4 @@
-//! Requests to the group.
+//! Routes and executes requests to the consensus group.
 //!
 //! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer
 //! back. A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
@@ -11,23 +11,30 @@ use mutirao_wire::{
     MembersDone, Message, NewMember, RequestId, ServerId,
 };
 
-use super::fences::Claim;
-use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
-use super::room::{MAX_CLIENT_LEASES, most_waiting};
-use super::state_machine::Group;
-use crate::election::Refused;
-use crate::ledger::{Refusal, is_reserved};
+use super::fences::TickClaim;
+use super::pending::{MAX_WAITING, PendingRequest, REQUEST_TIMEOUT, WaitingFor, is_forwarded};
+use super::quotas::{MAX_CLIENT_LEASES, max_pending};
+use super::state_machine::ConsensusGroup;
+use crate::election::RaftRefusal;
+use crate::ledger::{LedgerRefusal, is_reserved};
 
-impl Group {
+impl ConsensusGroup {
     /// Handles a request of a client, or one that a member has forwarded.
-    pub fn asked(&mut self, link: LinkId, reply: Reply, body: Body, now: Time) {
+    pub fn on_request(&mut self, link: LinkId, reply: Reply, body: Body, now: Time) {
         // Only forwarded requests have such an `ID`. A member's own requests, such as to join again, may be forwarded
         // like those of clients.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
-        let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.party(link).is_some());
+        let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.identity(link).is_some());
         self.is_in_use |= !matches!(&body, Body::Members(action) if matches!(**action, MembersAction::Admit(_)));
-        let until = now + PATIENCE;
-        let mut pending = PendingRequest { reply, body, until, by_member, may_be_done: false, is_gone: false };
+        let until = now + REQUEST_TIMEOUT;
+        let mut pending = PendingRequest {
+            reply,
+            body,
+            until,
+            is_forwarded: by_member,
+            may_have_executed: false,
+            sender_gone: false,
+        };
         match pending.lease() {
             Some((name, LeaseAction::Cancel { .. })) => return self.cancel(pending.reply.clone(), name, now),
             Some((_, LeaseAction::Acquire { wait, .. })) => pending.until = until + (*wait).min(MAX_LEASE_WAIT),
@@ -49,17 +56,17 @@ impl Group {
                 "NAME is reserved for apps; the task FLEET changes them",
             );
         }
-        if self.requests.len() >= most_waiting(&pending) {
+        if self.requests.len() >= max_pending(&pending) {
             let detail = format!("{MAX_WAITING} requests wait for the group; try again later");
             return self.refuse(&pending, ErrorCode::Busy, &detail);
         }
         self.dispatch(pending, now);
-        self.carry_out(now);
+        self.apply_raft_actions(now);
     }
 
-    /// Executes a request, forwards it, lets it wait, or refuses it.
+    /// Executes, forwards, queues or refuses a request.
     pub(super) fn dispatch(&mut self, pending: PendingRequest, now: Time) {
-        if pending.is_gone {
+        if pending.sender_gone {
             return self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
         }
         match &pending.body {
@@ -69,28 +76,28 @@ impl Group {
             Body::LeaseQuestion { local: true, after } => {
                 return self.show_leases(pending.reply, after.as_deref(), true);
             }
-            Body::Members(action) if is_here(action) => return self.do_here(pending, now),
+            Body::Members(action) if is_local_action(action) => return self.execute_locally(pending, now),
             _ => {}
         }
         let Some(active) = &self.active else {
-            let detail = format!("this node has no group yet: {}", self.waits_for);
+            let detail = format!("this node has no group yet: {}", self.wait_reason);
             return self.refuse(&pending, ErrorCode::NoGroup, &detail);
         };
-        if active.twin_until.is_some() {
-            return self.refuse(&pending, ErrorCode::NoLeader, &self.twin_text());
+        if active.duplicate_until.is_some() {
+            return self.refuse(&pending, ErrorCode::NoLeader, &self.duplicate_id_text());
         }
-        if let Some(missing) = self.missing(now) {
-            if self.may_go_alone(&missing) {
-                return self.go_alone(pending, now);
+        if let Some(missing) = self.missing_voters(now) {
+            if self.may_refound(&missing) {
+                return self.refound(pending, now);
             }
             let detail = self.no_quorum_text(&missing);
             return self.refuse(&pending, ErrorCode::NoQuorum, &detail);
         }
-        if active.leads() {
-            return self.lead(pending, false, now);
+        if active.is_leader() {
+            return self.execute_as_leader(pending, false, now);
         }
         match active.leader_link() {
-            _ if pending.by_member => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
+            _ if pending.is_forwarded => self.refuse(&pending, ErrorCode::NoLeader, "this member does not lead"),
             None => self.requests.hold(pending),
             Some(link) => {
                 let body = pending.body.clone();
@@ -101,8 +108,8 @@ impl Group {
     }
 
     /// Handles the leader's answer to a forwarded request.
-    pub fn answered(&mut self, link: LinkId, id: &RequestId, body: Body, now: Time) {
-        let Some(pending) = self.requests.answered(link, id) else { return };
+    pub fn on_forwarded_answer(&mut self, link: LinkId, id: &RequestId, body: Body, now: Time) {
+        let Some(pending) = self.requests.take_answered(link, id) else { return };
         match &body {
             // The node no longer leads and has done nothing, so ask the next leader.
             Body::Error(error) if error.code == ErrorCode::NoLeader && now < pending.until => {
@@ -114,7 +121,7 @@ impl Group {
                     self.requests.hold(pending);
                 }
             }
-            Body::Error(error) if pending.may_be_done => self.refuse(&pending, error.code.clone(), &error.detail),
+            Body::Error(error) if pending.may_have_executed => self.refuse(&pending, error.code.clone(), &error.detail),
             Body::Error(error) => {
                 self.cancel_leave(&pending, &error.code);
                 let error = ErrorAnswer { task: pending.body.task().to_owned(), ..(**error).clone() };
@@ -122,25 +129,26 @@ impl Group {
             }
             _ => self.answer(pending.reply, body),
         }
-        // A node that has just said that it does not lead is not asked again until the leader changes.
+        // Do not retry at a node that has just denied being the leader; wait until the leader changes.
         if self.role() == GroupRole::Leader {
             self.dispatch_held(now);
         }
-        self.carry_out(now);
+        self.apply_raft_actions(now);
     }
 
-    /// Dispatches the requests that wait for a leader.
+    /// Dispatches the requests that were waiting for a leader.
     pub(super) fn dispatch_held(&mut self, now: Time) {
         for pending in self.requests.take_held() {
             self.dispatch(pending, now);
         }
     }
 
-    /// The link to the leader is closed. Requests that can be repeated safely wait for the next leader.
-    pub(super) fn lost_leader(&mut self, pending: PendingRequest, now: Time) {
-        if may_be_repeated(&pending.body) && now < pending.until {
-            let may_be_done = pending.may_be_done || is_change(&pending.body);
-            return self.requests.hold(PendingRequest { may_be_done, ..pending });
+    /// Handles a forwarded request whose link to the leader has closed. If it is safe to retry, it waits for the next
+    /// leader.
+    pub(super) fn on_leader_link_lost(&mut self, pending: PendingRequest, now: Time) {
+        if is_safe_to_retry(&pending.body) && now < pending.until {
+            let may_have_executed = pending.may_have_executed || is_change(&pending.body);
+            return self.requests.hold(PendingRequest { may_have_executed, ..pending });
         }
         let detail = "the leader is gone and may have executed the request; check before you repeat it";
         self.refuse(&pending, ErrorCode::Lost, detail);
@@ -149,12 +157,13 @@ impl Group {
     /// Executes a request as leader. `confirmed` means that the ledger contains everything that was committed when the
     /// request came.
     ///
-    /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may
-    /// not be applied yet, and a client that is told OVER would stop work that it may rightly do.
-    pub(super) fn lead(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
+    /// A refusal based on the ledger requires confirmed leadership. Otherwise another node might already be the leader,
+    /// or earlier entries might not be applied yet, and a client that got OVER would stop work that it is entitled to
+    /// do.
+    pub(super) fn execute_as_leader(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
         if let Some((name, LeaseAction::Acquire { .. })) = pending.lease()
-            && !pending.may_be_done
-            && self.lacks_room_for(name)
+            && !pending.may_have_executed
+            && self.exceeds_lease_quota(name)
         {
             let detail = format!("clients hold {MAX_CLIENT_LEASES} leases, which is the limit; try again later");
             return self.refuse(&pending, ErrorCode::Busy, &detail);
@@ -163,45 +172,53 @@ impl Group {
         let command = match &pending.body {
             Body::Settings(query) => match (&query.name, &query.value) {
                 (Some(name), Some(value)) => Command::Set { name: name.clone(), value: value.clone() },
-                _ => return self.read(pending, now),
+                _ => return self.confirm_leadership(pending, now),
             },
-            Body::LeaseQuestion { .. } => return self.read(pending, now),
+            Body::LeaseQuestion { .. } => return self.confirm_leadership(pending, now),
             Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => {
-                return if confirmed { self.lead_apps(pending, now) } else { self.read(pending, now) };
+                return if confirmed {
+                    self.execute_app_request(pending, now)
+                } else {
+                    self.confirm_leadership(pending, now)
+                };
             }
             Body::Lease(request) => {
-                // Fencing numbers depend on all committed entries.
+                // Fencing tokens depend on all committed entries.
                 if !confirmed && !active.engine.is_current() {
-                    return self.read(pending, now);
+                    return self.confirm_leadership(pending, now);
                 }
                 let name = request.name.clone();
                 match &request.action {
                     LeaseAction::Acquire { holder, ttl, .. } => {
-                        Command::Acquire { name, holder: holder.clone(), ttl: *ttl, ahead: self.ahead(now) }
+                        Command::Acquire { name, holder: holder.clone(), ttl: *ttl, ahead: self.fence_offset(now) }
                     }
-                    LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => return self.read(pending, now),
+                    LeaseAction::Renew { .. } | LeaseAction::Cancel { .. } => {
+                        return self.confirm_leadership(pending, now);
+                    }
                     LeaseAction::Release { holder, fence } | LeaseAction::Tick { holder, fence, .. }
                         if active.ledger.lease(&name).is_none_or(|it| it.holder.as_ref() != Some(holder)) =>
                     {
                         if !confirmed {
-                            return self.read(pending, now);
+                            return self.confirm_leadership(pending, now);
                         }
                         let detail =
                             format!("`{holder}` does not hold the lease `{name}`, and fence {fence} has expired");
                         return self.refuse(&pending, ErrorCode::Over, &detail);
                     }
-                    LeaseAction::Release { fence, .. } => Command::Release { fence: self.grant(&name, *fence), name },
+                    LeaseAction::Release { fence, .. } => {
+                        Command::Release { fence: self.grant_index(&name, *fence), name }
+                    }
                     LeaseAction::Tick { fence, tick, back, .. } => {
-                        let fence = self.grant(&name, *fence);
+                        let fence = self.grant_index(&name, *fence);
                         let tick = *tick;
-                        match self.claim(&name, tick, now) {
-                            Claim::Ahead(_) => return self.requests.delay(pending, now),
-                            Claim::Next if *back => match self.goes_back() {
+                        match self.classify_tick(&name, tick, now) {
+                            TickClaim::TooFarAhead(_) => return self.requests.delay(pending, now),
+                            TickClaim::Next if *back => match self.check_tick_reset() {
                                 Ok(()) => Command::Tick { name, fence, tick, back: true },
                                 Err(detail) => return self.refuse(&pending, ErrorCode::WrongState, &detail),
                             },
-                            Claim::Next => Command::Tick { name, fence, tick, back: false },
-                            Claim::Back => Command::Tick { name, fence, tick, back: true },
+                            TickClaim::Next => Command::Tick { name, fence, tick, back: false },
+                            TickClaim::Rewind => Command::Tick { name, fence, tick, back: true },
                         }
                     }
                 }
@@ -217,7 +234,7 @@ impl Group {
                     name: admit.name.clone(),
                     address: admit.address.clone(),
                 }),
-                MembersAction::Remove { server_id, force } => match self.removal(server_id, *force) {
+                MembersAction::Remove { server_id, force } => match self.removal_command(server_id, *force) {
                     Ok(command) => command,
                     Err((code, detail)) => return self.refuse(&pending, code, &detail),
                 },
@@ -230,39 +247,45 @@ impl Group {
             },
             _ => return,
         };
-        // Round the values now, because the ledger judges the command in this form.
+        // Round the values now, because the ledger validates the rounded command.
         let command = command.rounded();
         let Some(active) = &mut self.active else { return };
-        // A request that may already be in the log must be judged by the log, in its order.
-        if !pending.may_be_done
+        // Skip the early check if the request may already be in the log, because only the log order can decide its
+        // outcome.
+        if !pending.may_have_executed
             && let Err(refusal) = active.ledger.check(&command)
         {
-            return if confirmed { self.refused_or_waits(pending, &refusal, now) } else { self.read(pending, now) };
+            return if confirmed {
+                self.refuse_or_wait(pending, &refusal, now)
+            } else {
+                self.confirm_leadership(pending, now)
+            };
         }
-        // A second voter relies on having every entry that is committed after the one that gave it its vote.
-        if active.change.is_some_and(|index| index > active.ledger.index()) && active.voters().len() == 1 {
+        // Wait while a second voter is being added, because it relies on having every entry committed after its
+        // promotion.
+        if active.pending_change.is_some_and(|index| index > active.ledger.index()) && active.voters().len() == 1 {
             return self.requests.hold(pending);
         }
         let removes = matches!(command, Command::Remove { .. });
         match active.engine.propose(command, now) {
             Ok((index, term)) => {
                 if removes {
-                    active.change = Some(index);
+                    active.pending_change = Some(index);
                 }
                 self.requests.propose(index, term, pending);
             }
-            Err(Refused::NotLeader) => self.requests.hold(pending),
-            Err(Refused::NotNow(why)) => self.refuse(&pending, ErrorCode::Busy, why),
-            Err(Refused::Invalid(why)) => self.refuse(&pending, ErrorCode::BadField, &why),
+            Err(RaftRefusal::NotLeader) => self.requests.hold(pending),
+            Err(RaftRefusal::TryLater(why)) => self.refuse(&pending, ErrorCode::Busy, why),
+            Err(RaftRefusal::Invalid(why)) => self.refuse(&pending, ErrorCode::BadField, &why),
         }
     }
 
     /// Creates the command that removes a member, or the reason why it cannot be removed.
-    fn removal(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
+    fn removal_command(&self, server_id: &ServerId, force: bool) -> Result<Command, (ErrorCode, String)> {
         let Some(active) = &self.active else {
             return Err((ErrorCode::NoGroup, "there is no group".to_owned()));
         };
-        // A server that lost its state may have several member numbers for a while. Remove the silent one first.
+        // A server that lost its state may briefly have several Raft ids. Remove the unreachable one first.
         let numbers: Vec<_> = active.named(server_id).collect();
         let alive = |id| active.status(id, &self.view, &self.own.server_id) == mutirao_wire::Status::Alive;
         let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
@@ -277,7 +300,7 @@ impl Group {
             return Err((ErrorCode::WrongState, detail.to_owned()));
         }
         // A change in progress may make this member the last voter.
-        if active.change.is_some_and(|index| index > active.ledger.index()) {
+        if active.pending_change.is_some_and(|index| index > active.ledger.index()) {
             return Err((ErrorCode::Busy, "another change of members is in progress; try again".to_owned()));
         }
         let voters = active.voters();
@@ -314,13 +337,13 @@ impl Group {
         }
     }
 
-    /// Executes requests that this node handles itself, whoever leads.
-    fn do_here(&mut self, pending: PendingRequest, now: Time) {
+    /// Executes the requests that this node handles itself rather than through the leader.
+    fn execute_locally(&mut self, pending: PendingRequest, now: Time) {
         let Body::Members(action) = &pending.body else { return };
         match &**action {
             MembersAction::Leave => {
                 let Some(active) = &self.active else {
-                    let detail = format!("this node has no group to leave: {}", self.waits_for);
+                    let detail = format!("this node has no group to leave: {}", self.wait_reason);
                     return self.refuse(&pending, ErrorCode::NoGroup, &detail);
                 };
                 if active.ledger.members().count() <= 1 {
@@ -346,9 +369,10 @@ impl Group {
                         format!("CONFIRM must be the GROUP_ID that is given up: {}", active.membership.group_id);
                     return self.refuse(&pending, ErrorCode::BadField, &detail);
                 }
-                if self.missing(now).is_none() {
-                    if !active.hears_majority(self.quorum_patience(), now) {
-                        // In a moment a leader is known, or the majority counts as lost. Both repeat the request.
+                if self.missing_voters(now).is_none() {
+                    if !active.has_majority_contact(self.quorum_timeout(), now) {
+                        // Soon either a leader is known or the majority counts as lost, and both cause the request to
+                        // be retried.
                         return self.requests.hold(pending);
                     }
                     let detail = "a majority is reachable, or was a moment ago: there is nothing to recover";
@@ -364,15 +388,16 @@ impl Group {
         }
     }
 
-    /// Asks a majority to confirm that this node still leads. [`Group::confirmed`] continues.
-    fn read(&mut self, pending: PendingRequest, now: Time) {
-        let mark = self.requests.read(pending);
+    /// Asks a majority to confirm that this node is still the leader. The request resumes in
+    /// [`ConsensusGroup::on_leadership_confirmed`].
+    fn confirm_leadership(&mut self, pending: PendingRequest, now: Time) {
+        let tag = self.requests.await_confirmation(pending);
         let Some(active) = &mut self.active else { return };
-        if let Err(refused) = active.engine.read(mark, now)
-            && let Some(pending) = self.requests.confirmed(mark)
+        if let Err(refused) = active.engine.read(tag, now)
+            && let Some(pending) = self.requests.take_confirmed(tag)
         {
             match refused {
-                Refused::NotLeader => self.requests.hold(pending),
+                RaftRefusal::NotLeader => self.requests.hold(pending),
                 other => self.refuse(&pending, ErrorCode::Busy, &other.to_string()),
             }
         }
@@ -385,50 +410,51 @@ impl Group {
             let Command::Expire { name, fence } = &command else { continue };
             let name = name.clone();
             let fence = *fence;
-            if active.scheduler.keeps(&name, &active.ledger) {
+            if active.scheduler.should_extend_lease(&name, &active.ledger) {
                 active.clock.extend(&name, now);
             } else if active.engine.propose(command, now).is_err() {
-                active.clock.unproposed(&name, fence, now);
+                active.clock.retry_expire(&name, fence, now);
             }
         }
     }
 
-    /// Tells the leader that the sender of a forwarded lease request is gone. A leader of version 0.1 refuses that. The
-    /// lease is then granted and expires.
-    pub(super) fn abandon(&mut self, over: LinkId, id: RequestId, pending: PendingRequest) {
+    /// Tells the leader that the client of a forwarded lease request has disconnected. A version 0.1 leader rejects
+    /// this, so the lease is granted and later expires.
+    pub(super) fn abandon(&mut self, leader_link: LinkId, id: RequestId, pending: PendingRequest) {
         let Body::Lease(request) = pending.body else { return };
         let LeaseAction::Acquire { holder, .. } = request.action else { return };
         let request = LeaseRequest { name: request.name, action: LeaseAction::Cancel { holder } };
-        self.out.send(over, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
+        self.out.send(leader_link, Message { id: Some(id), body: Body::Lease(Box::new(request)) });
     }
 
-    /// Cancels a lease request because a member says that its sender is gone.
+    /// Cancels a forwarded lease request whose client has disconnected.
     fn cancel(&mut self, reply: Reply, name: &str, now: Time) {
         if let Some(id) = &reply.id {
             if let Some(pending) = self.requests.cancel(reply.link, id) {
                 self.refuse(&pending, ErrorCode::Held, "the client that asked for the lease is gone");
             } else if let Some(index) = self.requests.grant_of(name, reply.link, id) {
-                self.give_back(name, index, now);
+                self.revoke_undelivered(name, index, now);
             }
         }
         self.answer_current_lease(reply, name);
-        self.carry_out(now);
+        self.apply_raft_actions(now);
     }
 
-    /// Ends a grant that its holder has not heard of, unless the holder asks for the lease again before that.
-    pub(super) fn give_back(&mut self, name: &str, index: u64, now: Time) {
+    /// Ends a grant that its holder never received, unless the holder asks for the lease again first.
+    pub(super) fn revoke_undelivered(&mut self, name: &str, index: u64, now: Time) {
         if let Some(active) = &mut self.active {
-            active.clock.unheard(name, index, now);
+            active.clock.expire_undelivered(name, index, now);
         }
         self.expire_leases(now);
     }
 
     /// Sends errors to requests whose deadline has passed.
     pub(super) fn answer_overdue(&mut self, now: Time) {
-        for (pending, wanted) in self.requests.overdue(now) {
-            let disk = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
-            let silent = self.active.as_ref().map(|active| active.silent(PATIENCE, now)).unwrap_or_default();
-            let silent: Vec<String> = silent.iter().map(|id| self.called(*id)).collect();
+        for (pending, wanted) in self.requests.take_overdue(now) {
+            let disk = self.disk_problem(now).map(|problem| format!("; {problem}")).unwrap_or_default();
+            let silent =
+                self.active.as_ref().map(|active| active.silent_voters(REQUEST_TIMEOUT, now)).unwrap_or_default();
+            let silent: Vec<String> = silent.iter().map(|id| self.member_label(*id)).collect();
             let who = if silent.is_empty() { String::new() } else { format!("; silent: {}", silent.join(", ")) };
             let (code, detail) = match wanted {
                 WaitingFor::Leader | WaitingFor::Transfer(_) => {
@@ -447,11 +473,11 @@ impl Group {
                 ),
                 WaitingFor::Tick => {
                     let claim = match pending.lease() {
-                        Some((name, LeaseAction::Tick { tick, .. })) => self.claim(name, *tick, now),
-                        _ => Claim::Next,
+                        Some((name, LeaseAction::Tick { tick, .. })) => self.classify_tick(name, *tick, now),
+                        _ => TickClaim::Next,
                     };
                     match claim {
-                        Claim::Ahead(detail) => (ErrorCode::BadField, detail),
+                        TickClaim::TooFarAhead(detail) => (ErrorCode::BadField, detail),
                         _ => (
                             ErrorCode::Busy,
                             "the clock of the leader was changed meanwhile; claim the tick again".to_owned(),
@@ -462,7 +488,7 @@ impl Group {
                     let Some((name, _)) = pending.lease() else { continue };
                     // A free lease stays in the ledger if it has a claimed tick.
                     match self.ledger().lease(name).filter(|lease| lease.holder.is_some()) {
-                        Some(lease) => self.explain(&Refusal::Held(lease)),
+                        Some(lease) => self.explain(&LedgerRefusal::Held(lease)),
                         None => (ErrorCode::Busy, "the lease has just become free; try again".to_owned()),
                     }
                 }
@@ -478,9 +504,9 @@ impl Group {
 
     pub(super) fn refuse(&mut self, pending: &PendingRequest, code: ErrorCode, detail: &str) {
         self.cancel_leave(pending, &code);
-        let says_undone =
+        let implies_not_executed =
             matches!(code, ErrorCode::NoQuorum | ErrorCode::NoLeader | ErrorCode::NoGroup | ErrorCode::Busy);
-        let error = if pending.may_be_done && says_undone {
+        let error = if pending.may_have_executed && implies_not_executed {
             let detail = format!("the previous leader is gone and may have executed the request; now {detail}");
             ErrorAnswer::new(pending.body.task(), ErrorCode::Lost, &detail)
         } else {
@@ -489,18 +515,19 @@ impl Group {
         self.answer(pending.reply.clone(), Body::Error(Box::new(error)));
     }
 
-    /// If a request to leave fails, a later removal for another reason must not count as leaving.
+    /// Clears `leaving` if this node's request to leave has failed, so that a later removal is not mistaken for leaving
+    /// voluntarily.
     fn cancel_leave(&mut self, pending: &PendingRequest, code: &ErrorCode) {
         let Body::Members(action) = &pending.body else { return };
         let leaves = matches!(&**action, MembersAction::Remove { server_id, .. } if *server_id == self.own.server_id);
-        if leaves && !pending.may_be_done && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
+        if leaves && !pending.may_have_executed && !matches!(code, ErrorCode::TimedOut | ErrorCode::Lost) {
             self.leaving = false;
         }
     }
 
     /// The role of this member.
     pub(crate) fn role(&self) -> GroupRole {
-        self.active.as_ref().map_or(GroupRole::None, |active| active.standing.role)
+        self.active.as_ref().map_or(GroupRole::None, |active| active.raft_status.role)
     }
 }
 
@@ -508,8 +535,8 @@ fn no_such_member(server_id: &ServerId) -> String {
     format!("no member has the id or the name `{server_id}`; MEMBERS lists them")
 }
 
-/// Whether the asked node itself handles an action, whoever leads.
-fn is_here(action: &MembersAction) -> bool {
+/// Whether an action is handled by the receiving node rather than by the leader.
+fn is_local_action(action: &MembersAction) -> bool {
     matches!(action, MembersAction::Leave | MembersAction::Join { .. } | MembersAction::Recover { .. })
 }
 
@@ -524,11 +551,11 @@ fn is_change(body: &Body) -> bool {
 }
 
 /// Whether a request that may have been executed can be repeated safely.
-fn may_be_repeated(body: &Body) -> bool {
+fn is_safe_to_retry(body: &Body) -> bool {
     match body {
         // A second claim of the same tick would fail, and its client would skip a run that belongs to it.
         Body::Lease(request) => !matches!(request.action, LeaseAction::Tick { .. }),
-        // Repeating it could undo a later change by somebody else.
+        // Repeating a change of a setting could undo a later change by somebody else.
         Body::Settings(query) => query.value.is_none(),
         Body::FleetChange(change) => change.is_dry_run(),
         // The removed member may have joined again.
@@ -544,14 +571,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_undo_the_work_of_others_is_not_done_twice() {
+    fn requests_that_could_undo_later_changes_are_not_repeated() {
         let settings =
             |value| Body::Settings(Box::new(SettingsQuery { name: Some("capacity".to_owned()), value, local: false }));
-        assert!(may_be_repeated(&settings(None)));
-        assert!(!may_be_repeated(&settings(Json::new("7"))));
+        assert!(is_safe_to_retry(&settings(None)));
+        assert!(!is_safe_to_retry(&settings(Json::new("7"))));
         let server_id = ServerId::new("server-1").unwrap();
         let remove = MembersAction::Remove { server_id: server_id.clone(), force: false };
-        assert!(!may_be_repeated(&Body::Members(Box::new(remove))));
-        assert!(may_be_repeated(&Body::Members(Box::new(MembersAction::Lead { server_id }))));
+        assert!(!is_safe_to_retry(&Body::Members(Box::new(remove))));
+        assert!(is_safe_to_retry(&Body::Members(Box::new(MembersAction::Lead { server_id }))));
     }
 }

@@ -1,43 +1,43 @@
-//! A member that is about to be switched off gives its leadership away, and lets others stand for election first.
+//! Prepares a member for shutdown: it transfers the leadership, and lets others stand for election first.
 
 use mutirao_wire::time::Time;
 use mutirao_wire::{RaftId, ServerId};
 
-use super::state_machine::Group;
+use super::state_machine::ConsensusGroup;
 
-impl Group {
-    /// Hands the leadership to a voter that `may_lead`. Call it repeatedly, because a transfer can fail, and this
-    /// member is elected again if no other can be.
+impl ConsensusGroup {
+    /// Transfers the leadership to a voter that satisfies `may_lead`. Call it repeatedly, because a transfer can fail,
+    /// and this member is re-elected if no other can win.
     pub fn retire(&mut self, may_lead: impl Fn(&ServerId) -> bool, now: Time) {
-        let heir = self.heir(may_lead);
+        let successor = self.successor(may_lead);
         let Some(active) = &mut self.active else { return };
-        active.engine.defer(true);
-        if let Some(heir) = heir {
-            // This fails only if a transfer is in progress, or the heir has just gone.
-            let _ = active.engine.transfer(heir, now);
-            self.carry_out(now);
+        active.engine.set_defers(true);
+        if let Some(successor) = successor {
+            // This fails only if a transfer is in progress, or the successor has just disappeared.
+            let _ = active.engine.transfer(successor, now);
+            self.apply_raft_actions(now);
         }
     }
 
-    /// Undoes [`Group::retire`].
-    pub fn serve_again(&mut self) {
+    /// Undoes [`ConsensusGroup::retire`].
+    pub fn cancel_retirement(&mut self) {
         if let Some(active) = &mut self.active {
-            active.engine.defer(false);
+            active.engine.set_defers(false);
         }
     }
 
-    /// The voter to take over. `None`: this member does not lead, or nobody can take over.
-    pub fn heir(&self, may_lead: impl Fn(&ServerId) -> bool) -> Option<RaftId> {
-        let active = self.active.as_ref().filter(|active| active.leads())?;
+    /// The voter that should take over. `None` if this member is not the leader, or no voter qualifies.
+    pub fn successor(&self, may_lead: impl Fn(&ServerId) -> bool) -> Option<RaftId> {
+        let active = self.active.as_ref().filter(|active| active.is_leader())?;
         let own = active.membership.raft_id;
         let voters = active.engine.view().members.voters;
         let others =
-            active.known(&self.view).into_iter().filter(|it| it.raft_id != own && voters.contains(&it.raft_id));
+            active.member_states(&self.view).into_iter().filter(|it| it.raft_id != own && voters.contains(&it.raft_id));
         others.into_iter().find(|it| it.reachable && it.caught_up && may_lead(&it.server_id)).map(|it| it.raft_id)
     }
 
     /// The ids and names of the other voters. Empty if this member does not vote.
-    pub fn fellow_voters(&self) -> Vec<(&ServerId, &str)> {
+    pub fn other_voters(&self) -> Vec<(&ServerId, &str)> {
         let Some(active) = &self.active else { return Vec::new() };
         let own = active.membership.raft_id;
         let voters = active.voters();

@@ -5,7 +5,7 @@ use std::fmt;
 use mutirao_wire::Refuses;
 use ring::hmac;
 
-/// Hexadecimal digits of a challenge.
+/// The length of a challenge, in hexadecimal digits.
 const CHALLENGE_DIGITS: usize = 32;
 
 /// A deterministic generator of unpredictable values, seeded with 32 bytes from the operating system. Used for keys and
@@ -23,7 +23,6 @@ impl fmt::Debug for Entropy {
 }
 
 impl Entropy {
-    /// A generator with this seed.
     pub fn new(key: [u8; 32]) -> Entropy {
         Entropy { key, drawn: 0 }
     }
@@ -51,52 +50,52 @@ impl Entropy {
     }
 }
 
-/// The end of a connection that makes a proof. It is part of the signed text, so that one end cannot repeat the other's
-/// proof.
+/// Which end of a connection makes a proof. The role is part of the signed text, so that one end cannot replay the
+/// other's proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum HandshakeRole {
     /// The end that opened the connection.
-    Dialler,
+    Initiator,
     /// The end that accepted the connection. It may prove its identity and still refuse the other end.
     Accepter { refuses: Option<Refuses> },
 }
 
 /// The content of a proof: that `end` knows the key, for this group, these two members and these challenges.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Claim<'a> {
-    pub(super) end: End,
+pub(super) struct ProofClaim<'a> {
+    pub(super) end: HandshakeRole,
     pub(super) group_id: &'a str,
-    /// The identity that the dialler has sent.
-    pub(super) dialler: &'a str,
+    /// The identity that the initiator has sent.
+    pub(super) initiator: &'a str,
     /// The identity that the accepter has sent.
     pub(super) accepter: &'a str,
-    /// The challenge of the dialler.
+    /// The initiator's challenge.
     pub(super) asked: &'a str,
     /// The challenge of the accepter.
     pub(super) countered: &'a str,
 }
 
-impl Claim<'_> {
-    /// The proof: 64 hexadecimal digits.
+impl ProofClaim<'_> {
+    /// Computes the proof, as 64 hexadecimal digits.
     pub(super) fn prove(&self, key: &str) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
         hex(hmac::sign(&key, &self.text()).as_ref())
     }
 
-    /// Whether `proof` is right, compared in constant time.
-    pub(super) fn holds(&self, key: &str, proof: &str) -> bool {
+    /// Verifies `proof` in constant time.
+    pub(super) fn verify(&self, key: &str, proof: &str) -> bool {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
-        bytes_of(proof).is_some_and(|proof| hmac::verify(&key, &self.text(), &proof).is_ok())
+        decode_hex(proof).is_some_and(|proof| hmac::verify(&key, &self.text(), &proof).is_ok())
     }
 
     /// The signed text. No part contains a zero byte, so different claims have different texts.
     fn text(&self) -> Vec<u8> {
         let end = match self.end {
-            End::Dialler => "dialler",
-            End::Accepter { refuses: None } => "accepter",
-            End::Accepter { refuses: Some(refuses) } => refuses.as_str(),
+            HandshakeRole::Initiator => "dialler",
+            HandshakeRole::Accepter { refuses: None } => "accepter",
+            HandshakeRole::Accepter { refuses: Some(refuses) } => refuses.as_str(),
         };
-        let parts = ["mutirao group", end, self.group_id, self.dialler, self.accepter, self.asked, self.countered];
+        let parts = ["mutirao group", end, self.group_id, self.initiator, self.accepter, self.asked, self.countered];
         parts.join("\0").into_bytes()
     }
 }
@@ -107,7 +106,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-fn bytes_of(hex: &str) -> Option<Vec<u8>> {
+fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let nibble = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let pairs = hex.as_bytes().chunks(2);
     pairs.map(|pair| Some(nibble(*pair.first()?)? << 4 | nibble(*pair.get(1)?)?)).collect()
@@ -117,32 +116,38 @@ fn bytes_of(hex: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    const CLAIM: Claim<'_> =
-        Claim { end: End::Dialler, group_id: "g", dialler: "a/1", accepter: "b/2", asked: "00", countered: "11" };
+    const CLAIM: ProofClaim<'_> = ProofClaim {
+        end: HandshakeRole::Initiator,
+        group_id: "g",
+        initiator: "a/1",
+        accepter: "b/2",
+        asked: "00",
+        countered: "11",
+    };
 
     #[test]
     fn a_proof_holds_for_its_claim_and_key_and_for_nothing_else() {
         let proof = CLAIM.prove("key");
-        assert!(CLAIM.holds("key", &proof));
-        assert!(!CLAIM.holds("other", &proof));
-        assert!(!CLAIM.holds("key", &proof[2..]));
-        assert!(!CLAIM.holds("key", "not hexadecimal"));
+        assert!(CLAIM.verify("key", &proof));
+        assert!(!CLAIM.verify("other", &proof));
+        assert!(!CLAIM.verify("key", &proof[2..]));
+        assert!(!CLAIM.verify("key", "not hexadecimal"));
         let others = [
-            Claim { end: End::Accepter { refuses: None }, ..CLAIM },
-            Claim { end: End::Accepter { refuses: Some(Refuses::Gone) }, ..CLAIM },
-            Claim { group_id: "h", ..CLAIM },
-            Claim { dialler: "a/2", ..CLAIM },
-            Claim { accepter: "b/3", ..CLAIM },
-            Claim { asked: "01", ..CLAIM },
-            Claim { countered: "10", ..CLAIM },
+            ProofClaim { end: HandshakeRole::Accepter { refuses: None }, ..CLAIM },
+            ProofClaim { end: HandshakeRole::Accepter { refuses: Some(Refuses::Gone) }, ..CLAIM },
+            ProofClaim { group_id: "h", ..CLAIM },
+            ProofClaim { initiator: "a/2", ..CLAIM },
+            ProofClaim { accepter: "b/3", ..CLAIM },
+            ProofClaim { asked: "01", ..CLAIM },
+            ProofClaim { countered: "10", ..CLAIM },
         ];
         for other in others {
-            assert!(!other.holds("key", &proof), "{other:?}");
+            assert!(!other.verify("key", &proof), "{other:?}");
         }
     }
 
     #[test]
-    fn the_hmac_is_the_published_one() {
+    fn hmac_matches_the_rfc_test_vector() {
         // RFC 4231, test case 2.
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"Jefe");
         let tag = hex(hmac::sign(&key, b"what do ya want for nothing?").as_ref());
@@ -150,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_drawn_twice() {
+    fn generated_values_never_repeat() {
         let mut entropy = Entropy::new([7; 32]);
         let drawn: mutirao_sorted::SortedSet<String> = (0..100).map(|_| entropy.challenge()).collect();
         assert_eq!(drawn.len(), 100);

@@ -1,4 +1,4 @@
-//! Edge cases in the life of a membership.
+//! Tests of edge cases in a group member's lifecycle.
 
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::{Sight, View};
@@ -27,7 +27,7 @@ fn master(nth: u64) -> ServerId {
     ServerId::new(format!("server-{nth}")).unwrap()
 }
 
-fn group(stored: StoredGroup) -> Group {
+fn group(stored: StoredGroup) -> ConsensusGroup {
     let own = LocalNode {
         server_id: master(2),
         name: "m2".to_owned(),
@@ -35,7 +35,7 @@ fn group(stored: StoredGroup) -> Group {
         group: "default".to_owned(),
     };
     let times = (Duration::from_secs(6), Duration::from_secs(600));
-    Group::new(AgreementConfig::default(), own, times, stored, Entropy::new([7; 32]), 1, at(0)).unwrap()
+    ConsensusGroup::new(AgreementConfig::default(), own, times, stored, Entropy::new([7; 32]), 1, at(0)).unwrap()
 }
 
 /// The stored state of the member with this number, in a group whose ledger contains only its founder.
@@ -50,14 +50,14 @@ fn stored(raft_id: u64) -> StoredGroup {
     let mut ledger = Ledger::default();
     ledger.apply(&LedgerEntry { index: 1, term: 1, what: LedgerItem::Command(Box::new(command)) });
     let membership = Membership { group_id: id("aaaaaaaa"), raft_id: RaftId(raft_id), key: "0".repeat(64) };
-    election::founding(id("00000002"), membership, (1, 1), ledger.text())
+    election::initial_state(id("00000002"), membership, (1, 1), ledger.text())
 }
 
-/// The registry shows one other master, which belongs to this group.
+/// A registry view with one other master, which belongs to the group `group_id`.
 fn view(group_id: &str, sees: u64) -> View {
     let presence =
         GroupPresence { group_id: Some(id(group_id)), sees, leader: Some(master(3)), ..GroupPresence::default() };
-    let sight = Sight {
+    let peer = Sight {
         server_id: master(3),
         name: "m3".to_owned(),
         address: "10.0.0.3:9101".parse().unwrap(),
@@ -68,34 +68,36 @@ fn view(group_id: &str, sees: u64) -> View {
         load: (0, 0),
         implementation: mutirao_state_machine::masters::Implementation::Native,
     };
-    View { masters: vec![sight], unanswered: 0, ..View::default() }
+    View { masters: vec![peer], unanswered: 0, ..View::default() }
 }
 
-fn look(group: &mut Group, view: View, ms: u64) {
-    group.look(view, "10.0.0.2:9101".parse().unwrap(), at(ms));
+fn poll(group: &mut ConsensusGroup, view: View, ms: u64) {
+    group.poll_peers(view, "10.0.0.2:9101".parse().unwrap(), at(ms));
 }
 
-fn drain(group: &mut Group) -> Vec<Effect> {
+fn drain(group: &mut ConsensusGroup) -> Vec<GroupEffect> {
     std::iter::from_fn(|| group.poll_effect()).collect()
 }
 
 #[test]
-fn who_asked_to_be_taken_in_and_sees_nobody_any_more_has_nothing_due() {
+fn a_joiner_that_loses_all_peers_has_no_overdue_deadline() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
-    look(&mut group, view("aaaaaaaa", 3), 0);
-    assert!(drain(&mut group).iter().any(|effect| matches!(effect, Effect::Output(Output::Send { link: OTHER, .. }))));
-    look(&mut group, View { unanswered: 1, ..View::default() }, 5000);
+    poll(&mut group, view("aaaaaaaa", 3), 0);
+    assert!(
+        drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Output(Output::Send { link: OTHER, .. })))
+    );
+    poll(&mut group, View { unanswered: 1, ..View::default() }, 5000);
     assert!(group.deadline().is_some_and(|due| due > at(5000)), "{:?}", group.deadline());
 }
 
 #[test]
-fn a_founding_is_one_write() {
+fn founding_a_group_takes_a_single_write() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
-    look(&mut group, View::default(), 0);
+    poll(&mut group, View::default(), 0);
     let writes: Vec<GroupWrite> = drain(&mut group)
         .into_iter()
         .filter_map(|effect| match effect {
-            Effect::Output(Output::WriteGroup { write, .. }) => Some(write),
+            GroupEffect::Output(Output::WriteGroup { write, .. }) => Some(write),
             _ => None,
         })
         .collect();
@@ -117,21 +119,22 @@ fn a_founder_alone_yields_to_a_group_and_a_joiner_does_not() {
         let effects = drain(&mut founder);
         write_all(&mut founder, &effects, at(ms));
     }
-    look(&mut founder, view("bbbbbbbb", 3), 100);
+    poll(&mut founder, view("bbbbbbbb", 3), 100);
     assert!(founder.view_as_member().is_none());
     // An entry that is not applied yet may have admitted a member.
     let entry = LedgerEntry { index: 2, term: 1, what: LedgerItem::Empty };
     let mut restarted = group(StoredGroup { entries: vec![entry], ..stored(1) });
-    look(&mut restarted, view("bbbbbbbb", 3), 100);
+    poll(&mut restarted, view("bbbbbbbb", 3), 100);
     assert_eq!(restarted.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
     // A joining member has a similar ledger, but others rely on it.
     let mut joiner = group(StoredGroup { snapshot: stored(1).snapshot, ..stored(2) });
-    look(&mut joiner, view("bbbbbbbb", 3), 100);
+    poll(&mut joiner, view("bbbbbbbb", 3), 100);
     assert_eq!(joiner.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
 }
 
-/// Member 2, started without peers. Its log gives it a vote if it `votes`, and ends with these uncommitted commands.
-fn second_of_two(votes: bool, commands: Vec<Command>) -> Group {
+/// Creates member 2, started without peers. Its log makes it a voter if `votes` is set, and ends with these uncommitted
+/// commands.
+fn second_of_two(votes: bool, commands: Vec<Command>) -> ConsensusGroup {
     let address = "10.0.0.2:9101".parse().unwrap();
     let member = NewMember { server_id: master(2), state_id: id("00000002"), name: "m2".to_owned(), address };
     let own = vec![RaftId(2)];
@@ -145,16 +148,16 @@ fn second_of_two(votes: bool, commands: Vec<Command>) -> Group {
     items.extend(commands.into_iter().map(|command| LedgerItem::Command(Box::new(command))));
     let entries = items.into_iter().zip(2..).map(|(what, index)| LedgerEntry { index, term: 1, what }).collect();
     let mut group = group(StoredGroup { snapshot: stored(1).snapshot, entries, commit, ..stored(2) });
-    group.configured_peers(0);
+    group.set_peer_count(0);
     group
 }
 
 #[test]
-fn a_pair_is_given_up_only_by_a_master_without_peers_that_knows_that_nothing_was_agreed() {
-    let stays = |mut group: Group| {
-        look(&mut group, View::default(), 5000);
+fn only_a_master_without_peers_abandons_a_pair_and_only_if_it_is_provably_unused() {
+    let stays = |mut group: ConsensusGroup| {
+        poll(&mut group, View::default(), 5000);
         let reply = Reply { link: LinkId(4), id: None, turn: None };
-        group.asked(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
+        group.on_request(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
         group.view_as_member().is_some_and(|view| view.group_id == id("aaaaaaaa"))
     };
     assert!(!stays(second_of_two(true, vec![])));
@@ -162,32 +165,35 @@ fn a_pair_is_given_up_only_by_a_master_without_peers_that_knows_that_nothing_was
     let set = Command::Set { name: "capacity".to_owned(), value: Json::new("7").unwrap() };
     assert!(stays(second_of_two(true, vec![set])), "the other one may know that this entry is committed");
     let mut with_peer = second_of_two(true, vec![]);
-    with_peer.configured_peers(1);
+    with_peer.set_peer_count(1);
     assert!(stays(with_peer));
     let mut restored = second_of_two(true, vec![]);
-    restored.restored(at(0));
+    restored.mark_restored(at(0));
     assert!(stays(restored));
 }
 
 #[test]
 fn separate_groups_are_reported_late_with_a_command_that_can_work() {
     let mut group = second_of_two(true, vec![]);
-    let said = |group: &mut Group, view: &View, ms| {
-        look(group, view.clone(), ms);
+    let effects_after_poll = |group: &mut ConsensusGroup, view: &View, ms| {
+        poll(group, view.clone(), ms);
         format!("{:?}", drain(group))
     };
     let led = view("bbbbbbbb", 2);
     let mut leaderless = led.clone();
     leaderless.masters[0].presence.leader = None;
     let target = &led.masters[0].address;
-    assert!(!said(&mut group, &leaderless, 0).contains("separate"), "the other one may still yield");
+    assert!(!effects_after_poll(&mut group, &leaderless, 0).contains("separate"), "the other one may still yield");
     assert!(
-        said(&mut group, &leaderless, 12_000).contains("`node member recover --confirm aaaaaaaa --to 10.0.0.2:9101`")
+        effects_after_poll(&mut group, &leaderless, 12_000)
+            .contains("`node member recover --confirm aaaaaaaa --to 10.0.0.2:9101`")
     );
     assert_eq!(group.join_other(target, at(12_000)).unwrap_err().0, ErrorCode::NoLeader);
-    said(&mut group, &view("aaaaaaaa", 2), 13_000);
+    effects_after_poll(&mut group, &view("aaaaaaaa", 2), 13_000);
     assert!(group.join_other(target, at(13_000)).is_ok() && group.view_as_member().is_some());
-    assert!(said(&mut group, &led, 14_000).contains("`node member join 10.0.0.3:9101 --to 10.0.0.2:9101`"));
+    assert!(
+        effects_after_poll(&mut group, &led, 14_000).contains("`node member join 10.0.0.3:9101 --to 10.0.0.2:9101`")
+    );
     assert!(group.join_other(target, at(14_000)).is_ok() && group.view_as_member().is_none());
 }
 
@@ -196,9 +202,9 @@ fn an_idle_pair_on_one_machine_is_quiet_even_without_a_majority_until_somebody_a
     let mut group = second_of_two(true, vec![]);
     let mut local = view("aaaaaaaa", 2);
     local.masters[0].address = "127.0.0.1:9102".parse().unwrap();
-    look(&mut group, local, 5000);
-    assert!(group.missing(at(5000)).is_some() && !group.is_in_use());
-    group.note_interest();
+    poll(&mut group, local, 5000);
+    assert!(group.missing_voters(at(5000)).is_some() && !group.is_in_use());
+    group.on_leader_queried();
     assert!(group.is_in_use());
 }
 
@@ -207,9 +213,9 @@ fn lease(action: LeaseAction) -> Body {
 }
 
 /// Reports these and all earlier writes as durable.
-fn write_all(group: &mut Group, effects: &[Effect], now: Time) {
+fn write_all(group: &mut ConsensusGroup, effects: &[GroupEffect], now: Time) {
     let tickets = effects.iter().filter_map(|effect| match effect {
-        Effect::Output(Output::WriteGroup { ticket, .. }) => Some(*ticket),
+        GroupEffect::Output(Output::WriteGroup { ticket, .. }) => Some(*ticket),
         _ => None,
     });
     if let Some(last) = tickets.max() {
@@ -218,7 +224,7 @@ fn write_all(group: &mut Group, effects: &[Effect], now: Time) {
 }
 
 #[test]
-fn a_leader_that_has_not_applied_all_that_was_agreed_on_tells_no_holder_that_its_grant_is_over() {
+fn a_leader_with_unapplied_entries_reports_no_grant_as_ended() {
     let acquire =
         Command::Acquire { name: "x".to_owned(), holder: "a".to_owned(), ttl: Duration::from_secs(60), ahead: 0 };
     let entry = LedgerEntry { index: 2, term: 1, what: LedgerItem::Command(Box::new(acquire)) };
@@ -228,29 +234,29 @@ fn a_leader_that_has_not_applied_all_that_was_agreed_on_tells_no_holder_that_its
     while group.role() != GroupRole::Leader {
         write_all(&mut group, &unwritten, now);
         now = group.deadline().unwrap_or(now).max(now + Duration::from_millis(1));
-        group.look(View::default(), "10.0.0.2:9101".parse().unwrap(), now);
+        group.poll_peers(View::default(), "10.0.0.2:9101".parse().unwrap(), now);
         group.tick(now);
         unwritten = drain(&mut group);
     }
     assert_eq!(group.ledger().lease("x"), None, "its own term has not begun in the log, and the grant is in there");
     let reply = |turn| Reply { link: LinkId(4), id: None, turn: Turn::new(turn) };
-    group.asked(
+    group.on_request(
         reply(1).link,
         reply(1),
         lease(LeaseAction::Tick { holder: "a".to_owned(), fence: 2, tick: 1, back: false }),
         now,
     );
-    group.asked(reply(2).link, reply(2), lease(LeaseAction::Release { holder: "a".to_owned(), fence: 2 }), now);
-    let said = drain(&mut group);
-    assert!(!said.iter().any(|effect| matches!(effect, Effect::Answer { .. })), "{said:?}");
-    unwritten.extend(said);
+    group.on_request(reply(2).link, reply(2), lease(LeaseAction::Release { holder: "a".to_owned(), fence: 2 }), now);
+    let emitted = drain(&mut group);
+    assert!(!emitted.iter().any(|effect| matches!(effect, GroupEffect::Answer { .. })), "{emitted:?}");
+    unwritten.extend(emitted);
     let mut answers = Vec::new();
     while answers.len() < 2 {
         assert!(!unwritten.is_empty(), "nothing is pending any more");
         write_all(&mut group, &unwritten, now);
         unwritten = drain(&mut group);
         answers.extend(unwritten.iter().filter_map(|effect| match effect {
-            Effect::Answer { body, .. } => Some(body.clone()),
+            GroupEffect::Answer { body, .. } => Some(body.clone()),
             _ => None,
         }));
     }
@@ -258,7 +264,7 @@ fn a_leader_that_has_not_applied_all_that_was_agreed_on_tells_no_holder_that_its
 }
 
 #[test]
-fn what_a_leader_that_is_gone_may_have_done_is_not_said_to_be_undone() {
+fn a_request_that_a_lost_leader_may_have_executed_is_not_reported_as_undone() {
     let mut group = group(stored(1));
     let reply = Reply { link: LinkId(4), id: None, turn: None };
     let acquire = LeaseAction::Acquire { holder: "a".to_owned(), ttl: Duration::from_secs(60), wait: Duration::ZERO };
@@ -266,9 +272,9 @@ fn what_a_leader_that_is_gone_may_have_done_is_not_said_to_be_undone() {
         reply: reply.clone(),
         body,
         until: at(5000),
-        by_member: false,
-        may_be_done: false,
-        is_gone: false,
+        is_forwarded: false,
+        may_have_executed: false,
+        sender_gone: false,
     };
     for (body, code) in [
         (lease(acquire), ErrorCode::Lost),
@@ -276,17 +282,16 @@ fn what_a_leader_that_is_gone_may_have_done_is_not_said_to_be_undone() {
         (Body::LeaseQuestion { local: false, after: None }, ErrorCode::NoLeader),
     ] {
         drain(&mut group);
-        group.lost_leader(pending_request(body), at(0));
+        group.on_leader_link_lost(pending_request(body), at(0));
         group.answer_overdue(at(5000));
-        let said = drain(&mut group);
-        let told =
-            |effect: &Effect| matches!(effect, Effect::Answer { body: Body::Error(error), .. } if error.code == code);
-        assert!(said.iter().any(told), "{code:?}: {said:?}");
+        let emitted = drain(&mut group);
+        let is_report = |effect: &GroupEffect| matches!(effect, GroupEffect::Answer { body: Body::Error(error), .. } if error.code == code);
+        assert!(emitted.iter().any(is_report), "{code:?}: {emitted:?}");
     }
 }
 
 #[test]
-fn who_waited_in_vain_for_a_lease_that_is_free_now_is_not_told_that_nobody_holds_it() {
+fn a_wait_that_times_out_on_a_free_lease_does_not_report_it_as_held() {
     let name = "x".to_owned();
     let holder = "a".to_owned();
     let ttl = Duration::from_secs(60);
@@ -305,33 +310,33 @@ fn who_waited_in_vain_for_a_lease_that_is_free_now_is_not_told_that_nobody_holds
         reply,
         body,
         until: at(1000),
-        by_member: false,
-        may_be_done: false,
-        is_gone: false,
+        is_forwarded: false,
+        may_have_executed: false,
+        sender_gone: false,
     });
     drain(&mut group);
     group.answer_overdue(at(1000));
-    let said = drain(&mut group);
-    let busy = |effect: &Effect| matches!(effect, Effect::Answer { body: Body::Error(error), .. } if error.code == ErrorCode::Busy);
-    assert!(said.iter().any(busy), "{said:?}");
+    let emitted = drain(&mut group);
+    let busy = |effect: &GroupEffect| matches!(effect, GroupEffect::Answer { body: Body::Error(error), .. } if error.code == ErrorCode::Busy);
+    assert!(emitted.iter().any(busy), "{emitted:?}");
 }
 
 #[test]
-fn a_disk_that_is_slow_is_named_to_who_waits_for_it() {
+fn a_slow_disk_is_reported_to_waiting_clients() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
-    look(&mut group, View::default(), 0);
+    poll(&mut group, View::default(), 0);
     drain(&mut group);
     let ask = Body::Settings(Box::new(SettingsQuery {
         name: Some("capacity".to_owned()),
         value: Some(Json::new("200").unwrap()),
         ..SettingsQuery::default()
     }));
-    group.asked(OTHER, Reply { link: OTHER, id: None, turn: None }, ask, at(10));
+    group.on_request(OTHER, Reply { link: OTHER, id: None, turn: None }, ask, at(10));
     drain(&mut group);
     let due = group.deadline().unwrap();
     group.tick(due.max(at(9000)));
     let refused = drain(&mut group).into_iter().find_map(|effect| match effect {
-        Effect::Answer { body: Body::Error(error), .. } => Some(error),
+        GroupEffect::Answer { body: Body::Error(error), .. } => Some(error),
         _ => None,
     });
     let refused = refused.expect("nothing was stored, so nothing is committed");
@@ -339,7 +344,7 @@ fn a_disk_that_is_slow_is_named_to_who_waits_for_it() {
 }
 
 #[test]
-fn a_setting_without_a_name_is_answered_and_asks_no_majority_for_ever() {
+fn a_setting_without_a_name_is_answered_without_a_confirmation_loop() {
     let mut group = group(stored(1));
     let mut now = at(0);
     let mut effects = drain(&mut group);
@@ -351,14 +356,14 @@ fn a_setting_without_a_name_is_answered_and_asks_no_majority_for_ever() {
     }
     let query = SettingsQuery { name: None, value: Json::new("1"), local: false };
     let reply = Reply { link: LinkId(4), id: None, turn: None };
-    group.asked(reply.link, reply, Body::Settings(Box::new(query)), now);
-    assert!(drain(&mut group).iter().any(|effect| matches!(effect, Effect::Answer { .. })));
+    group.on_request(reply.link, reply, Body::Settings(Box::new(query)), now);
+    assert!(drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Answer { .. })));
 }
 
 /// The lease of a loan is rounded to milliseconds when it is sent. The leader must compare the rounded value, too, or
 /// it would take a repeated loan for a different one.
 #[test]
-fn a_loan_whose_lease_is_no_whole_milliseconds_is_the_same_loan_when_it_is_said_again() {
+fn a_repeated_loan_matches_despite_a_fractional_millisecond_lease() {
     let mut group = group(stored(1));
     let mut now = at(0);
     let mut effects = drain(&mut group);
@@ -378,24 +383,26 @@ fn a_loan_whose_lease_is_no_whole_milliseconds_is_the_same_loan_when_it_is_said_
     };
     let fine = Duration::from_micros(19_945_844);
     let whole = Duration::from_millis(19_945);
-    for (mark, lease) in [(1, fine), (2, whole), (3, fine)] {
-        group.ask(mark, LoanAction::Record(LoanRecord::Lend(loan(mark, lease))), now);
-        let mut said = Vec::new();
+    for (tag, lease) in [(1, fine), (2, whole), (3, fine)] {
+        group.ask(tag, LoanAction::Record(LoanRecord::Lend(loan(tag, lease))), now);
+        let mut emitted = Vec::new();
         let mut effects = drain(&mut group);
         while !effects.is_empty() {
             write_all(&mut group, &effects, now);
-            said.extend(effects);
+            emitted.extend(effects);
             effects = drain(&mut group);
         }
-        let done = |effect: &Effect| matches!(effect, Effect::Notice(Notice::Answered { body: Body::LoanDone(_), .. }));
-        assert!(said.iter().any(done), "{said:?}");
-        assert_eq!(group.loans_of(&master(1)), [loan(mark, whole)]);
+        let done = |effect: &GroupEffect| {
+            matches!(effect, GroupEffect::Notice(GroupNotice::Answered { body: Body::LoanDone(_), .. }))
+        };
+        assert!(emitted.iter().any(done), "{emitted:?}");
+        assert_eq!(group.loans_of(&master(1)), [loan(tag, whole)]);
         assert_eq!(Ledger::restored(&group.ledger().text()).as_ref(), Ok(group.ledger()));
     }
 }
 
 #[test]
-fn the_only_one_that_votes_is_not_removed_and_who_was_refused_does_not_mean_to_leave() {
+fn the_only_voter_is_not_removed_and_a_refused_leave_is_cancelled() {
     let new = |nth: u64| NewMember {
         server_id: master(nth),
         state_id: id(&format!("0000000{nth}")),
@@ -408,7 +415,7 @@ fn the_only_one_that_votes_is_not_removed_and_who_was_refused_does_not_mean_to_l
         ledger.apply(&LedgerEntry { index, term: 1, what: LedgerItem::Command(Box::new(command)) });
     }
     let membership = Membership { group_id: id("aaaaaaaa"), raft_id: RaftId(1), key: "0".repeat(64) };
-    let mut group = group(election::founding(id("00000002"), membership, (2, 1), ledger.text()));
+    let mut group = group(election::initial_state(id("00000002"), membership, (2, 1), ledger.text()));
     let mut now = at(0);
     let mut effects = drain(&mut group);
     while group.role() != GroupRole::Leader || !effects.is_empty() {
@@ -418,9 +425,9 @@ fn the_only_one_that_votes_is_not_removed_and_who_was_refused_does_not_mean_to_l
         effects = drain(&mut group);
     }
     let reply = Reply { link: LinkId(4), id: None, turn: None };
-    group.asked(reply.link, reply, Body::Members(Box::new(MembersAction::Leave)), now);
+    group.on_request(reply.link, reply, Body::Members(Box::new(MembersAction::Leave)), now);
     let refused = drain(&mut group).into_iter().find_map(|effect| match effect {
-        Effect::Answer { body: Body::Error(error), .. } => Some(error),
+        GroupEffect::Answer { body: Body::Error(error), .. } => Some(error),
         _ => None,
     });
     let refused = refused.expect("nobody else votes");
@@ -430,7 +437,7 @@ fn the_only_one_that_votes_is_not_removed_and_who_was_refused_does_not_mean_to_l
 }
 
 /// A leader without other members, started from the stored state.
-fn leader(stored: StoredGroup) -> (Group, Time) {
+fn leader(stored: StoredGroup) -> (ConsensusGroup, Time) {
     let mut group = group(stored);
     let mut now = at(0);
     let mut effects = drain(&mut group);
@@ -443,26 +450,26 @@ fn leader(stored: StoredGroup) -> (Group, Time) {
     (group, now)
 }
 
-/// The answer of a leader without other members.
-fn answer(group: &mut Group, action: LeaseAction, now: Time) -> Body {
+/// Sends a lease request to a single-member leader, and returns the answer.
+fn answer(group: &mut ConsensusGroup, action: LeaseAction, now: Time) -> Body {
     let reply = Reply { link: LinkId(4), id: None, turn: None };
-    group.asked(reply.link, reply, lease(action), now);
-    let said = |effects: &[Effect]| {
+    group.on_request(reply.link, reply, lease(action), now);
+    let find_answer = |effects: &[GroupEffect]| {
         effects.iter().find_map(|effect| match effect {
-            Effect::Answer { body, .. } => Some(body.clone()),
+            GroupEffect::Answer { body, .. } => Some(body.clone()),
             _ => None,
         })
     };
     let mut effects = drain(group);
     let mut answer = None;
     while !effects.is_empty() {
-        answer = answer.or(said(&effects));
+        answer = answer.or(find_answer(&effects));
         write_all(group, &effects, now);
         effects = drain(group);
     }
     // Some refusals are delayed.
     group.tick(now + Duration::from_secs(1));
-    answer.or(said(&drain(group))).expect("an answer")
+    answer.or(find_answer(&drain(group))).expect("an answer")
 }
 
 fn granted(body: Body) -> mutirao_wire::Lease {
@@ -473,7 +480,7 @@ fn granted(body: Body) -> mutirao_wire::Lease {
 }
 
 #[test]
-fn a_group_that_is_founded_anew_grants_larger_fences_and_a_clock_that_falls_back_changes_nothing() {
+fn fencing_tokens_grow_across_refounding_and_backward_clock_jumps() {
     let acquire = |holder: &str| LeaseAction::Acquire {
         holder: holder.to_owned(),
         ttl: Duration::from_secs(60),
@@ -482,10 +489,10 @@ fn a_group_that_is_founded_anew_grants_larger_fences_and_a_clock_that_falls_back
     let release = |fence| LeaseAction::Release { holder: "a".to_owned(), fence };
     let unix = Duration::from_secs(1_800_000_000);
     let (mut first, now) = leader(stored(1));
-    first.wall_clock(unix, now);
+    first.set_wall_clock(unix, now);
     let mut last = 0;
     for clock in [unix, Duration::ZERO, unix - Duration::from_secs(9999)] {
-        first.wall_clock(clock, now);
+        first.set_wall_clock(clock, now);
         let lease = granted(answer(&mut first, acquire("a"), now));
         assert!(lease.fence > last && lease.fence >= 1_800_000_000_000_000, "{} after {last}", lease.fence);
         last = lease.fence;
@@ -494,7 +501,7 @@ fn a_group_that_is_founded_anew_grants_larger_fences_and_a_clock_that_falls_back
         assert_eq!(granted(answer(&mut first, release(lease.fence), now)).holder, None);
     }
     let (mut second, now) = leader(stored(1));
-    second.wall_clock(unix + Duration::from_secs(1), now);
+    second.set_wall_clock(unix + Duration::from_secs(1), now);
     assert!(granted(answer(&mut second, acquire("a"), now)).fence > last);
 }
 
@@ -510,7 +517,7 @@ fn a_tick_of_a_wrong_clock_is_refused_and_one_that_was_claimed_before_is_forgott
     let entries = (2..).zip(commands).map(entry).collect();
     let (mut group, now) = leader(StoredGroup { entries, commit: 3, ..stored(1) });
     let tick = |tick| LeaseAction::Tick { holder: "a".to_owned(), fence: 2, tick, back: false };
-    group.wall_clock(Duration::from_secs(unix), now);
+    group.set_wall_clock(Duration::from_secs(unix), now);
     let Body::Error(refused) = answer(&mut group, tick(year + 60), now) else { panic!("it is a year ahead") };
     assert!(refused.detail.contains("8760 hours ahead"), "{}", refused.detail);
     let renewed = granted(answer(&mut group, LeaseAction::Renew { holder: "a".to_owned(), fence: 2 }, now));
@@ -518,12 +525,12 @@ fn a_tick_of_a_wrong_clock_is_refused_and_one_that_was_claimed_before_is_forgott
     assert_eq!(granted(answer(&mut group, tick(unix), now)).tick, unix);
     let Body::Error(claimed) = answer(&mut group, tick(unix), now) else { panic!("it is claimed") };
     assert_eq!(claimed.code, ErrorCode::Claimed);
-    // Numbers that are not seconds since 1970 are chosen by the client.
+    // A tick that is not a plausible Unix time is treated as a number chosen by the client.
     assert_eq!(granted(answer(&mut group, tick(unix * 1000), now)).tick, unix * 1000);
 }
 
 #[test]
-fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_that() {
+fn users_can_reset_a_tick_of_the_next_hour_unless_a_member_is_too_old() {
     let unix = 1_800_000_000;
     let new = NewMember {
         server_id: master(3),
@@ -539,14 +546,14 @@ fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_tha
     let entry = |(index, command)| LedgerEntry { index, term: 1, what: LedgerItem::Command(Box::new(command)) };
     let entries = (2..).zip(commands).map(entry).collect();
     let (mut group, now) = leader(StoredGroup { entries, commit: 4, ..stored(1) });
-    group.wall_clock(Duration::from_secs(unix), now);
+    group.set_wall_clock(Duration::from_secs(unix), now);
     let tick = |back| LeaseAction::Tick { holder: "a".to_owned(), fence: 2, tick: unix, back };
-    let refused = |group: &mut Group, back| match answer(group, tick(back), now) {
+    let refused = |group: &mut ConsensusGroup, back| match answer(group, tick(back), now) {
         Body::Error(error) => (error.code, error.detail),
         other => panic!("{other:?}"),
     };
     assert_eq!(refused(&mut group, false).0, ErrorCode::Claimed);
-    let versions = |group: &mut Group, version| {
+    let versions = |group: &mut ConsensusGroup, version| {
         let active = group.active.as_mut().expect("a member");
         let (raft_id, _) = active.ledger.members().find(|(_, it)| it.name == "old").expect("it was admitted");
         active.versions.insert(raft_id, version);
@@ -559,7 +566,7 @@ fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_tha
 }
 
 #[test]
-fn clients_cannot_take_the_leases_of_apps_or_keep_an_admin_from_the_group() {
+fn clients_cannot_exhaust_app_leases_or_lock_out_an_admin() {
     let (mut group, now) = leader(stored(1));
     let acquire = |holder: &str| LeaseAction::Acquire {
         holder: holder.to_owned(),
@@ -568,13 +575,15 @@ fn clients_cannot_take_the_leases_of_apps_or_keep_an_admin_from_the_group() {
     };
     let fence = granted(answer(&mut group, acquire("first"), now)).fence;
     let ledger = &mut group.active.as_mut().unwrap().ledger;
-    ledger.hold_leases(room::MAX_CLIENT_LEASES - 1);
-    assert!(group.lacks_room_for("new") && !group.lacks_room_for("x"));
-    assert!(group.is_share_used("0-new", |name| name != "x") && !group.is_share_used("y", |name| name == "y"));
+    ledger.hold_leases(quotas::MAX_CLIENT_LEASES - 1);
+    assert!(group.exceeds_lease_quota("new") && !group.exceeds_lease_quota("x"));
+    assert!(
+        group.exceeds_user_share("0-new", |name| name != "x") && !group.exceeds_user_share("y", |name| name == "y")
+    );
     let mut ask = |body: Body| {
-        group.asked(LinkId(4), Reply { link: LinkId(4), id: None, turn: None }, body, now);
+        group.on_request(LinkId(4), Reply { link: LinkId(4), id: None, turn: None }, body, now);
         let is_busy = |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::Busy);
-        !drain(&mut group).iter().any(|effect| matches!(effect, Effect::Answer { body, .. } if is_busy(body)))
+        !drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Answer { body, .. } if is_busy(body)))
     };
     assert!(!ask(Body::Lease(Box::new(LeaseRequest { name: "new".to_owned(), action: acquire("h") }))));
     assert!((0..=pending::MAX_WAITING).any(|_| !ask(lease(acquire("second")))));

@@ -7,24 +7,24 @@ use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 
-use super::Notice;
-use super::policy::{Patience, Step};
-use super::proof::Me;
-use super::state_machine::Group;
-use crate::election::Refused;
+use super::GroupNotice;
+use super::policy::{VoterStep, VoterTimeouts};
+use super::proof::OwnIdentity;
+use super::state_machine::ConsensusGroup;
+use crate::election::RaftRefusal;
 use crate::ledger::Ledger;
 
-/// A member that hears nothing for this long checks whether it still belongs to the group.
-const DOUBT: Duration = Duration::from_secs(3);
+/// A member that receives no messages for this long checks whether it still belongs to the group.
+const MEMBERSHIP_RECHECK: Duration = Duration::from_secs(3);
 
-/// How often a member that knows of its removal asks whether it may go.
-const MAY_GO: Duration = Duration::from_millis(500);
+/// The interval at which a removed member checks whether it may leave.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Group {
-    pub(super) fn look_at_members(&mut self, now: Time) {
+impl ConsensusGroup {
+    pub(super) fn check_members(&mut self, now: Time) {
         self.check_other_groups(now);
         let Some(active) = &mut self.active else { return };
-        // Call members that the registry does not call yet, and stop calling removed ones.
+        // Connect to members that the registry does not know yet, and stop connecting to removed ones.
         let missing: Vec<Address> = (active.ledger.members())
             .filter(|(_, member)| {
                 member.server_id != self.own.server_id && self.view.master(&member.server_id).is_none()
@@ -36,27 +36,29 @@ impl Group {
         let waits = active.voters().iter().any(|id| active.ledger.member(*id).is_none());
         let is_stale = |address: &&Address| active.ledger.index() > 0 && !waits && !addresses.contains(address);
         let stale: Vec<Address> = self.watched.iter().filter(is_stale).cloned().collect();
-        // A removed learner gets no messages, and sends none that others could refuse. It must ask for its state.
-        let heard = active.heard.values().copied().max();
+        // A removed learner neither receives messages nor sends any that could be rejected, so it has to ask whether it
+        // is still a member.
+        let last_received = active.last_seen.values().copied().max();
         let is_out = active.ledger.index() > 0 && active.ledger.member(active.membership.raft_id).is_none();
-        let round = active.engine.round_of(active.membership.raft_id).unwrap_or_default();
-        let silent = heard.is_none_or(|at| at + round * 2 + DOUBT <= now);
-        if !active.leads() && active.doubts <= now && (is_out || silent) {
-            active.doubts = now + if is_out { MAY_GO } else { DOUBT };
-            active.proofs.doubt();
+        let round = active.engine.rotation_period(active.membership.raft_id).unwrap_or_default();
+        let silent = last_received.is_none_or(|at| at + round * 2 + MEMBERSHIP_RECHECK <= now);
+        if !active.is_leader() && active.recheck_at <= now && (is_out || silent) {
+            active.recheck_at = now + if is_out { REMOVAL_POLL_INTERVAL } else { MEMBERSHIP_RECHECK };
+            active.proofs.reverify_outbound();
         }
         // Ask all masters of the same group to prove their membership.
-        for sight in &self.view.masters {
-            let ours = sight.presence.group_id.as_ref() == Some(&active.membership.group_id);
-            let Some(link) = sight.link.filter(|_| ours || active.ledger.member_by_server(&sight.server_id).is_some())
+        for master in &self.view.masters {
+            let ours = master.presence.group_id.as_ref() == Some(&active.membership.group_id);
+            let Some(link) =
+                master.link.filter(|_| ours || active.ledger.member_by_server(&master.server_id).is_some())
             else {
                 continue;
             };
-            // A removed member that has joined again under a new number must prove its identity anew on the same link.
-            if active.proofs.party(link).is_some_and(|party| active.was_removed(party.raft_id)) {
-                active.proofs.closed(link);
+            // A removed member that has joined again under a new number must prove its identity again on the same link.
+            if active.proofs.identity(link).is_some_and(|identity| active.was_removed(identity.raft_id)) {
+                active.proofs.on_link_closed(link);
             }
-            let me = Me { own: &active.membership, server_id: &self.own.server_id, run: &self.run };
+            let me = OwnIdentity { membership: &active.membership, server_id: &self.own.server_id, run: &self.run };
             if let Some(proof) = active.proofs.challenge(link, me, &mut self.entropy, now) {
                 let message = Message { id: RequestId::new("proof"), body: Body::Proof(Box::new(proof)) };
                 self.out.send(link, message);
@@ -64,26 +66,27 @@ impl Group {
         }
         for address in stale {
             self.watched.remove(&address);
-            self.out.notice(Notice::Unwatch(address));
+            self.out.notice(GroupNotice::Unwatch(address));
         }
         for address in missing {
             self.watch(address);
         }
-        self.look_at_twins(now);
+        self.check_duplicates(now);
         self.report_quorum(now);
         self.log_agreement(now);
         self.update_voters(now);
         self.leave_if_removed(now);
     }
 
-    /// Logs who has elected the leader, once that is of interest, and again when the voters change.
+    /// Logs the leader and the voters once the group is in use, and again whenever the voters change.
     fn log_agreement(&mut self, now: Time) {
-        let lasts = self.quorum_patience() * 2;
+        let lasts = self.quorum_timeout() * 2;
         let Some(active) = &mut self.active else { return };
-        let Some(leader) = active.standing.leader else { return };
-        // One of two masters that stops hands over its leadership too, but that does not last.
+        let Some(leader) = active.raft_status.leader else { return };
+        // In a pair, a stopping master also hands over its leadership, but that change does not last and must not count
+        // as use.
         if *active.first_leader.get_or_insert(leader) != leader {
-            self.is_in_use |= *active.succeeded.get_or_insert(now) + lasts <= now;
+            self.is_in_use |= *active.leader_changed_at.get_or_insert(now) + lasts <= now;
         }
         let voters = active.voters();
         if !self.is_in_use || voters.len() < 2 || voters == active.logged_voters {
@@ -92,16 +95,16 @@ impl Group {
         let name = |id: &RaftId| active.ledger.member(*id).map_or("a former member", |member| &member.name);
         let names = voters.iter().map(name).collect::<Vec<_>>().join(", ");
         let text =
-            format!("the masters agree: {} leads at term {}; voters: {names}", name(&leader), active.standing.term);
+            format!("the masters agree: {} leads at term {}; voters: {names}", name(&leader), active.raft_status.term);
         self.out.log(LogLevel::Info, text);
         active.logged_voters = voters;
     }
 
     /// Reports when the majority is lost, and when it is back.
     fn report_quorum(&mut self, now: Time) {
-        let missing = self.missing(now);
+        let missing = self.missing_voters(now);
         let Some(active) = &mut self.active else { return };
-        let was = std::mem::replace(&mut active.was_without, missing.is_some());
+        let was = std::mem::replace(&mut active.lacked_quorum, missing.is_some());
         match missing {
             Some(missing) if !was => {
                 let text = self.no_quorum_text(&missing);
@@ -114,72 +117,74 @@ impl Group {
     }
 
     /// The silent voters, if there is no majority.
-    pub(super) fn missing(&self, now: Time) -> Option<Vec<RaftId>> {
-        let patience = self.quorum_patience();
+    pub(super) fn missing_voters(&self, now: Time) -> Option<Vec<RaftId>> {
+        let timeout = self.quorum_timeout();
         let active = self.active.as_ref()?;
-        let is_leaderless = active.leaderless.is_some_and(|since| since + patience <= now);
-        let awaited = || Some(self.awaited(now)).filter(|voters| is_leaderless && !voters.is_empty());
-        active.missing(patience, now).or_else(awaited)
+        let is_leaderless = active.leaderless_since.is_some_and(|since| since + timeout <= now);
+        let awaited = || Some(self.awaited_voters(now)).filter(|voters| is_leaderless && !voters.is_empty());
+        active.missing_voters(timeout, now).or_else(awaited)
     }
 
-    /// With a working majority, an election ends within two election timeouts.
-    pub(super) fn quorum_patience(&self) -> Duration {
+    /// How long to wait before reporting the quorum as lost. With a working majority, an election ends within two
+    /// election timeouts.
+    pub(super) fn quorum_timeout(&self) -> Duration {
         (self.settings.election * 4).max(Duration::from_millis(500))
     }
 
-    /// Whether this member has just heard the leader or a majority of the voters. `None` unless the group has at least
-    /// three members, because in a smaller one no part can go on without the other.
-    pub fn hears_majority(&self, now: Time) -> Option<bool> {
+    /// Whether this member has had recent contact with the leader or a majority of the voters. `None` for fewer than
+    /// three members, because no part of such a group can continue without the rest.
+    pub fn has_majority_contact(&self, now: Time) -> Option<bool> {
         let active = self.active.as_ref().filter(|active| active.ledger.members().nth(2).is_some())?;
-        Some(active.hears_majority(self.settings.election * 2, now))
+        Some(active.has_majority_contact(self.settings.election * 2, now))
     }
 
-    /// If this node leads, takes the next step towards the right set of voters.
+    /// If this node is the leader, makes the next change towards the desired set of voters.
     fn update_voters(&mut self, now: Time) {
-        let prove = self.settings.heartbeat * 10;
-        // The only peer votes as soon as if both had started together. Only then can either of them go on alone later.
-        let promote = if self.peers == Some(1) && self.is_unused_pair() { prove } else { self.timeout * 3 };
-        let Some(active) = self.active.as_mut().filter(|active| active.leads()) else { return };
-        let known = active.known(&self.view);
-        active.policy.look(&known, now);
+        let fast_promote = self.settings.heartbeat * 10;
+        // Promote the only peer as quickly as if both had started together. Only then can either of them continue alone
+        // later.
+        let promote = if self.peer_count == Some(1) && self.is_unused_pair() { fast_promote } else { self.timeout * 3 };
+        let Some(active) = self.active.as_mut().filter(|active| active.is_leader()) else { return };
+        let known = active.member_states(&self.view);
+        active.policy.observe(&known, now);
         let sets = active.engine.view().members;
         let own = active.membership.raft_id;
         let joint = !sets.voters_outgoing.is_empty();
-        if joint || active.change.is_some_and(|index| index > active.ledger.index()) {
+        if joint || active.pending_change.is_some_and(|index| index > active.ledger.index()) {
             return;
         }
-        active.change = None;
+        active.pending_change = None;
         let moved = |(raft_id, member): (RaftId, &NewMember)| {
             let (name, address) = if raft_id == own {
                 (self.own.name.clone(), self.own.address.clone())
             } else {
-                let sight = self.view.master(&member.server_id).filter(|sight| sight.alive)?;
+                let master = self.view.master(&member.server_id).filter(|master| master.alive)?;
                 let external = self.view.external.iter().find(|(id, _)| *id == member.server_id);
-                (sight.name.clone(), external.map_or(&sight.address, |(_, address)| address).clone())
+                (master.name.clone(), external.map_or(&master.address, |(_, address)| address).clone())
             };
             let same = member.name == name && member.address == address;
             (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })
         };
-        let patience = Patience { prove, promote, forget: self.forget };
+        let timeouts = VoterTimeouts { fast_promote, promote, forget: self.forget };
         let step = active
             .policy
-            .step(&known, &sets, own, patience, now)
+            .step(&known, &sets, own, timeouts, now)
             .or_else(|| settle(&active.ledger, &sets))
-            .or_else(|| active.ledger.members().find_map(moved).map(Step::Propose));
+            .or_else(|| active.ledger.members().find_map(moved).map(VoterStep::Propose));
         let taken = match step {
             None => return,
-            Some(Step::Change(change)) => active.engine.change(change, now),
-            Some(Step::Propose(command)) => active.engine.propose(command, now),
-            Some(Step::HandOver(heir)) => {
+            Some(VoterStep::Change(change)) => active.engine.change(change, now),
+            Some(VoterStep::Propose(command)) => active.engine.propose(command, now),
+            Some(VoterStep::HandOver(successor)) => {
                 // This fails only if a transfer is already in progress.
-                let _ = active.engine.transfer(heir, now);
+                let _ = active.engine.transfer(successor, now);
                 return;
             }
         };
         match taken {
-            Ok((index, _)) => active.change = Some(index),
-            Err(Refused::NotLeader | Refused::NotNow(_)) => {}
-            Err(Refused::Invalid(why)) => {
+            Ok((index, _)) => active.pending_change = Some(index),
+            Err(RaftRefusal::NotLeader | RaftRefusal::TryLater(_)) => {}
+            Err(RaftRefusal::Invalid(why)) => {
                 self.out.log(LogLevel::Warn, format!("a change of voters was rejected: {why}"))
             }
         }
@@ -191,16 +196,17 @@ impl Group {
     fn leave_if_removed(&mut self, now: Time) {
         let Some(active) = &self.active else { return };
         if active.was_removed(active.membership.raft_id) {
-            self.give_up("the group has removed this node", now);
+            self.leave_group("the group has removed this node", now);
         } else if active.refused {
-            self.give_up("members say that the group has removed this node", now);
+            self.leave_group("members say that the group has removed this node", now);
         }
     }
 }
 
-/// Removed members that no longer vote or learn may go once this entry is committed.
-fn settle(ledger: &Ledger, sets: &VoterSets) -> Option<Step> {
+/// Proposes a `Settle` entry for removed members that are no longer voters or learners. They may leave once it is
+/// committed.
+fn settle(ledger: &Ledger, sets: &VoterSets) -> Option<VoterStep> {
     let known = |id: &RaftId| sets.voters.contains(id) || sets.learners.contains(id) || sets.learners_next.contains(id);
     let raft_ids: Vec<RaftId> = ledger.leaving().filter(|id| !known(id)).collect();
-    (!raft_ids.is_empty()).then_some(Step::Propose(Command::Settle { raft_ids }))
+    (!raft_ids.is_empty()).then_some(VoterStep::Propose(Command::Settle { raft_ids }))
 }

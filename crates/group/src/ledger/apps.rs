@@ -1,10 +1,11 @@
-//! The apps in the ledger. They need no commands of their own, so that masters of older versions can read the log.
+//! Stores apps in the ledger as settings and leases. They have no commands of their own, so that older masters can
+//! still read the log.
 //!
 //! | name | command | content |
 //! |---|---|---|
 //! | `mutirao.service:web` | `SET` | the [`AppRecord`] |
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
-//! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`Instance`] |
+//! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`InstanceLease`] |
 //!
 //! An older master skips these `SET`s as unknown settings.
 
@@ -16,52 +17,52 @@ use mutirao_wire::apps::{AppRecord, Endpoint, MAX_APPS, Spec, Stored};
 use mutirao_wire::{AppName, Command, Json, JsonReader, Lease, Object};
 
 use super::state::Ledger;
-use super::{Refusal, contradicts};
+use super::{LedgerRefusal, contradicts};
 
-const RECORD: &str = "mutirao.service:";
-const READY: &str = "mutirao.ready:";
-const INSTANCE: &str = "mutirao.instance:";
+const RECORD_PREFIX: &str = "mutirao.service:";
+const READY_PREFIX: &str = "mutirao.ready:";
+const INSTANCE_PREFIX: &str = "mutirao.instance:";
 
 /// Whether only the leader itself may use this name for a setting or a lease.
 pub fn is_reserved(name: &str) -> bool {
-    [RECORD, READY, INSTANCE].iter().any(|prefix| name.starts_with(prefix))
+    [RECORD_PREFIX, READY_PREFIX, INSTANCE_PREFIX].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// The records of all apps.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub struct Apps {
+pub struct LedgerApps {
     pub records: SortedMap<AppName, AppRecord>,
     ready: SortedMap<AppName, Vec<Endpoint>>,
     /// The last [`MAX_APPS`] apps that were removed, oldest first. Their output can still be read.
     removed: VecDeque<AppName>,
 }
 
-/// A valid `SET` about an app.
-pub(super) enum Write {
+/// A parsed `SET` command that changes an app.
+pub(super) enum AppWrite {
     Record(AppName, Option<Box<AppRecord>>),
     Ready(AppName, Vec<Endpoint>),
 }
 
-impl Write {
-    pub(super) fn read(name: &str, value: &Json) -> Result<Write, Refusal> {
+impl AppWrite {
+    pub(super) fn read(name: &str, value: &Json) -> Result<AppWrite, LedgerRefusal> {
         let app = |prefix| name.strip_prefix(prefix).and_then(AppName::new);
-        let write = match (app(RECORD), app(READY)) {
-            (Some(name), _) if value.as_str() == "null" => Some(Write::Record(name, None)),
-            (Some(name), _) => AppRecord::from_json(value).map(|it| Write::Record(name, Some(Box::new(it)))),
-            (_, Some(name)) => Vec::from_json(value).map(|it| Write::Ready(name, it)),
+        let write = match (app(RECORD_PREFIX), app(READY_PREFIX)) {
+            (Some(name), _) if value.as_str() == "null" => Some(AppWrite::Record(name, None)),
+            (Some(name), _) => AppRecord::from_json(value).map(|it| AppWrite::Record(name, Some(Box::new(it)))),
+            (_, Some(name)) => Vec::from_json(value).map(|it| AppWrite::Ready(name, it)),
             _ => None,
         };
         write.ok_or_else(|| contradicts("`VALUE`: expected the record of a service"))
     }
 }
 
-impl Apps {
-    /// The instances of an app that get requests.
+impl LedgerApps {
+    /// The instances of an app that are ready to receive requests.
     pub fn ready(&self, name: &AppName) -> &[Endpoint] {
         self.ready.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether this app exists, or was removed lately.
+    /// Whether this app exists or was recently removed.
     pub(crate) fn is_known(&self, name: &AppName) -> bool {
         self.records.contains_key(name) || self.removed.contains(name)
     }
@@ -71,8 +72,8 @@ impl Apps {
         !self.records.is_empty() || !self.removed.is_empty()
     }
 
-    /// How an instance is run. `None` if its revision is neither the current one nor the fallback.
-    pub(crate) fn spec_of(&self, instance: &Instance) -> Option<&Spec> {
+    /// An instance's spec. `None` if its revision is neither the current one nor the fallback.
+    pub(crate) fn spec_of(&self, instance: &InstanceLease) -> Option<&Spec> {
         let record = self.records.get(&instance.app)?;
         let mut revisions = [&record.current].into_iter().chain(&record.fallback);
         revisions.find(|revision| revision.number == instance.revision).map(|revision| &revision.spec)
@@ -80,15 +81,15 @@ impl Apps {
 
     /// The command that stores a record. `None` removes the app.
     pub(crate) fn set_record(name: &AppName, record: Option<&AppRecord>) -> Command {
-        Command::Set { name: format!("{RECORD}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
+        Command::Set { name: format!("{RECORD_PREFIX}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
     }
 
     pub(crate) fn set_ready(name: &AppName, ready: Vec<Endpoint>) -> Command {
-        Command::Set { name: format!("{READY}{name}"), value: ready.to_json() }
+        Command::Set { name: format!("{READY_PREFIX}{name}"), value: ready.to_json() }
     }
 
-    pub(super) fn apply(&mut self, write: Write) {
-        if let Write::Record(name, record) = &write {
+    pub(super) fn apply(&mut self, write: AppWrite) {
+        if let AppWrite::Record(name, record) = &write {
             self.removed.retain(|other| other != name);
             if record.is_none() {
                 self.removed.push_back(name.clone());
@@ -96,31 +97,31 @@ impl Apps {
             self.removed.drain(..self.removed.len().saturating_sub(MAX_APPS));
         }
         match write {
-            Write::Record(name, Some(record)) => drop(self.records.insert(name, *record)),
-            Write::Record(name, None) => drop((self.records.remove(&name), self.ready.remove(&name))),
-            Write::Ready(name, ready) => drop(self.ready.insert(name, ready)),
+            AppWrite::Record(name, Some(record)) => drop(self.records.insert(name, *record)),
+            AppWrite::Record(name, None) => drop((self.records.remove(&name), self.ready.remove(&name))),
+            AppWrite::Ready(name, ready) => drop(self.ready.insert(name, ready)),
         }
     }
 
     /// Writes the list `SERVICES` of a snapshot, unless it is empty.
     pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
-        if *self == Apps::default() {
+        if *self == LedgerApps::default() {
             return object;
         }
-        let records = self.records.iter().map(|(name, record)| (format!("{RECORD}{name}"), record.to_json()));
-        let ready = self.ready.iter().map(|(name, ready)| (format!("{READY}{name}"), ready.to_json()));
-        let removed = self.removed.iter().map(|name| (format!("{RECORD}{name}"), Json::null()));
+        let records = self.records.iter().map(|(name, record)| (format!("{RECORD_PREFIX}{name}"), record.to_json()));
+        let ready = self.ready.iter().map(|(name, ready)| (format!("{READY_PREFIX}{name}"), ready.to_json()));
+        let removed = self.removed.iter().map(|name| (format!("{RECORD_PREFIX}{name}"), Json::null()));
         object.each("SERVICES", &records.chain(ready).chain(removed).collect::<Vec<_>>(), |(name, value), out| {
             out.push(b'\n');
             Object::begin(out).text("NAME", name).json("VALUE", value).close();
         })
     }
 
-    pub(super) fn read(object: &JsonReader<'_>) -> Result<Apps, String> {
-        let mut apps = Apps::default();
+    pub(super) fn read(object: &JsonReader<'_>) -> Result<LedgerApps, String> {
+        let mut apps = LedgerApps::default();
         for text in object.list("SERVICES")? {
             let item = JsonReader::read(text)?;
-            let write = Write::read(&item.text("NAME")?, &item.json("VALUE"));
+            let write = AppWrite::read(&item.text("NAME")?, &item.json("VALUE"));
             apps.apply(write.map_err(|_| "`SERVICES`: expected records of services")?);
         }
         Ok(apps)
@@ -130,36 +131,36 @@ impl Apps {
 /// The lease that allows one worker to run one instance. Each index has two, so that an instance can start before the
 /// one that it replaces has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Instance {
+pub(crate) struct InstanceLease {
     /// The name of the lease.
     pub(crate) lease: String,
     pub(crate) app: AppName,
     pub(crate) index: u32,
     pub(crate) revision: u64,
-    /// The session of a worker, a `/`, and its id.
+    /// The lease holder, as `session/worker id`.
     pub(crate) holder: String,
-    /// The entry that granted the lease.
+    /// The log index of the entry that granted the lease.
     pub(crate) grant: u64,
-    /// The fencing number.
+    /// The fencing token.
     pub(crate) fence: u64,
     pub(crate) ttl: Duration,
 }
 
-impl Instance {
-    /// The command that gives a worker the lease of this index that is not `taken`. The caller sets `ahead`.
+impl InstanceLease {
+    /// The command that grants a worker whichever of this index's two leases is not `taken`. The caller sets `ahead`.
     pub(crate) fn acquire(
         (app, index): (&AppName, u32),
         record: &AppRecord,
         holder: &str,
-        taken: Option<&Instance>,
+        taken: Option<&InstanceLease>,
     ) -> Command {
         let side = if taken.is_some_and(|instance| instance.lease.ends_with('a')) { 'b' } else { 'a' };
-        let name = format!("{INSTANCE}{app}:{index}{side}");
+        let name = format!("{INSTANCE_PREFIX}{app}:{index}{side}");
         let holder = format!("{}/{holder}", record.current.number);
         Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
     }
 
-    /// The command that ends it.
+    /// The command that releases this instance's lease.
     pub(crate) fn release(&self) -> Command {
         Command::Release { name: self.lease.clone(), fence: self.grant }
     }
@@ -171,30 +172,30 @@ impl Instance {
 }
 
 impl Ledger {
-    pub(crate) fn apps(&self) -> &Apps {
+    pub(crate) fn apps(&self) -> &LedgerApps {
         &self.apps
     }
 
     /// The instances of all apps whose leases are held.
-    pub(crate) fn instances(&self) -> impl Iterator<Item = Instance> {
-        self.leases.beginning_with(INSTANCE).filter_map(|lease| self.as_instance(&lease))
+    pub(crate) fn instances(&self) -> impl Iterator<Item = InstanceLease> {
+        self.leases.with_prefix(INSTANCE_PREFIX).filter_map(|lease| self.as_instance(&lease))
     }
 
     /// The instance that this lease is for, if the lease is held.
-    pub(crate) fn instance(&self, lease: &str) -> Option<Instance> {
+    pub(crate) fn instance(&self, lease: &str) -> Option<InstanceLease> {
         self.as_instance(&self.lease(lease)?)
     }
 
-    fn as_instance(&self, lease: &Lease) -> Option<Instance> {
-        let (app, instance) = lease.name.strip_prefix(INSTANCE)?.split_once(':')?;
+    fn as_instance(&self, lease: &Lease) -> Option<InstanceLease> {
+        let (app, instance) = lease.name.strip_prefix(INSTANCE_PREFIX)?.split_once(':')?;
         let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
-        Some(Instance {
+        Some(InstanceLease {
             app: AppName::new(app)?,
             index: instance.strip_suffix(['a', 'b'])?.parse().ok()?,
             revision: revision.parse().ok()?,
             holder: holder.to_owned(),
             grant: lease.fence,
-            fence: lease.fence.saturating_add(self.ahead_of(&lease.name)),
+            fence: lease.fence.saturating_add(self.fence_offset_of(&lease.name)),
             ttl: lease.ttl,
             lease: lease.name.clone(),
         })

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   lead(ledger)        every held lease gets its full TTL again from now
-//!   applied(entry)      a grant, a repeated grant, or the end of a lease
-//!   renewed             a holder is alive; called only after a quorum has confirmed that this member still leads
+//!   on_applied(entry)   a grant, a repeated grant, or the end of a lease
+//!   renew               a holder is alive; called only after a quorum has confirmed that this member still leads
 //!   due ──> EXPIRE      once for each expired lease; later renewals of it do not count
 //!   resign              another member may lead: forget everything
 //! ```
 //!
-//! A holder counts from the moment when it sent a request, this clock from a moment after its arrival. So every lease
-//! ends at the holder first (see [`super::HeldLease`]).
+//! A holder measures its lease from when it sent the request, and this clock from after the request arrived, so a lease
+//! always expires at the holder first (see [`super::HeldLease`]).
 
 use std::time::Duration;
 
@@ -17,58 +17,64 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry};
 
-use super::{Applied, Ledger};
+use super::{ApplyResult, Ledger};
 
-/// Pause before an EXPIRE that could not be proposed is tried again.
-const AGAIN: Duration = Duration::from_millis(100);
+/// The delay before an EXPIRE that could not be proposed is tried again.
+const EXPIRE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The expiry times of all held leases, while this member leads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(crate) struct LeaseClock {
-    leads: bool,
-    terms: SortedMap<String, Term>,
+    is_leader: bool,
+    timers: SortedMap<String, LeaseTimer>,
     /// The expiry times of the leases that have not expired yet.
-    ends: SortedSet<(Time, String)>,
+    expiries: SortedSet<(Time, String)>,
 }
 
-/// The time of one grant.
+/// The expiry timer of one grant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Term {
+struct LeaseTimer {
     /// Index of the grant.
     fence: u64,
     /// Index of the grant or of its last repetition. An EXPIRE names this index.
-    heard: u64,
+    updated_index: u64,
     ttl: Duration,
-    ends: Time,
-    /// Whether its EXPIRE was returned by [`LeaseClock::due`].
-    is_over: bool,
+    expires_at: Time,
+    /// Whether [`LeaseClock::due`] has returned the lease's EXPIRE.
+    is_expired: bool,
 }
 
 /// Why a renewal failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub(crate) enum NotRenewed {
-    /// This member does not lead. The holder asks the leader, as long as its lease lasts.
+pub(crate) enum RenewError {
+    /// This member is not the leader. The holder should retry at the leader while its lease lasts.
     #[error("this node does not lead")]
     NotLeader,
     /// The grant has ended. The holder must stop.
     #[error("the lease has ended for this holder")]
-    Over,
+    GrantEnded,
     /// The lease had expired before the renewal was confirmed, and is about to end. The holder must stop.
     #[error("the lease has expired for this holder")]
-    Ending,
+    Expiring,
 }
 
 impl LeaseClock {
     /// Starts the clock when this member becomes leader. The previous leader may just have accepted renewals, so every
     /// held lease gets its full TTL again. Committed entries that are not applied yet follow by
-    /// [`LeaseClock::applied`].
+    /// [`LeaseClock::on_applied`].
     pub(crate) fn lead(&mut self, ledger: &Ledger, now: Time) {
         self.resign();
-        self.leads = true;
+        self.is_leader = true;
         for (name, held) in ledger.leases.held() {
-            let ends = now + held.ttl;
-            let term = Term { fence: held.fence, heard: held.heard, ttl: held.ttl, ends, is_over: false };
-            self.put(name.clone(), term);
+            let expires_at = now + held.ttl;
+            let timer = LeaseTimer {
+                fence: held.fence,
+                updated_index: held.updated_index,
+                ttl: held.ttl,
+                expires_at,
+                is_expired: false,
+            };
+            self.put(name.clone(), timer);
         }
     }
 
@@ -79,21 +85,27 @@ impl LeaseClock {
 
     /// Records the result of an entry. Call it for every applied entry, also as a follower, before the requester gets
     /// its answer.
-    pub(crate) fn applied(&mut self, entry: &LedgerEntry, applied: &Applied, now: Time) {
-        if !self.leads {
+    pub(crate) fn on_applied(&mut self, entry: &LedgerEntry, applied: &ApplyResult, now: Time) {
+        if !self.is_leader {
             return;
         }
         match applied {
-            Applied::Granted(lease) => {
+            ApplyResult::Granted(lease) => {
                 let whole = now + lease.ttl;
                 // An earlier renewal may have promised a later end, so a repeated grant never shortens the lease. A
                 // pending EXPIRE will be refused, because it names an older index.
-                let before = self.take(&lease.name).filter(|term| term.fence == lease.fence);
-                let ends = before.map_or(whole, |term| term.ends.max(whole));
-                let term = Term { fence: lease.fence, heard: entry.index, ttl: lease.ttl, ends, is_over: false };
-                self.put(lease.name.clone(), term);
+                let before = self.take(&lease.name).filter(|timer| timer.fence == lease.fence);
+                let expires_at = before.map_or(whole, |timer| timer.expires_at.max(whole));
+                let timer = LeaseTimer {
+                    fence: lease.fence,
+                    updated_index: entry.index,
+                    ttl: lease.ttl,
+                    expires_at,
+                    is_expired: false,
+                };
+                self.put(lease.name.clone(), timer);
             }
-            Applied::Freed { name, fence } if self.terms.get(name).is_some_and(|term| term.fence == *fence) => {
+            ApplyResult::Freed { name, fence } if self.timers.get(name).is_some_and(|timer| timer.fence == *fence) => {
                 self.take(name);
             }
             _ => {}
@@ -102,33 +114,33 @@ impl LeaseClock {
 
     /// Records a renewal, and returns the TTL. Call it only after a quorum has confirmed that this member still led
     /// when the renewal arrived. A replaced leader must not promise anything.
-    pub(crate) fn renewed(&mut self, name: &str, fence: u64, now: Time) -> Result<Duration, NotRenewed> {
-        if !self.leads {
-            return Err(NotRenewed::NotLeader);
+    pub(crate) fn renew(&mut self, name: &str, fence: u64, now: Time) -> Result<Duration, RenewError> {
+        if !self.is_leader {
+            return Err(RenewError::NotLeader);
         }
-        let term = self.terms.get(name).filter(|term| term.fence == fence).ok_or(NotRenewed::Over)?;
-        if term.is_over {
-            return Err(NotRenewed::Ending);
+        let timer = self.timers.get(name).filter(|timer| timer.fence == fence).ok_or(RenewError::GrantEnded)?;
+        if timer.is_expired {
+            return Err(RenewError::Expiring);
         }
-        let ttl = term.ttl;
-        let ends = term.ends.max(now + term.ttl);
-        self.ends_at(name, ends);
+        let ttl = timer.ttl;
+        let ends = timer.expires_at.max(now + timer.ttl);
+        self.set_expiry(name, ends);
         Ok(ttl)
     }
 
     /// When [`LeaseClock::due`] returns the next command.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.ends.first().map(|(ends, _)| *ends)
+        self.expiries.first().map(|(ends, _)| *ends)
     }
 
     /// The EXPIRE commands to propose now, each once.
     pub(crate) fn due(&mut self, now: Time) -> Vec<Command> {
         let mut due = Vec::new();
         while self.deadline().is_some_and(|ends| ends <= now) {
-            let Some((_, name)) = self.ends.pop_first() else { break };
-            if let Some(term) = self.terms.get_mut(&name) {
-                term.is_over = true;
-                due.push(Command::Expire { name, fence: term.heard });
+            let Some((_, name)) = self.expiries.pop_first() else { break };
+            if let Some(timer) = self.timers.get_mut(&name) {
+                timer.is_expired = true;
+                due.push(Command::Expire { name, fence: timer.updated_index });
             }
         }
         due
@@ -136,63 +148,66 @@ impl LeaseClock {
 
     /// Ends the lease that entry `index` granted, because its holder disappeared before it got the answer. Does nothing
     /// if the grant was repeated since.
-    pub(crate) fn unheard(&mut self, name: &str, index: u64, now: Time) {
-        if self.terms.get(name).is_some_and(|term| term.heard == index && !term.is_over) {
-            self.ends_at(name, now);
+    pub(crate) fn expire_undelivered(&mut self, name: &str, index: u64, now: Time) {
+        if self.timers.get(name).is_some_and(|timer| timer.updated_index == index && !timer.is_expired) {
+            self.set_expiry(name, now);
         }
     }
 
-    /// The engine has refused this EXPIRE, so it is not in the log. It is due again soon, and until then the lease may
-    /// be renewed. `fence` is the one in the command.
-    pub(crate) fn unproposed(&mut self, name: &str, fence: u64, now: Time) {
-        let Some(term) = self.terms.get_mut(name).filter(|term| term.heard == fence && term.is_over) else { return };
-        term.is_over = false;
-        self.ends_at(name, now + AGAIN);
+    /// Schedules a retry of an EXPIRE that the engine refused. The lease may be renewed until then. `fence` is the
+    /// value from the command.
+    pub(crate) fn retry_expire(&mut self, name: &str, fence: u64, now: Time) {
+        let Some(timer) = self.timers.get_mut(name).filter(|timer| timer.updated_index == fence && timer.is_expired)
+        else {
+            return;
+        };
+        timer.is_expired = false;
+        self.set_expiry(name, now + EXPIRE_RETRY_DELAY);
     }
 
-    /// The EXPIRE of this lease is not proposed, and the lease gets its full TTL again.
+    /// Gives an expired lease its full TTL again, instead of proposing its EXPIRE.
     pub(crate) fn extend(&mut self, name: &str, now: Time) {
-        let Some(term) = self.terms.get_mut(name) else { return };
-        term.is_over = false;
-        let ends = now + term.ttl;
-        self.ends_at(name, ends);
+        let Some(timer) = self.timers.get_mut(name) else { return };
+        timer.is_expired = false;
+        let ends = now + timer.ttl;
+        self.set_expiry(name, ends);
     }
 
-    /// This process did not run for `lost` and could not receive renewals. All leases that have not expired are
-    /// extended by that time, which is always safe on the granting side.
-    pub(crate) fn excuse(&mut self, lost: Duration) {
-        for (ends, name) in std::mem::take(&mut self.ends) {
-            self.ends_at(&name, ends + lost);
+    /// Extends all unexpired leases by `lost`, the time for which this process was suspended and could not receive
+    /// renewals. Extending is always safe on the granting side.
+    pub(crate) fn compensate_for_suspend(&mut self, lost: Duration) {
+        for (ends, name) in std::mem::take(&mut self.expiries) {
+            self.set_expiry(&name, ends + lost);
         }
     }
 
-    fn put(&mut self, name: String, term: Term) {
-        self.ends.insert((term.ends, name.clone()));
-        self.terms.insert(name, term);
+    fn put(&mut self, name: String, timer: LeaseTimer) {
+        self.expiries.insert((timer.expires_at, name.clone()));
+        self.timers.insert(name, timer);
     }
 
-    fn take(&mut self, name: &str) -> Option<Term> {
-        let term = self.terms.remove(name)?;
-        self.ends.remove(&(term.ends, name.to_owned()));
-        Some(term)
+    fn take(&mut self, name: &str) -> Option<LeaseTimer> {
+        let timer = self.timers.remove(name)?;
+        self.expiries.remove(&(timer.expires_at, name.to_owned()));
+        Some(timer)
     }
 
     /// Changes the expiry time of a lease that has not expired.
-    fn ends_at(&mut self, name: &str, ends: Time) {
-        if let Some(term) = self.terms.get_mut(name) {
-            self.ends.remove(&(term.ends, name.to_owned()));
-            term.ends = ends;
-            self.ends.insert((ends, name.to_owned()));
+    fn set_expiry(&mut self, name: &str, ends: Time) {
+        if let Some(timer) = self.timers.get_mut(name) {
+            self.expiries.remove(&(timer.expires_at, name.to_owned()));
+            timer.expires_at = ends;
+            self.expiries.insert((ends, name.to_owned()));
         }
     }
 
-    /// Panics if the state contradicts itself.
+    /// Panics if the state is inconsistent.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        assert!(self.leads || self.terms.is_empty());
-        let open = self.terms.iter().filter(|(_, term)| !term.is_over);
-        let ends: SortedSet<(Time, String)> = open.map(|(name, term)| (term.ends, name.clone())).collect();
-        assert_eq!(ends, self.ends);
-        assert!(self.terms.values().all(|term| term.fence <= term.heard));
+        assert!(self.is_leader || self.timers.is_empty());
+        let open = self.timers.iter().filter(|(_, timer)| !timer.is_expired);
+        let ends: SortedSet<(Time, String)> = open.map(|(name, timer)| (timer.expires_at, name.clone())).collect();
+        assert_eq!(ends, self.expiries);
+        assert!(self.timers.values().all(|timer| timer.fence <= timer.updated_index));
     }
 }

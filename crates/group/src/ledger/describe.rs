@@ -1,4 +1,4 @@
-//! Describes entries for people, in one sentence each.
+//! Describes ledger entries for users, in one sentence each.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::state::Ledger;
 pub(crate) fn describe(entry: &LedgerEntry, ledger: &Ledger) -> String {
     match &entry.what {
         LedgerItem::Empty => format!("term {} begins", entry.term),
-        LedgerItem::Change(change) => of_change(change),
-        LedgerItem::Command(command) => of_command(command, entry.index, ledger),
+        LedgerItem::Change(change) => describe_change(change),
+        LedgerItem::Command(command) => describe_command(command, entry.index, ledger),
     }
 }
 
-fn of_change(change: &VoterChange) -> String {
+fn describe_change(change: &VoterChange) -> String {
     let parts = [
         (&change.add_voters, "becomes a voter", "become voters"),
         (&change.add_learners, "becomes a learner", "become learners"),
@@ -26,7 +26,7 @@ fn of_change(change: &VoterChange) -> String {
     ];
     let parts = parts.into_iter().filter(|(ids, ..)| !ids.is_empty()).map(|(ids, one, more)| match ids.as_slice() {
         [id] => format!("member {id} {one}"),
-        ids => format!("members {} {more}", listed(ids)),
+        ids => format!("members {} {more}", join_ids(ids)),
     });
     let parts: Vec<String> = parts.collect();
     // The entry that ends a joint configuration change names no members.
@@ -34,7 +34,7 @@ fn of_change(change: &VoterChange) -> String {
 }
 
 /// Formats numbers as `1, 2 and 3`.
-fn listed(ids: &[RaftId]) -> String {
+fn join_ids(ids: &[RaftId]) -> String {
     let words: Vec<String> = ids.iter().map(RaftId::to_string).collect();
     match words.split_last() {
         Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
@@ -42,7 +42,7 @@ fn listed(ids: &[RaftId]) -> String {
     }
 }
 
-fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
+fn describe_command(command: &Command, index: u64, ledger: &Ledger) -> String {
     let short = |text: &str| quote(text, MAX_QUOTE);
     let member = |id: RaftId| match ledger.member(id) {
         Some(member) => format!("member {id} `{}`", short(&member.name)),
@@ -70,7 +70,7 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         Command::Remove { raft_id, reason } => format!("{} is removed: {}", member(*raft_id), short(reason)),
         Command::Settle { raft_ids } => match raft_ids.as_slice() {
             [id] => format!("member {id} has left for good"),
-            ids => format!("members {} have left for good", listed(ids)),
+            ids => format!("members {} have left for good", join_ids(ids)),
         },
         // The value may contain secrets.
         Command::Set { name, .. } if super::is_reserved(name) => format!("the record `{}` changes", short(name)),
@@ -84,7 +84,7 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         Command::Acquire { name, holder, ttl, ahead } => {
             let name = short(name);
             let holder = short(holder);
-            let term = span(*ttl);
+            let term = format_seconds(*ttl);
             match ledger.lease(&name).filter(|lease| lease.holder.as_deref() == Some(holder.as_str())) {
                 Some(lease) if lease.fence == index => {
                     format!(
@@ -93,7 +93,7 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
                     )
                 }
                 Some(lease) if lease.fence < index => {
-                    let fence = lease.fence.saturating_add(ledger.ahead_of(&name));
+                    let fence = lease.fence.saturating_add(ledger.fence_offset_of(&name));
                     format!("lease `{name}` is extended for `{holder}` with fence {fence} for {term}")
                 }
                 _ => format!("`{holder}` asks for the lease `{name}` for {term}"),
@@ -124,7 +124,7 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             let owner = server(&loan.owner);
             let borrower = server(&loan.borrower);
             let worker = loan.worker.tag();
-            let term = span(loan.lease);
+            let term = format_seconds(loan.lease);
             format!("{owner} lends the worker {worker} to {borrower} for {term}, epoch {}", loan.epoch)
         }
         Command::End { loan_id, reason } => format!("loan {loan_id} has ended: {}", short(reason)),
@@ -135,6 +135,6 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
 }
 
 /// Formats a duration in seconds, with a decimal only if needed.
-fn span(duration: Duration) -> String {
+fn format_seconds(duration: Duration) -> String {
     if duration.subsec_millis() == 0 { format!("{} s", duration.as_secs()) } else { format!("{} s", Seconds(duration)) }
 }

@@ -7,15 +7,16 @@
 //!    └ is sent; its answer may come at any time
 //! ```
 //!
-//! The holder counts from the moment before it sends a request, the leader from the moment after it has received it. So
-//! the lease ends here before it can be granted elsewhere, as long as the speeds of the two clocks differ by less than
-//! a fifth.
+//! The holder measures the lease from just before it sends a request, and the leader from after it receives it. The
+//! lease therefore ends at the holder before it can be granted elsewhere, provided that the two clock rates differ by
+//! less than 20%.
 
 use std::time::Duration;
 
 use mutirao_wire::time::Time;
 
-/// A lease that this process holds, measured by its own clock. The clock must continue during suspension.
+/// A lease that this process holds, measured by its own clock. That clock must keep running while the system is
+/// suspended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HeldLease {
     sent: Time,
@@ -23,8 +24,8 @@ pub struct HeldLease {
 }
 
 impl HeldLease {
-    /// A lease granted by the answer to a request that was sent at `sent`. `ttl` is the one in the answer. Read the
-    /// clock before you write the request.
+    /// Creates a lease from a grant. `sent` is when the request was sent, and must be read before sending it. `ttl`
+    /// comes from the answer.
     pub const fn new(sent: Time, ttl: Duration) -> HeldLease {
         HeldLease { sent, ttl }
     }

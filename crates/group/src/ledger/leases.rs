@@ -1,4 +1,4 @@
-//! The leases in the ledger: their holders and grants, and the claimed ticks of timetables.
+//! The leases in the ledger: their holders and grants, and the claimed ticks of schedules.
 //!
 //! ```text
 //!            ACQUIRE                    RELEASE, EXPIRE
@@ -9,75 +9,76 @@
 //!
 //! The fence of a grant is the index of its entry, so it grows with each grant of any lease. If the holder repeats its
 //! request, it keeps the fence. An EXPIRE that was proposed before the repetition must not end the lease, because the
-//! holder was told that it continues. `heard` detects this case.
+//! holder was told that it continues. `updated_index` detects this case.
 //!
-//! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version
-//! 0.1 does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
+//! Clients see a different fencing token: the fence plus an offset that is stored in the entry (see `group::fences`).
+//! Version 0.1 ignores the offset, so no decision here depends on it, and members of both versions compute the same
+//! leases.
 
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, ServerId, is_valid_name, quote};
 
-use super::{Refusal, check_name, contradicts};
+use super::{LedgerRefusal, check_name, contradicts};
 
 /// All leases, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Leases(SortedMap<String, State>);
+pub(super) struct LeaseTable(SortedMap<String, LeaseState>);
 
-/// One lease.
+/// The stored state of one lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct State {
-    /// `None` if it is free.
+pub(super) struct LeaseState {
+    /// `None` if the lease is free.
     holder: Option<String>,
     /// Index of the last grant.
     pub(super) fence: u64,
-    /// Difference between `fence` and the fencing number of clients.
-    ahead: u64,
+    /// The offset added to `fence` to get the fencing token that clients see.
+    fence_offset: u64,
     /// Index of the last entry that changed the holder or the TTL.
-    pub(super) heard: u64,
+    pub(super) updated_index: u64,
     /// The longest TTL that the current holder was promised.
     pub(super) ttl: Duration,
     /// The last claimed tick, under any grant; 0 if none.
     tick: u64,
 }
 
-impl State {
-    fn shown(&self, name: &str) -> Lease {
+impl LeaseState {
+    fn to_lease(&self, name: &str) -> Lease {
         Lease { name: name.to_owned(), holder: self.holder.clone(), fence: self.fence, ttl: self.ttl, tick: self.tick }
     }
 }
 
-impl Leases {
+impl LeaseTable {
     pub(super) fn get(&self, name: &str) -> Option<Lease> {
-        self.0.get(name).map(|state| state.shown(name))
+        self.0.get(name).map(|state| state.to_lease(name))
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = Lease> {
-        self.0.iter().map(|(name, state)| state.shown(name))
+        self.0.iter().map(|(name, state)| state.to_lease(name))
     }
 
     pub(super) fn count(&self) -> usize {
         self.0.len()
     }
 
-    pub(super) fn beginning_with(&self, prefix: &'static str) -> impl Iterator<Item = Lease> {
+    pub(super) fn with_prefix(&self, prefix: &'static str) -> impl Iterator<Item = Lease> {
         let from = self.0.range(prefix.to_owned()..);
-        from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(name, state)| state.shown(name))
+        from.take_while(move |(name, _)| name.starts_with(prefix)).map(|(name, state)| state.to_lease(name))
     }
 
-    /// Difference between the fence of the last grant and the fencing number of clients; 0 if there is no such lease.
-    pub(super) fn ahead(&self, name: &str) -> u64 {
-        self.0.get(name).map_or(0, |state| state.ahead)
+    /// The fencing token offset of a lease's latest grant, or 0 if there is no such lease.
+    pub(super) fn fence_offset(&self, name: &str) -> u64 {
+        self.0.get(name).map_or(0, |state| state.fence_offset)
     }
 
     /// The held leases, by name.
-    pub(super) fn held(&self) -> impl Iterator<Item = (&String, &State)> {
+    pub(super) fn held(&self) -> impl Iterator<Item = (&String, &LeaseState)> {
         self.0.iter().filter(|(_, state)| state.holder.is_some())
     }
 
-    /// Whether this holder may have this lease now.
-    pub(super) fn check_acquire(&self, name: &str, holder: &str, ttl: Duration) -> Result<(), Refusal> {
+    /// Checks that `holder` may acquire the lease now.
+    pub(super) fn check_acquire(&self, name: &str, holder: &str, ttl: Duration) -> Result<(), LedgerRefusal> {
         check_name("NAME", name)?;
         // Holder names have the same limits as ids.
         if ServerId::new(holder).is_none() {
@@ -91,79 +92,80 @@ impl Leases {
         }
         match self.0.get(name) {
             Some(state) if state.holder.as_deref().is_some_and(|other| other != holder) => {
-                Err(Refusal::Held(state.shown(name)))
+                Err(LedgerRefusal::Held(state.to_lease(name)))
             }
             Some(_) => Ok(()),
             None if self.0.len() >= MAX_LEASES && self.oldest_free().is_none() => {
-                Err(Refusal::Full(format!("the group has {MAX_LEASES} leases, and all are held")))
+                Err(LedgerRefusal::Full(format!("the group has {MAX_LEASES} leases, and all are held")))
             }
             None => Ok(()),
         }
     }
 
-    /// Whether this grant is still valid.
-    pub(super) fn check_fence(&self, name: &str, fence: u64) -> Result<(), Refusal> {
+    /// Checks that the grant `fence` is still valid.
+    pub(super) fn check_fence(&self, name: &str, fence: u64) -> Result<(), LedgerRefusal> {
         match self.0.get(name) {
             Some(state) if state.holder.is_some() && state.fence == fence => Ok(()),
-            other => Err(Refusal::Over { lease: other.map(|state| state.shown(name)) }),
+            other => Err(LedgerRefusal::GrantEnded { lease: other.map(|state| state.to_lease(name)) }),
         }
     }
 
-    /// Whether the last entry about the holder has this index.
-    pub(super) fn check_heard(&self, name: &str, heard: u64) -> Result<(), Refusal> {
+    /// Checks that the lease is held, and was last granted or extended at this log index.
+    pub(super) fn check_updated_index(&self, name: &str, updated_index: u64) -> Result<(), LedgerRefusal> {
         match self.0.get(name) {
-            Some(state) if state.holder.is_some() && state.heard == heard => Ok(()),
-            other => Err(Refusal::Over { lease: other.map(|state| state.shown(name)) }),
+            Some(state) if state.holder.is_some() && state.updated_index == updated_index => Ok(()),
+            other => Err(LedgerRefusal::GrantEnded { lease: other.map(|state| state.to_lease(name)) }),
         }
     }
 
-    /// Whether this grant may claim this tick. `back` allows it although a later one was claimed.
-    pub(super) fn check_tick(&self, name: &str, fence: u64, tick: u64, back: bool) -> Result<(), Refusal> {
+    /// Checks that the grant may claim this tick. `back` allows a tick earlier than the last claimed one.
+    pub(super) fn check_tick(&self, name: &str, fence: u64, tick: u64, back: bool) -> Result<(), LedgerRefusal> {
         self.check_fence(name, fence)?;
         match self.0.get(name) {
             Some(state) if tick == state.tick || (tick < state.tick && !back) => {
-                Err(Refusal::Claimed { tick: state.tick })
+                Err(LedgerRefusal::Claimed { tick: state.tick })
             }
             _ => Ok(()),
         }
     }
 
-    /// Grants the lease by the entry `index`, or extends it for the same holder. [`Leases::check_acquire`] must have
-    /// succeeded.
+    /// Grants the lease at log index `index`, or extends it for the same holder. [`LeaseTable::check_acquire`] must
+    /// have succeeded.
     pub(super) fn acquire(&mut self, name: &str, holder: &str, ttl: Duration, (index, ahead): (u64, u64)) -> Lease {
         if !self.0.contains_key(name) && self.0.len() >= MAX_LEASES {
-            // Make room by forgetting the timetable that has been unused for longest.
+            // Evict the free lease that has been unused for longest.
             if let Some(oldest) = self.oldest_free() {
                 self.0.remove(&oldest);
             }
         }
-        let free = State { holder: None, fence: 0, ahead: 0, heard: 0, ttl, tick: 0 };
+        let free = LeaseState { holder: None, fence: 0, fence_offset: 0, updated_index: 0, ttl, tick: 0 };
         let state = self.0.entry(name.to_owned()).or_insert(free);
         if state.holder.is_none() {
             state.holder = Some(holder.to_owned());
             state.fence = index;
-            state.ahead = ahead;
+            state.fence_offset = ahead;
             state.ttl = ttl;
         }
         // Never shorten the TTL of a grant, because the holder may miss this answer and rely on the longer one.
         state.ttl = state.ttl.max(ttl);
-        state.heard = index;
-        state.shown(name)
+        state.updated_index = index;
+        state.to_lease(name)
     }
 
-    /// Frees the lease by the entry `index`. It is kept only if it has a claimed tick. Returns the grant that ended.
+    /// Frees the lease at log index `index`, keeping its entry only if it has a claimed tick. Returns the fence of the
+    /// ended grant.
     pub(super) fn free(&mut self, name: &str, index: u64) -> u64 {
         let Some(state) = self.0.get_mut(name) else { return 0 };
         let fence = state.fence;
         state.holder = None;
-        state.heard = index;
+        state.updated_index = index;
         if state.tick == 0 {
             self.0.remove(name);
         }
         fence
     }
 
-    /// Claims the tick. [`Leases::check_tick`] must have succeeded.
+    /// Claims the tick. [`LeaseTable::check_tick`] must have succeeded.
     pub(super) fn claim(&mut self, name: &str, tick: u64) {
         if let Some(state) = self.0.get_mut(name) {
             state.tick = tick;
@@ -173,7 +175,7 @@ impl Leases {
     /// The lease that has been free for longest.
     fn oldest_free(&self) -> Option<String> {
         let free = self.0.iter().filter(|(_, state)| state.holder.is_none());
-        free.min_by_key(|(_, state)| state.heard).map(|(name, _)| name.clone())
+        free.min_by_key(|(_, state)| state.updated_index).map(|(name, _)| name.clone())
     }
 
     /// Writes all leases as a list of objects.
@@ -184,22 +186,22 @@ impl Leases {
             if let Some(holder) = &state.holder {
                 object = object.text("HOLDER", holder);
             }
-            let object = object.number("FENCE", state.fence).number("HEARD", state.heard);
-            let object = if state.ahead > 0 { object.number("AHEAD", state.ahead) } else { object };
+            let object = object.number("FENCE", state.fence).number("HEARD", state.updated_index);
+            let object = if state.fence_offset > 0 { object.number("AHEAD", state.fence_offset) } else { object };
             object.millis("TTL_MS", state.ttl).number("TICK", state.tick).close();
         })
     }
 
-    /// Reads the leases from such a list. The error names the field.
-    pub(super) fn read(key: &str, object: &JsonReader<'_>) -> Result<Leases, String> {
-        let mut leases = Leases::default();
+    /// Reads the leases from the list `key` of a snapshot. The error names the invalid field.
+    pub(super) fn read(key: &str, object: &JsonReader<'_>) -> Result<LeaseTable, String> {
+        let mut leases = LeaseTable::default();
         for text in object.list(key)? {
             let object = JsonReader::read(text).map_err(|error| format!("`{key}`: {error}"))?;
-            let state = State {
+            let state = LeaseState {
                 holder: object.maybe_text("HOLDER")?,
                 fence: object.positive("FENCE")?,
-                ahead: object.maybe_number("AHEAD")?,
-                heard: object.positive("HEARD")?,
+                fence_offset: object.maybe_number("AHEAD")?,
+                updated_index: object.positive("HEARD")?,
                 ttl: object.millis("TTL_MS")?,
                 tick: object.number("TICK")?,
             };
@@ -211,7 +213,7 @@ impl Leases {
         Ok(leases)
     }
 
-    /// Checks the invariants for a ledger with this `index` and this largest `ahead`. The error is one sentence.
+    /// Checks the invariants, given the ledger's index and its largest fencing token offset. The error is one sentence.
     pub(super) fn check_invariants(&self, index: u64, ahead: u64) -> Result<(), String> {
         if self.0.len() > MAX_LEASES {
             return Err(format!("`LEASES`: expected at most {MAX_LEASES}"));
@@ -225,10 +227,10 @@ impl Leases {
             if state.holder.is_none() && state.tick == 0 {
                 return wrong("expected a holder or a claimed tick");
             }
-            if !(1..=state.heard).contains(&state.fence) || state.heard > index {
+            if !(1..=state.updated_index).contains(&state.fence) || state.updated_index > index {
                 return wrong("expected `FENCE` <= `HEARD` <= `INDEX` of the ledger");
             }
-            if state.ahead > ahead {
+            if state.fence_offset > ahead {
                 return wrong("expected at most the `AHEAD` of the ledger");
             }
             if !(LEASE_TTL.0..=LEASE_TTL.1).contains(&state.ttl) {

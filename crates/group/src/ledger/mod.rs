@@ -1,13 +1,13 @@
-//! The ledger: everything that a group has agreed on. Its state depends only on the applied entries.
+//! The ledger: a group's replicated state machine. Its state depends only on the log entries applied to it.
 //!
 //! ```text
-//!   Action::Apply ──> Ledger::apply ──> Applied (the result, for the requester)
-//!   Action::Install ─> Ledger::restored
+//!   RaftAction::Apply ──> Ledger::apply ──> ApplyResult (for the requester)
+//!   RaftAction::Install ─> Ledger::restored
 //!   Ledger::text ──> GroupWrite::Snapshot
 //! ```
 //!
-//! The ledger contains no clock: a lease ends by an entry. [`LeaseClock`] decides when the leader proposes that entry,
-//! and [`HeldLease`] how long the holder may rely on the lease.
+//! The ledger has no clock: leases end only through log entries. [`LeaseClock`] decides when the leader proposes such
+//! an entry, and [`HeldLease`] how long the holder may rely on the lease.
 
 mod apps;
 mod clock;
@@ -21,7 +21,7 @@ mod text;
 mod workers;
 
 pub use apps::is_reserved;
-pub(crate) use apps::{Apps, Instance};
+pub(crate) use apps::{InstanceLease, LedgerApps};
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
@@ -30,16 +30,16 @@ pub(crate) use state::Ledger;
 
 /// The result of an applied entry, the same on every member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Applied {
+pub(crate) enum ApplyResult {
     /// The ledger was changed, or nothing had to be changed.
     Done,
-    /// This member was admitted, with this number.
+    /// A member was admitted with this Raft id.
     Admitted(RaftId),
     /// These members were removed. If this node is among them, it leaves the group.
     Removed(Vec<RaftId>),
     /// Removed members may stop their processes now.
     Settled,
-    /// The holder has got the lease, or keeps it.
+    /// The lease was granted or extended.
     Granted(Lease),
     /// The grant `fence` has ended, so the lease is free. The next waiting request may try again.
     Freed { name: String, fence: u64 },
@@ -48,18 +48,18 @@ pub(crate) enum Applied {
     /// A setting has changed and applies to every master from now on.
     Changed { name: String },
     /// The record of an app has changed.
-    Declared,
+    AppChanged,
     /// Nothing was changed, for this reason.
-    Refused(Refusal),
+    Refused(LedgerRefusal),
 }
 
 /// Why an entry changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Refusal {
+pub(crate) enum LedgerRefusal {
     /// Somebody else holds the lease. The requester may wait.
     Held(Lease),
     /// The grant has ended. The former holder must stop what the lease protects.
-    Over {
+    GrantEnded {
         /// The current lease of that name, if any.
         lease: Option<Lease>,
     },
@@ -74,11 +74,11 @@ pub(crate) enum Refusal {
     Contradicts(String),
 }
 
-fn contradicts(sentence: impl Into<String>) -> Refusal {
-    Refusal::Contradicts(sentence.into())
+fn contradicts(detail: impl Into<String>) -> LedgerRefusal {
+    LedgerRefusal::Contradicts(detail.into())
 }
 
-fn check_name(field: &str, name: &str) -> Result<(), Refusal> {
+fn check_name(field: &str, name: &str) -> Result<(), LedgerRefusal> {
     if is_valid_name(name) {
         return Ok(());
     }

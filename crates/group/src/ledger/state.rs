@@ -6,10 +6,10 @@ use mutirao_wire::{
     NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
 };
 
-use super::apps::{Apps, Write, is_reserved};
-use super::leases::Leases;
+use super::apps::{AppWrite, LedgerApps, is_reserved};
+use super::leases::LeaseTable;
 use super::workers::WorkerRecords;
-use super::{Applied, Refusal, check_name, contradicts};
+use super::{ApplyResult, LedgerRefusal, check_name, contradicts};
 
 /// Everything that a group has agreed on up to an index. Equal on all members that have applied the same entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -21,15 +21,15 @@ pub(crate) struct Ledger {
     pub(super) members: SortedMap<RaftId, NewMember>,
     /// Removed members whose votes may still be needed.
     pub(super) leaving: SortedSet<RaftId>,
-    /// The number of the next member.
+    /// The Raft id to assign to the next new member.
     pub(super) next_raft_id: u64,
     /// The agreed values, in the unit of each setting, with the index of the entry that set them.
     pub(super) settings: SortedMap<SettingName, (u64, u64)>,
-    pub(super) leases: Leases,
-    /// The largest `AHEAD` of all grants. Stays 0 while members of version 0.1 grant leases.
-    pub(super) ahead: u64,
+    pub(super) leases: LeaseTable,
+    /// The largest fencing token offset (`AHEAD`) of any grant. It stays 0 while version 0.1 members grant the leases.
+    pub(super) fence_offset: u64,
     pub(super) workers: WorkerRecords,
-    pub(super) apps: Apps,
+    pub(super) apps: LedgerApps,
 }
 
 impl Default for Ledger {
@@ -42,10 +42,10 @@ impl Default for Ledger {
             leaving: SortedSet::new(),
             next_raft_id: 1,
             settings: SortedMap::new(),
-            leases: Leases::default(),
-            ahead: 0,
+            leases: LeaseTable::default(),
+            fence_offset: 0,
             workers: WorkerRecords::default(),
-            apps: Apps::default(),
+            apps: LedgerApps::default(),
         }
     }
 }
@@ -61,12 +61,11 @@ impl Ledger {
         self.group.as_ref().map(|(id, _)| id)
     }
 
-    /// The members, ordered by number. The Raft engine knows which of them vote.
+    /// The members in order of Raft id. Only the Raft engine knows which of them vote.
     pub(crate) fn members(&self) -> impl Iterator<Item = (RaftId, &NewMember)> {
         self.members.iter().map(|(id, member)| (*id, member))
     }
 
-    /// The member with this number.
     pub(crate) fn member(&self, id: RaftId) -> Option<&NewMember> {
         self.members.get(&id)
     }
@@ -76,8 +75,8 @@ impl Ledger {
         self.leaving.iter().copied()
     }
 
-    /// Whether this number belonged to a member that was removed for good, so that nobody needs its vote any more.
-    pub(crate) fn is_past(&self, id: RaftId) -> bool {
+    /// Whether this Raft id belonged to a member whose removal is complete, so that its vote is no longer needed.
+    pub(crate) fn is_former_member(&self, id: RaftId) -> bool {
         (1..self.next_raft_id).contains(&id.0) && !self.members.contains_key(&id) && !self.leaving.contains(&id)
     }
 
@@ -86,24 +85,28 @@ impl Ledger {
         self.members().filter(|(_, member)| member.server_id == *server_id).last()
     }
 
-    /// The member with this data directory.
+    /// The member whose data directory has this id.
     pub(crate) fn member_by_state(&self, state_id: &GroupId) -> Option<(RaftId, &NewMember)> {
         self.members().find(|(_, member)| member.state_id == *state_id)
     }
 
-    /// The number of the next new member.
+    /// The Raft id to assign to the next new member.
     pub(crate) fn next_raft_id(&self) -> RaftId {
         RaftId(self.next_raft_id)
     }
 
-    /// Whether it has no trace of a setting, a lease, a loan, an adoption or an app.
+    /// Whether the ledger has no trace of a setting, a lease, a loan, an adoption or an app.
     pub(crate) fn has_only_members(&self) -> bool {
         self.has_no_user_data() && self.workers == WorkerRecords::default()
     }
 
-    /// The same, except for loans and adoptions, which masters record by themselves.
+    /// Whether the ledger has no trace of a setting, a lease or an app. Loans and adoptions do not count, because
+    /// masters record them automatically.
     pub(crate) fn has_no_user_data(&self) -> bool {
-        self.settings.is_empty() && self.ahead == 0 && self.leases == Leases::default() && self.apps == Apps::default()
+        self.settings.is_empty()
+            && self.fence_offset == 0
+            && self.leases == LeaseTable::default()
+            && self.apps == LedgerApps::default()
     }
 
     /// All settings by name, whether the group has set them or not.
@@ -136,7 +139,7 @@ impl Ledger {
         self.leases.count()
     }
 
-    /// Grants this many leases without entries.
+    /// Grants `count` leases directly, bypassing the log.
     #[cfg(test)]
     pub(crate) fn hold_leases(&mut self, count: usize) {
         for nth in 0..count {
@@ -148,19 +151,19 @@ impl Ledger {
         self.leases.held().map(|(name, _)| name)
     }
 
-    /// A lease. `None` if it is free and has no claimed tick.
+    /// Looks up a lease. `None` if it is free and has no claimed tick.
     pub(crate) fn lease(&self, name: &str) -> Option<Lease> {
         self.leases.get(name)
     }
 
-    /// The largest difference between a fencing number of clients and the index of its grant.
-    pub(crate) fn ahead(&self) -> u64 {
-        self.ahead
+    /// The largest offset between a grant's log index and its fencing token.
+    pub(crate) fn fence_offset(&self) -> u64 {
+        self.fence_offset
     }
 
-    /// The difference between the fencing number and the index of the last grant of this lease.
-    pub(crate) fn ahead_of(&self, name: &str) -> u64 {
-        self.leases.ahead(name)
+    /// The difference between the fencing token and the index of the last grant of this lease.
+    pub(crate) fn fence_offset_of(&self, name: &str) -> u64 {
+        self.leases.fence_offset(name)
     }
 
     /// The latest adoption of a worker. `None` if it still belongs to its first owner.
@@ -174,22 +177,23 @@ impl Ledger {
     }
 
     /// Applies the next entry. Its index must be larger than all before.
-    pub(crate) fn apply(&mut self, entry: &LedgerEntry) -> Applied {
+    pub(crate) fn apply(&mut self, entry: &LedgerEntry) -> ApplyResult {
         if entry.index <= self.index {
-            return Applied::Refused(contradicts(format!("entry {} was already applied", entry.index)));
+            return ApplyResult::Refused(contradicts(format!("entry {} was already applied", entry.index)));
         }
         self.index = entry.index;
-        let LedgerItem::Command(command) = &entry.what else { return Applied::Done };
+        let LedgerItem::Command(command) = &entry.what else { return ApplyResult::Done };
         match self.check(command) {
-            Ok(()) => self.carry_out(command),
-            Err(refusal) => Applied::Refused(refusal),
+            Ok(()) => self.execute(command),
+            Err(refusal) => ApplyResult::Refused(refusal),
         }
     }
 
-    /// Whether a command would be refused if it were applied now. A leader checks this before it proposes a command.
+    /// Checks whether a command would be accepted if it were applied now. The leader calls this before proposing it.
     ///
-    /// The result may change until the entry is applied, because leases come and go. `Over` and `Claimed` are final.
-    pub(crate) fn check(&self, command: &Command) -> Result<(), Refusal> {
+    /// The result may change until the entry is applied, because leases come and go. `GrantEnded` and `Claimed` are
+    /// final.
+    pub(crate) fn check(&self, command: &Command) -> Result<(), LedgerRefusal> {
         if self.group.is_none() && !matches!(command, Command::Found { .. }) {
             return Err(contradicts("the group is not founded yet"));
         }
@@ -211,14 +215,14 @@ impl Ledger {
                 Some(id) => Err(contradicts(format!("member {id} is not removed"))),
                 None => Ok(()),
             },
-            Command::Set { name, value } if is_reserved(name) => Write::read(name, value).map(drop),
+            Command::Set { name, value } if is_reserved(name) => AppWrite::read(name, value).map(drop),
             Command::Set { name, value } => self.check_set(name, value),
             Command::Acquire { name, holder, ttl, .. } => self.leases.check_acquire(name, holder, *ttl),
             Command::Release { name, fence } => self.leases.check_fence(name, *fence),
-            Command::Expire { name, fence } => self.leases.check_heard(name, *fence),
+            Command::Expire { name, fence } => self.leases.check_updated_index(name, *fence),
             Command::Tick { name, fence, tick, back } => self.leases.check_tick(name, *fence, *tick, *back),
             Command::Adopt { workers } => self.check_adopt(workers),
-            Command::Lend(loan) => self.workers.check_lend(loan, |id| self.has(id)),
+            Command::Lend(loan) => self.workers.check_lend(loan, |id| self.is_member(id)),
             Command::Remove { .. } | Command::End { .. } => Ok(()),
             Command::Recover { group_id, raft_id } => {
                 self.check_member(*raft_id)?;
@@ -231,18 +235,18 @@ impl Ledger {
     }
 
     /// Whether a server is a member.
-    fn has(&self, server_id: &ServerId) -> bool {
+    fn is_member(&self, server_id: &ServerId) -> bool {
         self.members.values().any(|member| member.server_id == *server_id)
     }
 
-    /// Several adoptions are refused only if none of them is possible, with the reason for the first.
-    fn check_adopt(&self, workers: &[Adoption]) -> Result<(), Refusal> {
+    /// Checks a batch of adoptions. It is refused only if none is possible, with the reason for the first.
+    fn check_adopt(&self, workers: &[Adoption]) -> Result<(), LedgerRefusal> {
         if workers.len() > MAX_ADOPTED {
             return Err(contradicts(format!("`WORKERS`: expected at most {MAX_ADOPTED}")));
         }
         let mut first = None;
         for adoption in workers {
-            match self.workers.check_adopt(adoption, |id| self.has(id)) {
+            match self.workers.check_adopt(adoption, |id| self.is_member(id)) {
                 Ok(()) => return Ok(()),
                 Err(refusal) => first = first.or(Some(refusal)),
             }
@@ -250,11 +254,11 @@ impl Ledger {
         Err(first.unwrap_or_else(|| contradicts("`WORKERS`: expected at least one")))
     }
 
-    fn check_member(&self, id: RaftId) -> Result<(), Refusal> {
+    fn check_member(&self, id: RaftId) -> Result<(), LedgerRefusal> {
         if self.members.contains_key(&id) { Ok(()) } else { Err(contradicts(format!("there is no member {id}"))) }
     }
 
-    fn check_admit(&self, member: &NewMember) -> Result<(), Refusal> {
+    fn check_admit(&self, member: &NewMember) -> Result<(), LedgerRefusal> {
         check_name("NAME", &member.name)?;
         match self.member_by_state(&member.state_id) {
             Some((_, known)) if known.server_id == member.server_id => Ok(()),
@@ -263,13 +267,13 @@ impl Ledger {
             ))),
             // Never use the largest number, because `next_raft_id` must be larger than all used ones.
             None if self.members.len() >= MAX_MEMBERS || self.next_raft_id == u64::MAX => {
-                Err(Refusal::Full(format!("the group is full: it has {MAX_MEMBERS} members")))
+                Err(LedgerRefusal::Full(format!("the group is full: it has {MAX_MEMBERS} members")))
             }
             None => Ok(()),
         }
     }
 
-    fn check_set(&self, name: &str, value: &mutirao_wire::Json) -> Result<(), Refusal> {
+    fn check_set(&self, name: &str, value: &mutirao_wire::Json) -> Result<(), LedgerRefusal> {
         let Some(setting) = SettingName::parse(name) else {
             let name = quote(name, MAX_QUOTE);
             let known = SettingName::known();
@@ -293,62 +297,62 @@ impl Ledger {
     }
 
     /// Executes a command that [`Ledger::check`] has accepted.
-    fn carry_out(&mut self, command: &Command) -> Applied {
+    fn execute(&mut self, command: &Command) -> ApplyResult {
         let index = self.index;
         match command {
             Command::Found { group_id, group, member } => {
                 self.group = Some((group_id.clone(), group.clone()));
-                Applied::Admitted(self.admit(member))
+                ApplyResult::Admitted(self.admit(member))
             }
-            Command::Admit(member) => Applied::Admitted(self.admit(member)),
+            Command::Admit(member) => ApplyResult::Admitted(self.admit(member)),
             Command::Move { raft_id, name, address } => {
                 if let Some(member) = self.members.get_mut(raft_id) {
                     member.name = name.clone();
                     member.address = address.clone();
                 }
-                Applied::Done
+                ApplyResult::Done
             }
             Command::Remove { raft_id, .. } => match self.members.remove(raft_id) {
                 Some(_) => {
                     self.drop_loans();
                     self.leaving.insert(*raft_id);
-                    Applied::Removed(vec![*raft_id])
+                    ApplyResult::Removed(vec![*raft_id])
                 }
-                None => Applied::Done,
+                None => ApplyResult::Done,
             },
             Command::Settle { raft_ids } => {
                 self.leaving.retain(|id| !raft_ids.contains(id));
-                Applied::Settled
+                ApplyResult::Settled
             }
             Command::Set { name, value } => self.set(name, value),
             Command::Acquire { name, holder, ttl, ahead } => {
-                self.ahead = self.ahead.max(*ahead);
-                Applied::Granted(self.leases.acquire(name, holder, *ttl, (index, *ahead)))
+                self.fence_offset = self.fence_offset.max(*ahead);
+                ApplyResult::Granted(self.leases.acquire(name, holder, *ttl, (index, *ahead)))
             }
             Command::Release { name, .. } | Command::Expire { name, .. } => {
-                Applied::Freed { name: name.clone(), fence: self.leases.free(name, index) }
+                ApplyResult::Freed { name: name.clone(), fence: self.leases.free(name, index) }
             }
             Command::Tick { name, tick, .. } => {
                 self.leases.claim(name, *tick);
-                Applied::Done
+                ApplyResult::Done
             }
             Command::Adopt { workers } => {
                 let mut done = Vec::new();
                 for adoption in workers {
-                    if self.workers.check_adopt(adoption, |id| self.has(id)).is_ok() {
+                    if self.workers.check_adopt(adoption, |id| self.is_member(id)).is_ok() {
                         self.workers.adopt(adoption);
                         done.push(adoption.clone());
                     }
                 }
-                Applied::Adopted(done)
+                ApplyResult::Adopted(done)
             }
             Command::Lend(loan) => {
                 self.workers.lend(loan);
-                Applied::Done
+                ApplyResult::Done
             }
             Command::End { loan_id, .. } => {
                 self.workers.end(loan_id);
-                Applied::Done
+                ApplyResult::Done
             }
             Command::Recover { group_id, raft_id } => {
                 if let Some((id, _)) = &mut self.group {
@@ -357,9 +361,9 @@ impl Ledger {
                 let gone = self.members.keys().copied().filter(|id| id != raft_id).collect();
                 self.members.retain(|id, _| id == raft_id);
                 self.drop_loans();
-                // None of them votes in the new group.
+                // No removed member votes in the new group.
                 self.leaving.clear();
-                Applied::Removed(gone)
+                ApplyResult::Removed(gone)
             }
         }
     }
@@ -380,24 +384,25 @@ impl Ledger {
         id
     }
 
-    fn set(&mut self, name: &str, value: &mutirao_wire::Json) -> Applied {
-        if let Ok(write) = Write::read(name, value) {
-            let applied = if matches!(write, Write::Record(..)) { Applied::Declared } else { Applied::Done };
+    fn set(&mut self, name: &str, value: &mutirao_wire::Json) -> ApplyResult {
+        if let Ok(write) = AppWrite::read(name, value) {
+            let applied =
+                if matches!(write, AppWrite::Record(..)) { ApplyResult::AppChanged } else { ApplyResult::Done };
             self.apps.apply(write);
             return applied;
         }
-        let Some(setting) = SettingName::parse(name) else { return Applied::Done };
+        let Some(setting) = SettingName::parse(name) else { return ApplyResult::Done };
         let before = self.agreed(setting);
         let index = self.index;
         let after = setting.read(value).ok();
         if before == after {
-            return Applied::Done;
+            return ApplyResult::Done;
         }
         match after {
             Some(number) => self.settings.insert(setting, (number, index)),
             None => self.settings.remove(&setting),
         };
-        Applied::Changed { name: name.to_owned() }
+        ApplyResult::Changed { name: name.to_owned() }
     }
 
     /// Checks the invariants. The error is one sentence that names the field in the text form.
@@ -425,13 +430,13 @@ impl Ledger {
         if self.leaving.iter().any(|id| !(1..self.next_raft_id).contains(&id.0) || self.members.contains_key(id)) {
             return wrong("`LEAVING`: expected numbers below `NEXT_RAFT_ID` that no member has");
         }
-        let lawful = |(name, (number, index)): (&SettingName, &(u64, u64))| {
+        let is_valid = |(name, (number, index)): (&SettingName, &(u64, u64))| {
             name.read(&name.value(*number)) == Ok(*number) && (1..=self.index).contains(index)
         };
-        if !self.settings.iter().all(lawful) {
+        if !self.settings.iter().all(is_valid) {
             return wrong("`SETTINGS`: expected values within their ranges, set by entries up to `INDEX`");
         }
         self.workers.check_invariants()?;
-        self.leases.check_invariants(self.index, self.ahead)
+        self.leases.check_invariants(self.index, self.fence_offset)
     }
 }

@@ -12,7 +12,7 @@ use mutirao_wire::{
 };
 use proptest::prelude::*;
 
-use super::{Applied, Ledger, Refusal, describe};
+use super::{ApplyResult, Ledger, LedgerRefusal, describe};
 
 /// A group or state id.
 pub(super) fn id(nth: u64) -> GroupId {
@@ -40,17 +40,17 @@ fn set(name: &str, value: &str) -> Command {
     Command::Set { name: name.into(), value: json(value) }
 }
 
-/// A ledger and the next index.
-pub(crate) struct Log {
+/// A ledger, with the index of the last entry created for it.
+pub(crate) struct TestLedger {
     pub(crate) ledger: Ledger,
     index: u64,
 }
 
-impl Log {
-    pub(crate) fn founded() -> Log {
-        let mut log = Log { ledger: Ledger::default(), index: 0 };
+impl TestLedger {
+    pub(crate) fn founded() -> TestLedger {
+        let mut log = TestLedger { ledger: Ledger::default(), index: 0 };
         let found = Command::Found { group_id: id(1), group: "default".into(), member: member(1, 1) };
-        assert_eq!(log.put(found), Applied::Admitted(RaftId(1)));
+        assert_eq!(log.apply(found), ApplyResult::Admitted(RaftId(1)));
         log
     }
 
@@ -59,32 +59,32 @@ impl Log {
         LedgerEntry { index: self.index, term: 1, what: LedgerItem::Command(Box::new(command)) }
     }
 
-    fn put(&mut self, command: Command) -> Applied {
+    fn apply(&mut self, command: Command) -> ApplyResult {
         let entry = self.entry(command);
         self.ledger.apply(&entry)
     }
 
-    /// The fence of a grant.
+    /// Acquires a lease, and returns the grant's fence.
     fn grant(&mut self, name: &str, holder: &str, seconds: u64) -> u64 {
-        match self.put(acquire(name, holder, seconds)) {
-            Applied::Granted(lease) => lease.fence,
+        match self.apply(acquire(name, holder, seconds)) {
+            ApplyResult::Granted(lease) => lease.fence,
             other => panic!("{other:?}"),
         }
     }
 }
 
-/// Random numbers that become a command. Depends on the ledger, so that member numbers, fences and ticks are often
-/// valid.
+/// Random numbers from which a command is derived. The derivation uses the ledger, so that Raft ids, fences and ticks
+/// are often valid.
 #[derive(Clone, Debug)]
-struct Draw {
+struct CommandSeed {
     kind: u8,
     which: u64,
     other: u64,
     is_stale: bool,
 }
 
-fn draw() -> impl Strategy<Value = Draw> {
-    (0..30u8, 0..5u64, 0..5u64, prop::bool::weighted(0.2)).prop_map(|(kind, which, other, is_stale)| Draw {
+fn draw() -> impl Strategy<Value = CommandSeed> {
+    (0..30u8, 0..5u64, 0..5u64, prop::bool::weighted(0.2)).prop_map(|(kind, which, other, is_stale)| CommandSeed {
         kind,
         which,
         other,
@@ -92,13 +92,14 @@ fn draw() -> impl Strategy<Value = Draw> {
     })
 }
 
-fn drawn(draw: &Draw, ledger: &Ledger, index: u64) -> LedgerEntry {
-    let Draw { kind, which, other, is_stale } = *draw;
+fn entry_for(draw: &CommandSeed, ledger: &Ledger, index: u64) -> LedgerEntry {
+    let CommandSeed { kind, which, other, is_stale } = *draw;
     let name = ["a", "b", "c", "d\n", "e"][which as usize].to_owned();
     let lease = ledger.lease(&name);
     let back = u64::from(is_stale);
     let fence = lease.as_ref().map_or(index, |lease| lease.fence) - back;
-    let heard = ledger.leases.held().find(|(held, _)| **held == name).map_or(fence, |(_, held)| held.heard - back);
+    let updated_index =
+        ledger.leases.held().find(|(held, _)| **held == name).map_or(fence, |(_, held)| held.updated_index - back);
     let tick = lease.map_or(0, |lease| lease.tick) + 1 - back;
     let raft_id = RaftId(which + 1);
     let command = match kind {
@@ -108,7 +109,7 @@ fn drawn(draw: &Draw, ledger: &Ledger, index: u64) -> LedgerEntry {
             Command::Acquire { name, holder, ttl, ahead: which * 1000 }
         }
         5..=7 => Command::Release { name, fence },
-        8..=10 => Command::Expire { name, fence: heard },
+        8..=10 => Command::Expire { name, fence: updated_index },
         11..=14 => Command::Tick { name, fence, tick, back: other == 0 },
         15..=16 => Command::Admit(member(which + 1, which * 2 + other % 2)),
         17 => Command::Remove { raft_id, reason: "silent".into() },
@@ -134,9 +135,9 @@ fn drawn(draw: &Draw, ledger: &Ledger, index: u64) -> LedgerEntry {
     LedgerEntry { index, term: 2, what: LedgerItem::Command(Box::new(command)) }
 }
 
-/// What a run has shown so far, to detect contradictions.
+/// The results observed so far in a run, used to detect contradictions.
 #[derive(Default)]
-struct Seen {
+struct LedgerOracle {
     last_fence: u64,
     last_number: u64,
     /// The last tick of each lease.
@@ -145,11 +146,11 @@ struct Seen {
     held: SortedMap<String, (String, u64)>,
 }
 
-impl Seen {
-    fn look(&mut self, entry: &LedgerEntry, applied: &Applied, before: &Ledger) {
-        let LedgerItem::Command(command) = &entry.what else { return assert_eq!(*applied, Applied::Done) };
+impl LedgerOracle {
+    fn observe(&mut self, entry: &LedgerEntry, applied: &ApplyResult, before: &Ledger) {
+        let LedgerItem::Command(command) = &entry.what else { return assert_eq!(*applied, ApplyResult::Done) };
         match (&**command, applied) {
-            (_, Applied::Granted(lease)) => {
+            (_, ApplyResult::Granted(lease)) => {
                 let holder = lease.holder.clone().expect("a granted lease has a holder");
                 match self.held.get(&lease.name) {
                     Some(known) => assert_eq!(*known, (holder, lease.fence), "granted to two"),
@@ -161,10 +162,10 @@ impl Seen {
                 }
                 assert_eq!(lease.tick, self.ticks.get(&lease.name).copied().unwrap_or(0), "ticks are remembered");
             }
-            (_, Applied::Freed { name, fence }) => {
+            (_, ApplyResult::Freed { name, fence }) => {
                 assert_eq!(self.held.remove(name).map(|(_, fence)| fence), Some(*fence));
             }
-            (Command::Tick { name, fence, tick, back }, Applied::Done) => {
+            (Command::Tick { name, fence, tick, back }, ApplyResult::Done) => {
                 assert_eq!(
                     self.held.get(name).map(|(_, fence)| *fence),
                     Some(*fence),
@@ -173,7 +174,7 @@ impl Seen {
                 let last = self.ticks.insert(name.clone(), *tick).unwrap_or(0);
                 assert!(*tick > last || (*back && *tick < last), "no tick is claimed twice");
             }
-            (Command::Found { .. } | Command::Admit(_), Applied::Admitted(id)) if before.member(*id).is_none() => {
+            (Command::Found { .. } | Command::Admit(_), ApplyResult::Admitted(id)) if before.member(*id).is_none() => {
                 assert!(id.0 > self.last_number, "member numbers increase and are never reused");
                 self.last_number = id.0;
             }
@@ -185,13 +186,13 @@ impl Seen {
 proptest! {
     #[test]
     #[ignore = "slow: .ci/run models"]
-    fn the_laws_hold_over_random_entries(draws in proptest::collection::vec(draw(), 1..120)) {
-        let mut log = Log::founded();
-        let mut seen = Seen { last_number: 1, ..Seen::default() };
-        let mut twin = log.ledger.clone();
+    fn the_invariants_hold_over_random_entries(draws in proptest::collection::vec(draw(), 1..120)) {
+        let mut log = TestLedger::founded();
+        let mut seen = LedgerOracle { last_number: 1, ..LedgerOracle::default() };
+        let mut replica = log.ledger.clone();
         let mut restored = log.ledger.clone();
         for (nth, draw) in draws.iter().enumerate() {
-            let entry = drawn(draw, &log.ledger, nth as u64 + 2);
+            let entry = entry_for(draw, &log.ledger, nth as u64 + 2);
             let before = log.ledger.clone();
             let checked = match &entry.what {
                 LedgerItem::Command(command) => before.check(command).err(),
@@ -200,42 +201,42 @@ proptest! {
             let applied = log.ledger.apply(&entry);
             // `check` predicts every refusal, and a refused entry changes nothing but the index.
             match &applied {
-                Applied::Refused(refusal) => {
+                ApplyResult::Refused(refusal) => {
                     prop_assert_eq!(Some(refusal), checked.as_ref());
                     prop_assert_eq!(&log.ledger, &Ledger { index: entry.index, ..before.clone() });
                 }
                 _ => prop_assert_eq!(checked, None),
             }
             // Two ledgers with the same entries are equal, even if one was restored from a snapshot at any point.
-            prop_assert_eq!(&twin.apply(&entry), &applied);
+            prop_assert_eq!(&replica.apply(&entry), &applied);
             prop_assert_eq!(&restored.apply(&entry), &applied);
-            prop_assert_eq!(&twin, &log.ledger);
+            prop_assert_eq!(&replica, &log.ledger);
             prop_assert_eq!(&restored, &log.ledger);
             let text = log.ledger.text();
             restored = Ledger::restored(&text).map_err(TestCaseError::fail)?;
             prop_assert_eq!(&restored, &log.ledger);
             prop_assert_eq!(restored.text(), text);
             prop_assert_eq!(log.ledger.check_invariants(), Ok(()));
-            seen.look(&entry, &applied, &before);
+            seen.observe(&entry, &applied, &before);
             let by_answers: Vec<(&String, u64)> = seen.held.iter().map(|(name, (_, fence))| (name, *fence)).collect();
             let by_ledger: Vec<(String, u64)> = log.ledger.leases.held().map(|(name, held)| (name.clone(), held.fence)).collect();
             prop_assert!(by_answers.iter().map(|(name, fence)| ((*name).clone(), *fence)).eq(by_ledger));
-            let sentence = describe(&entry, &log.ledger);
-            prop_assert!(!sentence.is_empty() && !sentence.contains('\n'));
+            let detail = describe(&entry, &log.ledger);
+            prop_assert!(!detail.is_empty() && !detail.contains('\n'));
             // An entry cannot be applied twice.
             let settled = log.ledger.clone();
-            prop_assert!(matches!(log.ledger.apply(&entry), Applied::Refused(_)));
+            prop_assert!(matches!(log.ledger.apply(&entry), ApplyResult::Refused(_)));
             prop_assert_eq!(&settled, &log.ledger);
         }
     }
 
     #[test]
-    fn a_mangled_snapshot_is_refused_or_lawful(
+    fn a_mangled_snapshot_is_refused_or_valid(
         draws in proptest::collection::vec(draw(), 1..40), at: prop::sample::Index, with in "[0-9a-z\"{}\\[\\],:\\\\]{0,3}",
     ) {
-        let mut log = Log::founded();
+        let mut log = TestLedger::founded();
         for (nth, draw) in draws.iter().enumerate() {
-            let entry = drawn(draw, &log.ledger, nth as u64 + 2);
+            let entry = entry_for(draw, &log.ledger, nth as u64 + 2);
             log.ledger.apply(&entry);
         }
         let mut text = log.ledger.text();
@@ -245,7 +246,7 @@ proptest! {
         if let Ok(mut ledger) = Ledger::restored(&text) {
             prop_assert_eq!(ledger.check_invariants(), Ok(()));
             for (nth, draw) in draws.iter().enumerate() {
-                let entry = drawn(draw, &ledger, 1_000_000 + nth as u64);
+                let entry = entry_for(draw, &ledger, 1_000_000 + nth as u64);
                 ledger.apply(&entry);
             }
         }
@@ -254,14 +255,14 @@ proptest! {
 
 #[test]
 fn a_group_is_founded_once_and_first() {
-    let mut log = Log { ledger: Ledger::default(), index: 0 };
+    let mut log = TestLedger { ledger: Ledger::default(), index: 0 };
     assert_eq!(
-        log.put(acquire("a", "x", 5)),
-        Applied::Refused(Refusal::Contradicts("the group is not founded yet".into()))
+        log.apply(acquire("a", "x", 5)),
+        ApplyResult::Refused(LedgerRefusal::Contradicts("the group is not founded yet".into()))
     );
     let found = |group| Command::Found { group_id: id(group), group: "default".into(), member: member(1, 1) };
-    assert_eq!(log.put(found(1)), Applied::Admitted(RaftId(1)));
-    assert!(matches!(log.put(found(2)), Applied::Refused(Refusal::Contradicts(_))));
+    assert_eq!(log.apply(found(1)), ApplyResult::Admitted(RaftId(1)));
+    assert!(matches!(log.apply(found(2)), ApplyResult::Refused(LedgerRefusal::Contradicts(_))));
     assert_eq!(
         (log.ledger.group_id(), log.ledger.group.as_ref().unwrap().1.as_str(), log.ledger.index()),
         (Some(&id(1)), "default", 3)
@@ -269,49 +270,56 @@ fn a_group_is_founded_once_and_first() {
 }
 
 #[test]
-fn a_number_is_as_old_as_its_data_directory() {
-    let mut log = Log::founded();
-    assert_eq!(log.put(Command::Admit(member(2, 20))), Applied::Admitted(RaftId(2)));
+fn a_member_number_is_tied_to_its_data_directory() {
+    let mut log = TestLedger::founded();
+    assert_eq!(log.apply(Command::Admit(member(2, 20))), ApplyResult::Admitted(RaftId(2)));
     let moved = NewMember { name: "new".into(), address: "lab:7".parse().unwrap(), ..member(2, 20) };
-    assert_eq!(log.put(Command::Admit(moved.clone())), Applied::Admitted(RaftId(2)), "the same state, the same number");
+    assert_eq!(
+        log.apply(Command::Admit(moved.clone())),
+        ApplyResult::Admitted(RaftId(2)),
+        "the same state, the same number"
+    );
     assert_eq!(log.ledger.member(RaftId(2)), Some(&moved));
-    assert_eq!(log.put(Command::Admit(member(2, 21))), Applied::Admitted(RaftId(3)), "lost its state");
+    assert_eq!(log.apply(Command::Admit(member(2, 21))), ApplyResult::Admitted(RaftId(3)), "lost its state");
     assert_eq!(log.ledger.members().count(), 3, "the old one stays until it is removed");
     assert_eq!(log.ledger.member_by_server(&member(2, 0).server_id).unwrap().0, RaftId(3), "the latest");
-    assert!(matches!(log.put(Command::Admit(member(3, 21))), Applied::Refused(Refusal::Contradicts(_))));
+    assert!(matches!(log.apply(Command::Admit(member(3, 21))), ApplyResult::Refused(LedgerRefusal::Contradicts(_))));
     let remove = |id| Command::Remove { raft_id: RaftId(id), reason: "silent".into() };
-    assert_eq!(log.put(remove(3)), Applied::Removed(vec![RaftId(3)]));
-    assert_eq!(log.put(remove(3)), Applied::Done, "gone already");
+    assert_eq!(log.apply(remove(3)), ApplyResult::Removed(vec![RaftId(3)]));
+    assert_eq!(log.apply(remove(3)), ApplyResult::Done, "gone already");
     let settle = |ids: &[u64]| Command::Settle { raft_ids: ids.iter().map(|id| RaftId(*id)).collect() };
-    assert!(!log.ledger.is_past(RaftId(3)), "its vote may still be needed");
-    assert!(matches!(log.put(settle(&[3, 2])), Applied::Refused(Refusal::Contradicts(_))), "2 is a member");
+    assert!(!log.ledger.is_former_member(RaftId(3)), "its vote may still be needed");
+    assert!(matches!(log.apply(settle(&[3, 2])), ApplyResult::Refused(LedgerRefusal::Contradicts(_))), "2 is a member");
     assert_eq!(Ledger::restored(&log.ledger.text()), Ok(log.ledger.clone()));
-    assert_eq!((log.put(settle(&[3])), log.put(settle(&[3]))), (Applied::Settled, Applied::Settled));
-    let past: Vec<u64> = (0..9).filter(|id| log.ledger.is_past(RaftId(*id))).collect();
+    assert_eq!((log.apply(settle(&[3])), log.apply(settle(&[3]))), (ApplyResult::Settled, ApplyResult::Settled));
+    let past: Vec<u64> = (0..9).filter(|id| log.ledger.is_former_member(RaftId(*id))).collect();
     assert_eq!(past, [3], "neither current members nor unused numbers");
-    assert_eq!(log.put(Command::Admit(member(2, 21))), Applied::Admitted(RaftId(4)), "never given again");
+    assert_eq!(log.apply(Command::Admit(member(2, 21))), ApplyResult::Admitted(RaftId(4)), "never given again");
     assert_eq!(log.ledger.next_raft_id(), RaftId(5));
     let recover = |group| Command::Recover { group_id: id(group), raft_id: RaftId(4) };
-    assert!(matches!(log.put(recover(1)), Applied::Refused(Refusal::Contradicts(_))), "a new group has a new id");
-    assert_eq!(log.put(recover(9)), Applied::Removed(vec![RaftId(1), RaftId(2)]));
+    assert!(
+        matches!(log.apply(recover(1)), ApplyResult::Refused(LedgerRefusal::Contradicts(_))),
+        "a new group has a new id"
+    );
+    assert_eq!(log.apply(recover(9)), ApplyResult::Removed(vec![RaftId(1), RaftId(2)]));
     assert_eq!((log.ledger.group_id(), log.ledger.members().count()), (Some(&id(9)), 1));
-    assert!(matches!(log.put(remove(4)), Applied::Refused(Refusal::Contradicts(_))), "the last one stays");
+    assert!(matches!(log.apply(remove(4)), ApplyResult::Refused(LedgerRefusal::Contradicts(_))), "the last one stays");
 }
 
 #[test]
 fn members_and_leases_are_bounded() {
-    let mut log = Log::founded();
+    let mut log = TestLedger::founded();
     for nth in 2..=MAX_MEMBERS as u64 {
-        assert!(matches!(log.put(Command::Admit(member(nth % 250, nth))), Applied::Admitted(_)));
+        assert!(matches!(log.apply(Command::Admit(member(nth % 250, nth))), ApplyResult::Admitted(_)));
     }
-    assert!(matches!(log.put(Command::Admit(member(1, 9999))), Applied::Refused(Refusal::Full(_))));
+    assert!(matches!(log.apply(Command::Admit(member(1, 9999))), ApplyResult::Refused(LedgerRefusal::Full(_))));
     for nth in 0..MAX_LEASES {
         log.grant(&nth.to_string(), "x", 5);
     }
-    assert!(matches!(log.put(acquire("more", "x", 5)), Applied::Refused(Refusal::Full(_))));
+    assert!(matches!(log.apply(acquire("more", "x", 5)), ApplyResult::Refused(LedgerRefusal::Full(_))));
     let fence = log.ledger.lease("7").unwrap().fence;
-    log.put(Command::Tick { name: "7".into(), fence, tick: 3, back: false });
-    log.put(Command::Release { name: "7".into(), fence });
+    log.apply(Command::Tick { name: "7".into(), fence, tick: 3, back: false });
+    log.apply(Command::Release { name: "7".into(), fence });
     assert_eq!(log.ledger.lease("7").unwrap().tick, 3, "an unused timetable is remembered");
     log.grant("more", "x", 5);
     assert_eq!(log.ledger.lease("7"), None, "until there is no room");
@@ -321,48 +329,57 @@ fn members_and_leases_are_bounded() {
 }
 
 #[test]
-fn a_repetition_keeps_the_fence_and_never_shortens_the_term() {
-    let mut log = Log::founded();
+fn a_repeated_acquire_keeps_the_fence_and_never_shortens_the_ttl() {
+    let mut log = TestLedger::founded();
     let fence = log.grant("a", "x", 60);
-    let Applied::Refused(Refusal::Held(lease)) = log.put(acquire("a", "y", 5)) else { panic!("held") };
+    let ApplyResult::Refused(LedgerRefusal::Held(lease)) = log.apply(acquire("a", "y", 5)) else { panic!("held") };
     assert_eq!((lease.holder.as_deref(), lease.fence), (Some("x"), fence));
     assert_eq!(log.grant("a", "x", 5), fence);
     assert_eq!(log.ledger.lease("a").unwrap().ttl.as_secs(), 60, "the holder may not know the shorter TTL");
     assert_eq!(log.grant("a", "x", 90), fence);
     assert_eq!(log.ledger.lease("a").unwrap().ttl.as_secs(), 90);
-    let heard = log.index;
+    let updated_index = log.index;
     let expire = |fence| Command::Expire { name: "a".into(), fence };
-    assert!(matches!(log.put(expire(fence)), Applied::Refused(Refusal::Over { lease: Some(_) })), "overtaken");
-    assert_eq!(log.put(expire(heard)), Applied::Freed { name: "a".into(), fence });
-    assert_eq!(log.put(expire(heard)), Applied::Refused(Refusal::Over { lease: None }));
+    assert!(
+        matches!(log.apply(expire(fence)), ApplyResult::Refused(LedgerRefusal::GrantEnded { lease: Some(_) })),
+        "overtaken"
+    );
+    assert_eq!(log.apply(expire(updated_index)), ApplyResult::Freed { name: "a".into(), fence });
+    assert_eq!(log.apply(expire(updated_index)), ApplyResult::Refused(LedgerRefusal::GrantEnded { lease: None }));
     let next = log.grant("a", "x", 5);
-    assert!(next > heard);
+    assert!(next > updated_index);
     assert_eq!(log.ledger.lease("a").unwrap().ttl.as_secs(), 5, "a new grant has its own term");
     let old = Command::Release { name: "a".into(), fence };
-    assert!(matches!(log.put(old), Applied::Refused(Refusal::Over { lease: Some(_) })));
+    assert!(matches!(log.apply(old), ApplyResult::Refused(LedgerRefusal::GrantEnded { lease: Some(_) })));
 }
 
 #[test]
-fn a_tick_is_claimed_once_under_whichever_grant() {
-    let mut log = Log::founded();
+fn a_tick_can_be_claimed_only_once_across_grants() {
+    let mut log = TestLedger::founded();
     let first = log.grant("t", "x", 5);
     let tick = |fence, tick| Command::Tick { name: "t".into(), fence, tick, back: false };
-    assert!(matches!(log.put(tick(first, 0)), Applied::Refused(Refusal::Claimed { tick: 0 })));
-    assert_eq!(log.put(tick(first, 4)), Applied::Done);
-    assert_eq!(log.put(tick(first, 4)), Applied::Refused(Refusal::Claimed { tick: 4 }));
-    log.put(Command::Release { name: "t".into(), fence: first });
-    assert!(matches!(log.put(tick(first, 5)), Applied::Refused(Refusal::Over { lease: Some(_) })), "free");
+    assert!(matches!(log.apply(tick(first, 0)), ApplyResult::Refused(LedgerRefusal::Claimed { tick: 0 })));
+    assert_eq!(log.apply(tick(first, 4)), ApplyResult::Done);
+    assert_eq!(log.apply(tick(first, 4)), ApplyResult::Refused(LedgerRefusal::Claimed { tick: 4 }));
+    log.apply(Command::Release { name: "t".into(), fence: first });
+    assert!(
+        matches!(log.apply(tick(first, 5)), ApplyResult::Refused(LedgerRefusal::GrantEnded { lease: Some(_) })),
+        "free"
+    );
     let second = log.grant("t", "y", 5);
-    assert!(matches!(log.put(tick(first, 5)), Applied::Refused(Refusal::Over { .. })), "an old grant");
-    assert_eq!(log.put(tick(second, 4)), Applied::Refused(Refusal::Claimed { tick: 4 }));
-    assert_eq!(log.put(tick(second, 5)), Applied::Done);
+    assert!(
+        matches!(log.apply(tick(first, 5)), ApplyResult::Refused(LedgerRefusal::GrantEnded { .. })),
+        "an old grant"
+    );
+    assert_eq!(log.apply(tick(second, 4)), ApplyResult::Refused(LedgerRefusal::Claimed { tick: 4 }));
+    assert_eq!(log.apply(tick(second, 5)), ApplyResult::Done);
 }
 
 #[test]
-fn settings_are_refused_by_name_range_and_one_another() {
-    let mut log = Log::founded();
-    let refused = |log: &mut Log, command| match log.put(command) {
-        Applied::Refused(Refusal::Contradicts(sentence)) => sentence,
+fn unknown_out_of_range_and_conflicting_settings_are_refused() {
+    let mut log = TestLedger::founded();
+    let refused = |log: &mut TestLedger, command| match log.apply(command) {
+        ApplyResult::Refused(LedgerRefusal::Contradicts(detail)) => detail,
         other => panic!("{other:?}"),
     };
     let unknown = refused(&mut log, set("colour", "1"));
@@ -371,25 +388,25 @@ fn settings_are_refused_by_name_range_and_one_another() {
         "{unknown}"
     );
     assert!(refused(&mut log, set("capacity", "0")).contains("1 to 1000000000 jobs"));
-    assert_eq!(log.put(set("release", "50")), Applied::Changed { name: "release".into() });
+    assert_eq!(log.apply(set("release", "50")), ApplyResult::Changed { name: "release".into() });
     assert!(refused(&mut log, set("capacity", "49")).contains("at least the agreed release of 50"));
-    assert_eq!(log.put(set("capacity", "200")), Applied::Changed { name: "capacity".into() });
+    assert_eq!(log.apply(set("capacity", "200")), ApplyResult::Changed { name: "capacity".into() });
     let at = log.index;
-    assert_eq!(log.put(set("capacity", "200")), Applied::Done, "the setting has this value already");
+    assert_eq!(log.apply(set("capacity", "200")), ApplyResult::Done, "the setting has this value already");
     assert!(refused(&mut log, set("release", "201")).contains("at most the agreed capacity of 200"));
     let capacity = log.ledger.setting(SettingName::Capacity);
     assert_eq!((capacity.value, capacity.index), (Some(json("200")), at));
     assert_eq!(log.ledger.agreed(SettingName::Capacity), Some(200));
-    assert_eq!(log.put(set("capacity", "null")), Applied::Changed { name: "capacity".into() });
+    assert_eq!(log.apply(set("capacity", "null")), ApplyResult::Changed { name: "capacity".into() });
     assert_eq!(log.ledger.setting(SettingName::Capacity).index, 0);
     assert_eq!(log.ledger.settings().count(), SettingName::ALL.len());
 }
 
 #[test]
-fn bad_requests_are_told_by_their_field() {
-    let log = Log::founded();
+fn refusals_name_the_bad_field() {
+    let log = TestLedger::founded();
     let refused = |command: Command| match log.ledger.check(&command) {
-        Err(Refusal::Contradicts(sentence)) => sentence,
+        Err(LedgerRefusal::Contradicts(detail)) => detail,
         other => panic!("{other:?}"),
     };
     assert!(refused(acquire("", "x", 5)).starts_with("`NAME`: expected"));
@@ -402,10 +419,10 @@ fn bad_requests_are_told_by_their_field() {
 }
 
 #[test]
-fn a_snapshot_reads_like_a_table_and_a_newer_form_is_refused() {
-    let mut log = Log::founded();
-    log.put(set("capacity", "200"));
-    log.put(set("cpu-threshold", "62.5"));
+fn a_snapshot_is_readable_and_a_newer_format_is_refused() {
+    let mut log = TestLedger::founded();
+    log.apply(set("capacity", "200"));
+    log.apply(set("cpu-threshold", "62.5"));
     log.grant("backup", "lab-1/77", 10);
     let text = log.ledger.text();
     let expected = r#"{"FORMAT":1,"INDEX":4,"GROUP_ID":"00000001","GROUP":"default","NEXT_RAFT_ID":2,"MEMBERS":[
@@ -423,24 +440,27 @@ fn a_snapshot_reads_like_a_table_and_a_newer_form_is_refused() {
 }
 
 #[test]
-fn entries_are_told_in_words() {
-    let mut log = Log::founded();
-    let mut told = |command| {
+fn entries_have_readable_descriptions() {
+    let mut log = TestLedger::founded();
+    let mut description_of = |command| {
         let entry = log.entry(command);
         log.ledger.apply(&entry);
         describe(&entry, &log.ledger)
     };
-    assert_eq!(told(Command::Admit(member(3, 3))), "member 2 `lab-3` at 10.0.0.3:9101 is admitted");
-    assert_eq!(told(acquire("backup", "lab-3/1", 10)), "lease `backup` is granted to `lab-3/1` with fence 3 for 10 s");
+    assert_eq!(description_of(Command::Admit(member(3, 3))), "member 2 `lab-3` at 10.0.0.3:9101 is admitted");
     assert_eq!(
-        told(acquire("backup", "lab-3/1", 10)),
+        description_of(acquire("backup", "lab-3/1", 10)),
+        "lease `backup` is granted to `lab-3/1` with fence 3 for 10 s"
+    );
+    assert_eq!(
+        description_of(acquire("backup", "lab-3/1", 10)),
         "lease `backup` is extended for `lab-3/1` with fence 3 for 10 s"
     );
-    assert_eq!(told(acquire("backup", "lab-1/1", 10)), "`lab-1/1` asks for the lease `backup` for 10 s");
-    assert_eq!(told(set("capacity", "200")), "capacity is 200 jobs everywhere");
-    assert_eq!(told(set("capacity", "null")), "capacity is no longer set for the group");
+    assert_eq!(description_of(acquire("backup", "lab-1/1", 10)), "`lab-1/1` asks for the lease `backup` for 10 s");
+    assert_eq!(description_of(set("capacity", "200")), "capacity is 200 jobs everywhere");
+    assert_eq!(description_of(set("capacity", "null")), "capacity is no longer set for the group");
     let remove = Command::Remove { raft_id: RaftId(1), reason: "silent\u{1b}[2J".into() };
-    assert_eq!(told(remove), "member 1 is removed: silent[2J");
+    assert_eq!(description_of(remove), "member 1 is removed: silent[2J");
     let change = |what| describe(&LedgerEntry { index: 9, term: 4, what }, &Ledger::default());
     let add = VoterChange { add_voters: [1, 2, 3].map(RaftId).to_vec(), ..VoterChange::default() };
     assert_eq!(change(LedgerItem::Change(add)), "members 1, 2 and 3 become voters");

@@ -4,13 +4,13 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
 
-use super::apps::Apps;
-use super::leases::Leases;
+use super::apps::LedgerApps;
+use super::leases::LeaseTable;
 use super::state::Ledger;
 use super::workers::WorkerRecords;
 
-/// The current format. Larger numbers are rejected, because a newer version may have stored what this one does not
-/// know.
+/// The current snapshot format. Higher versions are rejected, because they may contain data that this release does not
+/// understand.
 const FORMAT: u64 = 1;
 
 impl Ledger {
@@ -32,7 +32,7 @@ impl Ledger {
             let object = Object::begin(out).text("NAME", name.as_str());
             object.json("VALUE", &name.value(*number)).number("INDEX", *index).close();
         });
-        let object = if self.ahead > 0 { object.number("AHEAD", self.ahead) } else { object };
+        let object = if self.fence_offset > 0 { object.number("AHEAD", self.fence_offset) } else { object };
         self.apps.write(self.workers.write(self.leases.write("LEASES", object))).close();
         String::from_utf8(out).expect("JSON that is made of strings is UTF-8")
     }
@@ -50,20 +50,20 @@ impl Ledger {
         let ledger = Ledger {
             index: object.number("INDEX")?,
             group,
-            members: once(&object, "MEMBERS", |member| {
+            members: read_unique(&object, "MEMBERS", |member| {
                 Ok((RaftId(member.positive("RAFT_ID")?), NewMember::of(member)?))
             })?,
             leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<SortedSet<RaftId>>(),
             next_raft_id: object.positive("NEXT_RAFT_ID")?,
-            settings: once(&object, "SETTINGS", |setting| {
+            settings: read_unique(&object, "SETTINGS", |setting| {
                 let name =
                     setting.parsed("NAME", "a setting that this version knows", |name| SettingName::parse(&name))?;
                 Ok((name, (name.read(&setting.json("VALUE"))?, setting.positive("INDEX")?)))
             })?,
-            leases: Leases::read("LEASES", &object)?,
-            ahead: object.maybe_number("AHEAD")?,
+            leases: LeaseTable::read("LEASES", &object)?,
+            fence_offset: object.maybe_number("AHEAD")?,
             workers: WorkerRecords::read(&object)?,
-            apps: Apps::read(&object)?,
+            apps: LedgerApps::read(&object)?,
         };
         ledger.check_invariants()?;
         Ok(ledger)
@@ -71,7 +71,7 @@ impl Ledger {
 }
 
 /// Reads a list of objects and rejects duplicates.
-fn once<K: Ord, V>(
+fn read_unique<K: Ord, V>(
     object: &JsonReader<'_>,
     key: &str,
     read: impl Fn(&JsonReader<'_>) -> Result<(K, V), String>,

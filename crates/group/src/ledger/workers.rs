@@ -1,8 +1,7 @@
 //! Adoptions and loans of workers in the ledger.
 //!
-//! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner
-//! that was disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is
-//! recorded.
+//! Only an adoption increases the generation in a worker's epoch. Adoption records are therefore kept forever, so that
+//! a former owner that reconnects is found to have an outdated generation. A loan is kept until its end is recorded.
 
 use std::collections::VecDeque;
 
@@ -11,10 +10,10 @@ use mutirao_wire::{
     Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, Object, ServerId, quote,
 };
 
-use super::{Refusal, contradicts};
+use super::{LedgerRefusal, contradicts};
 
-/// How many ended loans are remembered. A busy group ends this many in some minutes, while the record of a start is
-/// late by seconds at most.
+/// The number of ended loans that are remembered. A busy group takes minutes to end this many, whereas a loan's start
+/// record is at most seconds late.
 const MAX_ENDED: usize = 1024;
 
 /// Adoptions and loans.
@@ -24,13 +23,17 @@ pub(super) struct WorkerRecords {
     pub(super) adopted: SortedMap<ServerId, Adoption>,
     /// The open loans.
     pub(super) loans: SortedMap<LoanId, LentWorker>,
-    /// The loans that ended last, oldest first. If the record of a start comes after that of the end, it is ignored.
+    /// The most recently ended loans, oldest first. A start record that arrives after its loan's end record is ignored.
     ended: VecDeque<LoanId>,
 }
 
 impl WorkerRecords {
     /// Whether this adoption is possible. `is_member` tells whether a master belongs to the group.
-    pub(super) fn check_adopt(&self, new: &Adoption, is_member: impl Fn(&ServerId) -> bool) -> Result<(), Refusal> {
+    pub(super) fn check_adopt(
+        &self,
+        new: &Adoption,
+        is_member: impl Fn(&ServerId) -> bool,
+    ) -> Result<(), LedgerRefusal> {
         let worker = quote(new.worker.as_str(), MAX_QUOTE);
         if !is_member(&new.owner) {
             return Err(contradicts(format!("`OWNER`: {} is not a member of the group", new.owner)));
@@ -56,7 +59,7 @@ impl WorkerRecords {
                 new.from
             ))),
             None if self.adopted.len() >= MAX_ADOPTED_WORKERS => {
-                Err(Refusal::Full(format!("the limit of {MAX_ADOPTED_WORKERS} adopted workers is reached")))
+                Err(LedgerRefusal::Full(format!("the limit of {MAX_ADOPTED_WORKERS} adopted workers is reached")))
             }
             None => Ok(()),
         }
@@ -69,7 +72,11 @@ impl WorkerRecords {
     }
 
     /// Whether this loan can be recorded.
-    pub(super) fn check_lend(&self, loan: &LentWorker, is_member: impl Fn(&ServerId) -> bool) -> Result<(), Refusal> {
+    pub(super) fn check_lend(
+        &self,
+        loan: &LentWorker,
+        is_member: impl Fn(&ServerId) -> bool,
+    ) -> Result<(), LedgerRefusal> {
         let worker = quote(loan.worker.as_str(), MAX_QUOTE);
         if !is_member(&loan.owner) {
             return Err(contradicts(format!("`OWNER`: {} is not a member of the group", loan.owner)));
@@ -85,14 +92,14 @@ impl WorkerRecords {
             )));
         }
         match self.loans.get(&loan.loan_id) {
-            // The owner has sent a newer order, and does not know yet that the loan was recorded.
+            // The owner has issued a newer epoch, and does not know yet that the loan was recorded.
             Some(known) if LentWorker { epoch: known.epoch, ..loan.clone() } == *known => Ok(()),
             Some(_) => Err(contradicts(format!("`LOAN_ID`: {} is another loan", loan.loan_id))),
             None if self.ended.contains(&loan.loan_id) => {
                 Err(contradicts(format!("`LOAN_ID`: {} is over", loan.loan_id)))
             }
             None if self.loans.len() >= MAX_LOANS => {
-                Err(Refusal::Full(format!("the limit of {MAX_LOANS} open loans is reached")))
+                Err(LedgerRefusal::Full(format!("the limit of {MAX_LOANS} open loans is reached")))
             }
             None => Ok(()),
         }
@@ -117,7 +124,7 @@ impl WorkerRecords {
         }
     }
 
-    /// Writes all lists.
+    /// Writes the adoptions, open loans and ended loans to a snapshot.
     pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
         let object = object.each("ADOPTED", self.adopted.values(), |adoption, out| {
             out.push(b'\n');
@@ -132,7 +139,7 @@ impl WorkerRecords {
         })
     }
 
-    /// Reads the lists. The error names the field.
+    /// Reads the records from a snapshot. The error names the invalid field.
     pub(super) fn read(object: &JsonReader<'_>) -> Result<WorkerRecords, String> {
         let mut records = WorkerRecords::default();
         for text in object.list("ADOPTED")? {

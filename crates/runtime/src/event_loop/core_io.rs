@@ -11,7 +11,7 @@
 //! ```
 
 use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
-use mutirao_group::apps::{Launch, ProcessNews, ProcessOrder};
+use mutirao_group::apps::{ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
 use mutirao_wire::Body;
@@ -94,7 +94,7 @@ impl Reactor {
         }
     }
 
-    pub(crate) fn pass_process_event(&mut self, process: u64, event: ProcessNews) {
+    pub(crate) fn pass_process_event(&mut self, process: u64, event: ProcessEvent) {
         let input = self.work.processes.on_event(process, event);
         self.pass_core_input(input);
     }
@@ -270,9 +270,9 @@ impl Reactor {
         }
     }
 
-    fn command_process(&mut self, process: u64, command: ProcessOrder) {
+    fn command_process(&mut self, process: u64, command: ProcessCommand) {
         let event = match command {
-            ProcessOrder::Start(launch) => self.start_process(process, launch, self.scheduler.now + FETCH_TIMEOUT),
+            ProcessCommand::Start(launch) => self.start_process(process, launch, self.scheduler.now + FETCH_TIMEOUT),
             command => self.work.processes.execute(process, command, &self.scheduler),
         };
         if let Some(event) = event {
@@ -282,7 +282,7 @@ impl Reactor {
 
     /// Starts a process. Returns `None` if it must first wait for its inputs, whose fetch is retried until the time
     /// `until`.
-    fn start_process(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Option<ProcessNews> {
+    fn start_process(&mut self, process: u64, launch: Box<ProcessLaunch>, until: Time) -> Option<ProcessEvent> {
         let files = launch.spec.input.as_ref().and_then(|_| self.transfers().instance_dir(launch.fence));
         if launch.spec.input.is_none() || files.is_some() {
             return Some(self.work.processes.start(

@@ -69,7 +69,7 @@ impl Shutdown {
 
     /// Starts the shutdown, and sets a deadline at which the loop exits even if the core has not stopped.
     pub(crate) fn begin(&mut self, node: CoreView<'_>, sockets: &mut Sockets, scheduler: &mut LoopScheduler) {
-        let overtime = node.instance_runner().and_then(|keeper| keeper.time_to_leave()).unwrap_or_default();
+        let overtime = node.instance_runner().and_then(|keeper| keeper.handover_time()).unwrap_or_default();
         let end = scheduler.now + self.timeout + overtime;
         self.stage = ShutdownStage::Requested(end);
         scheduler.timers.arm(end, TimerOwner::Stop);

@@ -15,7 +15,7 @@ use crossbeam_channel::Receiver;
 use mutirao_auth::nonce;
 use mutirao_files::sets::Remote;
 use mutirao_files::worker::Checkout;
-use mutirao_group::apps::Launch;
+use mutirao_group::apps::ProcessLaunch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::apps::AppOrders;
@@ -143,7 +143,7 @@ impl Transfers<'_> {
     /// sender of `stop` cancels it.
     pub(crate) fn fetch_for_instance(
         &mut self,
-        launch: &Launch,
+        launch: &ProcessLaunch,
         stop: Receiver<()>,
     ) -> impl FnOnce() -> io::Result<Checkout> + use<> {
         let set = launch.spec.input.clone().unwrap_or_default();
@@ -178,7 +178,7 @@ impl Transfers<'_> {
 
     /// Deletes the directories of the instances that have left this worker.
     pub(super) fn remove_unused_instance_dirs(&mut self) {
-        let is_unused = |fence: &u64| !self.core.view().instance_runner().is_some_and(|keeper| keeper.keeps(*fence));
+        let is_unused = |fence: &u64| !self.core.view().instance_runner().is_some_and(|keeper| keeper.is_live(*fence));
         for fence in Vec::from_iter(self.files.apps.instance_dirs.keys().copied().filter(is_unused)) {
             let dir = self.files.apps.instance_dirs.remove(&fence);
             let remove = move || {

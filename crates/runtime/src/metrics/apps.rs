@@ -17,7 +17,7 @@ pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
     let Some(group) = node.consensus_group() else { return };
     let mut metrics = METRICS.map(|_| Vec::new());
     for (name, record) in &group.apps().records {
-        let stats = group.tally(name);
+        let stats = group.incident_counts(name);
         let values = [
             Gauge(record.copies.into()),
             Gauge(group.apps().ready(name).len() as u64),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_core::{CoreInput, CoreView};
-use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_group::apps::{GRACE, KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_sorted::SortedMap;
 use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::cause::Cause;
@@ -29,7 +29,7 @@ const MASTER_FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A process under a watchdog, which ends it if this process exits. Dropping the handle kills the process.
 pub trait WatchedProcess: Send {
-    fn extend(&mut self, limits: Limits);
+    fn extend(&mut self, limits: KillDeadlines);
     fn stop(&mut self, kill_at: Time);
     /// Waits up to `time` for the process to exit.
     fn wait(&self, time: Duration);
@@ -38,11 +38,11 @@ pub trait WatchedProcess: Send {
 }
 
 /// Passes a process event to the event loop, and blocks until the loop has handled it.
-pub type ProcessEventFn = Arc<dyn Fn(ProcessNews) + Send + Sync>;
+pub type ProcessEventFn = Arc<dyn Fn(ProcessEvent) + Send + Sync>;
 
 /// Starts a process on the given port, in its input directory if it has one. On success, the process's output and exit
 /// are reported from other threads.
-pub type Launcher = fn(&Launch, u16, Option<&Path>, ProcessEventFn) -> io::Result<Box<dyn WatchedProcess>>;
+pub type Launcher = fn(&ProcessLaunch, u16, Option<&Path>, ProcessEventFn) -> io::Result<Box<dyn WatchedProcess>>;
 
 /// A worker's app instance processes, by process number.
 #[derive(Default)]
@@ -61,7 +61,7 @@ struct RunningInstance {
 
 /// A process that starts when its inputs have arrived.
 struct WaitingInstance {
-    launch: Box<Launch>,
+    launch: Box<ProcessLaunch>,
     /// The deadline after which a failed download is not retried.
     until: Time,
     /// Dropped to stop the download.
@@ -71,8 +71,8 @@ struct WaitingInstance {
 /// What happens to a waiting process when a download of its inputs has ended.
 pub(crate) enum InputFetchOutcome {
     /// Try to start the process again, with the same deadline.
-    Retry(Box<Launch>, Time),
-    Failed(ProcessNews),
+    Retry(Box<ProcessLaunch>, Time),
+    Failed(ProcessEvent),
     /// The process was stopped meanwhile.
     Cancelled,
 }
@@ -86,13 +86,13 @@ impl InstanceProcesses {
     pub(crate) fn execute(
         &mut self,
         process: u64,
-        command: ProcessOrder,
+        command: ProcessCommand,
         scheduler: &LoopScheduler,
-    ) -> Option<ProcessNews> {
+    ) -> Option<ProcessEvent> {
         match (command, self.running.get_mut(&process)) {
-            (ProcessOrder::Extend(limits), Some(it)) => it.handle.extend(limits),
-            (ProcessOrder::Stop(kill_at), Some(it)) => it.handle.stop(kill_at),
-            (ProcessOrder::Check(address, path), Some(it)) => {
+            (ProcessCommand::Extend(limits), Some(it)) => it.handle.extend(limits),
+            (ProcessCommand::Stop(kill_at), Some(it)) => it.handle.stop(kill_at),
+            (ProcessCommand::Check(address, path), Some(it)) => {
                 let members = it.has_fixed_port.then(|| it.handle.members());
                 let probe = move || if path.is_empty() { Ok(()) } else { check_http(address, &path) };
                 let check = move || match members {
@@ -101,18 +101,18 @@ impl InstanceProcesses {
                 };
                 scheduler.in_background(check, move |reactor, result| {
                     reactor
-                        .pass_process_event(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
+                        .pass_process_event(process, ProcessEvent::Checked(result.map_err(|error| error.to_string())));
                 });
             }
-            (ProcessOrder::Extend(limits), None) => {
+            (ProcessCommand::Extend(limits), None) => {
                 self.waiting.entry(process).and_modify(|it| it.launch.limits = limits);
             }
-            (ProcessOrder::Stop(_), None) => {
+            (ProcessCommand::Stop(_), None) => {
                 let waiting = self.waiting.remove(&process);
                 return waiting
-                    .map(|_| ProcessNews::Ended(Cause::Other, "it was still waiting for its input files".to_owned()));
+                    .map(|_| ProcessEvent::Ended(Cause::Other, "it was still waiting for its input files".to_owned()));
             }
-            (ProcessOrder::Check(..), None) | (ProcessOrder::Start(_), _) => {}
+            (ProcessCommand::Check(..), None) | (ProcessCommand::Start(_), _) => {}
         }
         None
     }
@@ -121,18 +121,18 @@ impl InstanceProcesses {
     pub(crate) fn start(
         &mut self,
         process: u64,
-        launch: &Launch,
+        launch: &ProcessLaunch,
         files: Option<&Path>,
         node: CoreView<'_>,
         mailbox: &MailboxSender,
-    ) -> ProcessNews {
+    ) -> ProcessEvent {
         let started = self.launch(process, launch, files, mailbox.clone());
-        started.map_or_else(|error| start_failure(node, &error.to_string()), ProcessNews::Started)
+        started.map_or_else(|error| start_failure(node, &error.to_string()), ProcessEvent::Started)
     }
 
     /// Registers a process as waiting for its inputs, with the deadline `until`. The returned channel closes when they
     /// are no longer needed.
-    pub(crate) fn await_inputs(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Receiver<()> {
+    pub(crate) fn await_inputs(&mut self, process: u64, launch: Box<ProcessLaunch>, until: Time) -> Receiver<()> {
         let (wanted, stop) = bounded(0);
         self.waiting.insert(process, WaitingInstance { launch, until, _cancel_on_drop: wanted });
         stop
@@ -163,7 +163,7 @@ impl InstanceProcesses {
     fn launch(
         &mut self,
         process: u64,
-        launch: &Launch,
+        launch: &ProcessLaunch,
         files: Option<&Path>,
         mailbox: MailboxSender,
     ) -> io::Result<u16> {
@@ -195,8 +195,8 @@ impl InstanceProcesses {
     }
 
     /// Records a process event, and returns the input that reports it.
-    pub(crate) fn on_event(&mut self, process: u64, event: ProcessNews) -> CoreInput {
-        if matches!(event, ProcessNews::Ended(..)) {
+    pub(crate) fn on_event(&mut self, process: u64, event: ProcessEvent) -> CoreInput {
+        if matches!(event, ProcessEvent::Ended(..)) {
             self.running.remove(&process);
         }
         CoreInput::Process(process, event)
@@ -212,8 +212,8 @@ impl InstanceProcesses {
     }
 }
 
-fn start_failure(node: CoreView<'_>, why: &str) -> ProcessNews {
-    ProcessNews::Ended(Cause::CannotStart, format!("it cannot be started on {}: {why}", node.identity().name))
+fn start_failure(node: CoreView<'_>, why: &str) -> ProcessEvent {
+    ProcessEvent::Ended(Cause::CannotStart, format!("it cannot be started on {}: {why}", node.identity().name))
 }
 
 /// Performs an HTTP health check on `path`. Statuses 200 to 399 count as healthy.

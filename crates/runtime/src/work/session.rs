@@ -2,16 +2,16 @@
 
 use std::fs;
 
-use mutirao_group::apps::Session;
+use mutirao_group::apps::WorkerIncarnation;
 use mutirao_store::{DataDir, sessions};
 
 /// Starts a new worker session. Without a writable state directory, its number is derived from `random`, and app
 /// instances from a previous start only return once their leases expire.
-pub(crate) fn begin(dir: Option<&DataDir>, random: u64) -> Session {
+pub(crate) fn begin(dir: Option<&DataDir>, random: u64) -> WorkerIncarnation {
     let stored =
         dir.and_then(|dir| sessions::begin(dir).inspect_err(|why| log::debug!("no stored session: {why}")).ok());
     let (number, follows) = stored.unwrap_or_else(|| (sessions::hash48(&random.to_string()), Vec::new()));
-    Session { number, follows, machine: machine_id() }
+    WorkerIncarnation { number, follows, machine: machine_id() }
 }
 
 /// Derives a machine id from the boot id, because machines cloned from one image may share a host name. A container

@@ -15,7 +15,7 @@ use mutirao_wire::{
 
 use super::super::*;
 
-/// A new leader must exist after this time, in ms: three times the longest election timeout.
+/// The time within which a leader must be elected, in ms: three times the longest election timeout.
 pub(super) const THREE_TIMEOUTS: u64 = 3 * 500;
 
 pub(super) fn group() -> GroupId {
@@ -74,9 +74,9 @@ pub(super) fn store(stored: &mut StoredGroup, write: &GroupWrite) {
 }
 
 /// A hash of the run (FNV-1a), the same on every machine.
-pub(super) struct Trace(pub(super) u64);
+pub(super) struct TraceHash(pub(super) u64);
 
-impl Hasher for Trace {
+impl Hasher for TraceHash {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -89,66 +89,66 @@ impl Hasher for Trace {
 
 /// Random faults of the network and the disks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Weather {
+pub(super) struct RaftFaults {
     /// Lost messages and duplicated messages, per thousand.
     pub(super) loss: u64,
-    pub(super) doubled: u64,
+    pub(super) duplication: u64,
     /// The longest delay of a message and of a write, in ms.
-    pub(super) way: u64,
-    pub(super) disk: u64,
+    pub(super) net_delay: u64,
+    pub(super) disk_delay: u64,
 }
 
-pub(super) struct Member {
+pub(super) struct RaftTestMember {
     pub(super) stored: StoredGroup,
     pub(super) pending: VecDeque<(LogTicket, GroupWrite, Time)>,
-    pub(super) engine: Option<Engine>,
+    pub(super) engine: Option<RaftEngine>,
     /// The last applied index, and the resulting state.
     pub(super) applied: u64,
     pub(super) text: String,
     pub(super) asleep_until: Time,
     pub(super) boots: u64,
-    pub(super) roles: Vec<Standing>,
+    pub(super) roles: Vec<RaftStatus>,
     pub(super) reads: Vec<(u64, Option<u64>)>,
 }
 
-pub(super) struct Bench {
+pub(super) struct RaftBench {
     pub(super) now: Time,
     pub(super) rng: Rng,
-    pub(super) members: SortedMap<u64, Member>,
-    pub(super) pool: Vec<(Time, PeerMessage)>,
-    /// Messages from the first member to the second are lost.
-    pub(super) cuts: SortedSet<(u64, u64)>,
-    /// Disks that complete no write.
+    pub(super) members: SortedMap<u64, RaftTestMember>,
+    pub(super) in_flight: Vec<(Time, RaftMessage)>,
+    /// The (sender, receiver) pairs whose messages are dropped.
+    pub(super) blocked: SortedSet<(u64, u64)>,
+    /// The members whose disks complete no writes.
     pub(super) stalled: SortedSet<u64>,
-    pub(super) weather: Weather,
+    pub(super) faults: RaftFaults,
     /// Whether messages wait until a test delivers them.
-    pub(super) by_hand: bool,
-    pub(super) trace: Trace,
+    pub(super) manual_delivery: bool,
+    pub(super) trace: TraceHash,
     pub(super) leaders: SortedMap<u64, u64>,
     /// Every applied entry of any member, by index.
-    pub(super) agreed: SortedMap<u64, LedgerEntry>,
+    pub(super) committed: SortedMap<u64, LedgerEntry>,
     /// The commit index at the time of each read.
-    pub(super) marks: SortedMap<u64, u64>,
-    pub(super) pieces: u64,
+    pub(super) read_ids: SortedMap<u64, u64>,
+    pub(super) chunks: u64,
     pub(super) installs: u64,
 }
 
-impl Bench {
-    pub(super) fn new(voters: &[u64], seed: u64) -> Bench {
-        let mut bench = Bench {
+impl RaftBench {
+    pub(super) fn new(voters: &[u64], seed: u64) -> RaftBench {
+        let mut bench = RaftBench {
             now: Time::from_micros(1_000_000),
             rng: Rng::new(seed),
             members: SortedMap::new(),
-            pool: Vec::new(),
-            cuts: SortedSet::new(),
+            in_flight: Vec::new(),
+            blocked: SortedSet::new(),
             stalled: SortedSet::new(),
-            weather: Weather { way: 2, disk: 2, ..Weather::default() },
-            by_hand: false,
-            trace: Trace(0xcbf2_9ce4_8422_2325),
+            faults: RaftFaults { net_delay: 2, disk_delay: 2, ..RaftFaults::default() },
+            manual_delivery: false,
+            trace: TraceHash(0xcbf2_9ce4_8422_2325),
             leaders: SortedMap::new(),
-            agreed: SortedMap::new(),
-            marks: SortedMap::new(),
-            pieces: 0,
+            committed: SortedMap::new(),
+            read_ids: SortedMap::new(),
+            chunks: 0,
             installs: 0,
         };
         for id in voters {
@@ -158,7 +158,7 @@ impl Bench {
     }
 
     pub(super) fn add(&mut self, id: u64, stored: StoredGroup) {
-        let member = Member {
+        let member = RaftTestMember {
             stored,
             pending: VecDeque::new(),
             engine: None,
@@ -181,12 +181,12 @@ impl Bench {
         let seed = id * 1000 + member.boots;
         (member.applied, member.text) =
             member.stored.snapshot.as_ref().map_or((0, String::new()), |(head, text)| (head.index, text.clone()));
-        let engine = Engine::new(&member.stored, Pace::default(), seed, LogTicket(1), now);
+        let engine = RaftEngine::new(&member.stored, RaftTiming::default(), seed, LogTicket(1), now);
         member.engine = Some(engine.unwrap_or_else(|why| panic!("{id}: {why}")));
         self.drain(id);
     }
 
-    /// Ends a process. Of the unfinished writes, the first `kept` have reached the disk.
+    /// Crashes a member. Only the first `kept` of its pending writes reach the disk.
     pub(super) fn crash(&mut self, id: u64, kept: usize) {
         let member = self.members.get_mut(&id).unwrap();
         member.engine = None;
@@ -196,16 +196,16 @@ impl Bench {
         }
     }
 
-    pub(super) fn engine(&self, id: u64) -> &Engine {
+    pub(super) fn engine(&self, id: u64) -> &RaftEngine {
         self.members[&id].engine.as_ref().expect("it runs")
     }
 
-    pub(super) fn runs(&self, id: u64) -> bool {
+    pub(super) fn is_running(&self, id: u64) -> bool {
         self.members.get(&id).is_some_and(|member| member.engine.is_some())
     }
 
     /// Runs `act` on an engine and carries out its effects.
-    pub(super) fn with<T>(&mut self, id: u64, act: impl FnOnce(&mut Engine, Time) -> T) -> T {
+    pub(super) fn with<T>(&mut self, id: u64, act: impl FnOnce(&mut RaftEngine, Time) -> T) -> T {
         let now = self.now;
         let done = act(self.members.get_mut(&id).unwrap().engine.as_mut().expect("it runs"), now);
         self.drain(id);
@@ -215,85 +215,85 @@ impl Bench {
     fn drain(&mut self, id: u64) {
         while let Some(effect) = self.members.get_mut(&id).unwrap().engine.as_mut().unwrap().poll_action() {
             (id, &effect).hash(&mut self.trace);
-            self.carry_out(id, effect);
+            self.apply_action(id, effect);
         }
         self.engine(id).check_invariants();
     }
 
-    fn carry_out(&mut self, id: u64, effect: Action) {
+    fn apply_action(&mut self, id: u64, effect: RaftAction) {
         match effect {
-            Action::Send { to, peer_message } => {
+            RaftAction::Send { to, peer_message } => {
                 assert_eq!(peer_message.envelope().to, to);
                 self.check_durable(id, &peer_message);
-                self.pieces += u64::from(matches!(
+                self.chunks += u64::from(matches!(
                     peer_message,
-                    PeerMessage::Agree(Agree { kind: AgreeKind::Snapshot { .. }, .. })
+                    RaftMessage::Agree(Agree { kind: AgreeKind::Snapshot { .. }, .. })
                 ));
-                let copies = 1 + u64::from(self.rng.below(1000) < self.weather.doubled);
+                let copies = 1 + u64::from(self.rng.below(1000) < self.faults.duplication);
                 for _ in 0..copies {
-                    if self.rng.below(1000) >= self.weather.loss {
-                        let way = Duration::from_millis(self.rng.below(self.weather.way + 1));
-                        self.pool.push((self.now + way, peer_message.clone()));
+                    if self.rng.below(1000) >= self.faults.loss {
+                        let net_delay = Duration::from_millis(self.rng.below(self.faults.net_delay + 1));
+                        self.in_flight.push((self.now + net_delay, peer_message.clone()));
                     }
                 }
             }
-            Action::Write { ticket, write } => {
-                let ready = self.now + Duration::from_millis(self.rng.below(self.weather.disk + 1));
+            RaftAction::Write { ticket, write } => {
+                let ready = self.now + Duration::from_millis(self.rng.below(self.faults.disk_delay + 1));
                 let pending = &mut self.members.get_mut(&id).unwrap().pending;
                 assert!(pending.back().is_none_or(|(before, ..)| before.0 + 1 == ticket.0), "tickets are consecutive");
                 pending.push_back((ticket, write, ready));
             }
-            Action::Apply(entry) => {
-                let known = self.agreed.entry(entry.index).or_insert_with(|| entry.clone());
+            RaftAction::Apply(entry) => {
+                let known = self.committed.entry(entry.index).or_insert_with(|| entry.clone());
                 assert_eq!(*known, entry, "all members apply the same entry");
                 let member = self.members.get_mut(&id).unwrap();
                 assert_eq!(member.applied + 1, entry.index, "member {id} applies each entry once, in order");
                 member.applied = entry.index;
                 member.text += &line(&entry);
             }
-            Action::Install { head, text } => {
+            RaftAction::Install { head, text } => {
                 self.installs += 1;
-                let known: String = (2..=head.index).map(|index| line(&self.agreed[&index])).collect();
+                let known: String = (2..=head.index).map(|index| line(&self.committed[&index])).collect();
                 assert_eq!(known, text, "a snapshot must equal the committed entries up to {}", head.index);
                 let member = self.members.get_mut(&id).unwrap();
                 assert!(member.applied < head.index, "a snapshot must not be older than the ledger");
                 member.applied = head.index;
                 member.text = text;
             }
-            Action::Read { mark, index } => {
+            RaftAction::Read { read_id, index } => {
                 let member = self.members.get_mut(&id).unwrap();
                 assert!(member.applied >= index, "a read must wait until its index is applied");
-                assert!(index >= self.marks[&mark], "read {mark} at {index} misses earlier committed entries");
-                member.reads.push((mark, Some(index)));
+                assert!(index >= self.read_ids[&read_id], "read {read_id} at {index} misses earlier committed entries");
+                member.reads.push((read_id, Some(index)));
             }
-            Action::ReadLost { mark } => self.members.get_mut(&id).unwrap().reads.push((mark, None)),
-            Action::Role(standing) => {
-                if standing.role == GroupRole::Leader {
-                    let leader = *self.leaders.entry(standing.term).or_insert(id);
-                    assert_eq!(leader, id, "one leader in term {}", standing.term);
+            RaftAction::ReadLost { read_id } => self.members.get_mut(&id).unwrap().reads.push((read_id, None)),
+            RaftAction::Role(status) => {
+                if status.role == GroupRole::Leader {
+                    let leader = *self.leaders.entry(status.term).or_insert(id);
+                    assert_eq!(leader, id, "one leader in term {}", status.term);
                 }
-                self.members.get_mut(&id).unwrap().roles.push(standing);
+                self.members.get_mut(&id).unwrap().roles.push(status);
             }
         }
     }
 
     /// Checks that everything a message claims is durable.
-    fn check_durable(&self, id: u64, peer_message: &PeerMessage) {
+    fn check_durable(&self, id: u64, peer_message: &RaftMessage) {
         let stored = &self.members[&id].stored;
         let Envelope { term, to, .. } = *peer_message.envelope();
         match peer_message {
-            PeerMessage::Vote(ElectVote { pre: false, granted: true, .. }) => {
-                let told = stored.term > term || (stored.term == term && stored.vote == Some(to));
-                assert!(told, "member {id} votes for {to} in term {term} before that is written");
+            RaftMessage::Vote(ElectVote { pre: false, granted: true, .. }) => {
+                let is_durable = stored.term > term || (stored.term == term && stored.vote == Some(to));
+                assert!(is_durable, "member {id} votes for {to} in term {term} before that is written");
             }
-            PeerMessage::Elect(Elect { kind: ElectKind::Vote { pre: false, .. }, .. }) => {
-                let told = stored.term > term || (stored.term == term && stored.vote == Some(RaftId(id)));
-                assert!(told, "member {id} stands in term {term} before its vote for itself is written");
+            RaftMessage::Elect(Elect { kind: ElectKind::Vote { pre: false, .. }, .. }) => {
+                let is_durable = stored.term > term || (stored.term == term && stored.vote == Some(RaftId(id)));
+                assert!(is_durable, "member {id} stands in term {term} before its vote for itself is written");
             }
-            PeerMessage::Agree(_) => {
+            RaftMessage::Agree(_) => {
                 assert!(stored.term >= term, "member {id} leads in term {term} before that is written")
             }
-            PeerMessage::Answer(AgreeAnswer {
+            RaftMessage::Answer(AgreeAnswer {
                 kind: AgreeAnswerKind::Append { success: true, match_index, .. },
                 ..
             }) => {
@@ -309,7 +309,7 @@ impl Bench {
         }
     }
 
-    /// Completes all writes of this disk.
+    /// Completes all pending writes of a member.
     pub(super) fn flush(&mut self, id: u64) {
         let count = self.members[&id].pending.len();
         self.flush_some(id, count);
@@ -331,26 +331,26 @@ impl Bench {
 
     /// Delivers the messages that the test selects, in the order in which they were sent. Returns whether there were
     /// any.
-    pub(super) fn deliver(&mut self, wanted: impl Fn(&PeerMessage) -> bool) -> bool {
-        let (some, rest) = std::mem::take(&mut self.pool).into_iter().partition::<Vec<_>, _>(|(_, it)| wanted(it));
-        self.pool = rest;
+    pub(super) fn deliver(&mut self, wanted: impl Fn(&RaftMessage) -> bool) -> bool {
+        let (some, rest) = std::mem::take(&mut self.in_flight).into_iter().partition::<Vec<_>, _>(|(_, it)| wanted(it));
+        self.in_flight = rest;
         let any = !some.is_empty();
         for (_, peer_message) in some {
-            self.hand_over(peer_message);
+            self.deliver_one(peer_message);
         }
         any
     }
 
-    pub(super) fn hand_over(&mut self, peer_message: PeerMessage) {
+    pub(super) fn deliver_one(&mut self, peer_message: RaftMessage) {
         let from = peer_message.envelope().from.0;
         let to = peer_message.envelope().to.0;
-        if self.cuts.contains(&(from, to)) || !self.runs(to) {
+        if self.blocked.contains(&(from, to)) || !self.is_running(to) {
             return;
         }
         let shown = format!("{peer_message:?}");
         if let Err(refused) = self.with(to, |engine, now| engine.step(peer_message, now)) {
             // Correct members send invalid messages only to members that do not know them yet, or not any more.
-            let Refused::Invalid(why) = &refused else { panic!("{refused}") };
+            let RaftRefusal::Invalid(why) = &refused else { panic!("{refused}") };
             assert!(why.contains("not a member") || why.contains("not a voter"), "{why}: {shown}");
         }
     }
@@ -366,39 +366,39 @@ impl Bench {
     fn turn(&mut self) {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
-            if !self.runs(id) || self.members[&id].asleep_until > self.now {
+            if !self.is_running(id) || self.members[&id].asleep_until > self.now {
                 continue;
             }
             if !self.stalled.contains(&id) {
                 let ready = self.members[&id].pending.iter().take_while(|(.., at)| *at <= self.now).count();
                 self.flush_some(id, ready);
             }
-            if !self.by_hand {
+            if !self.manual_delivery {
                 let now = self.now;
-                let mine = |(at, peer_message): &(Time, PeerMessage)| *at <= now && peer_message.envelope().to.0 == id;
-                let (some, rest) = std::mem::take(&mut self.pool).into_iter().partition::<Vec<_>, _>(mine);
-                self.pool = rest;
+                let mine = |(at, peer_message): &(Time, RaftMessage)| *at <= now && peer_message.envelope().to.0 == id;
+                let (some, rest) = std::mem::take(&mut self.in_flight).into_iter().partition::<Vec<_>, _>(mine);
+                self.in_flight = rest;
                 let mut some = some;
                 some.sort_by_key(|(at, _)| *at);
                 for (_, peer_message) in some {
-                    self.hand_over(peer_message);
+                    self.deliver_one(peer_message);
                 }
             }
             if self.engine(id).deadline().is_some_and(|deadline| deadline <= self.now) {
                 self.with(id, |engine, now| engine.tick(now));
             }
         }
-        // Drop messages that nobody will ever receive.
+        // Drop the messages addressed to members that are not running.
         let live = |id: u64| self.members.get(&id).is_some_and(|member| member.engine.is_some());
-        let kept = |(_, peer_message): &(Time, PeerMessage)| self.by_hand || live(peer_message.envelope().to.0);
-        let pool = std::mem::take(&mut self.pool);
-        self.pool = pool.into_iter().filter(kept).collect();
+        let kept = |(_, peer_message): &(Time, RaftMessage)| self.manual_delivery || live(peer_message.envelope().to.0);
+        let in_flight = std::mem::take(&mut self.in_flight);
+        self.in_flight = in_flight.into_iter().filter(kept).collect();
     }
 
     /// The leader of the highest term.
     pub(super) fn leader(&self) -> Option<u64> {
-        let leads = |id: &u64| self.runs(*id) && self.engine(*id).standing().role == GroupRole::Leader;
-        self.members.keys().copied().filter(leads).max_by_key(|id| self.engine(*id).standing().term)
+        let leads = |id: &u64| self.is_running(*id) && self.engine(*id).status().role == GroupRole::Leader;
+        self.members.keys().copied().filter(leads).max_by_key(|id| self.engine(*id).status().term)
     }
 
     /// Runs until a leader has applied an entry of its own term.
@@ -406,8 +406,8 @@ impl Bench {
         for _ in 0..THREE_TIMEOUTS / 5 {
             self.run(5);
             if let Some(leader) = self.leader()
-                && self.agreed.get(&self.members[&leader].applied).map(|entry| entry.term)
-                    == Some(self.engine(leader).standing().term)
+                && self.committed.get(&self.members[&leader].applied).map(|entry| entry.term)
+                    == Some(self.engine(leader).status().term)
             {
                 return leader;
             }
@@ -417,8 +417,8 @@ impl Bench {
 
     pub(super) fn propose(&mut self, id: u64, value: &str) -> (u64, u64) {
         let proposed = self.with(id, |engine, now| engine.propose(set("x", value), now)).unwrap();
-        // This ends the turn, so that the engine sends its messages.
-        self.with(id, |engine, _| engine.end_turn());
+        // Flush the deferred messages, as the end of an event loop iteration would.
+        self.with(id, |engine, _| engine.flush_outbox());
         proposed
     }
 
@@ -428,21 +428,27 @@ impl Bench {
         self.with(id, |engine, now| engine.compact(index, text, now));
     }
 
-    pub(super) fn change(&mut self, id: u64, voters: &[u64], learners: &[u64], remove: &[u64]) -> Result<(), Refused> {
+    pub(super) fn change(
+        &mut self,
+        id: u64,
+        voters: &[u64],
+        learners: &[u64],
+        remove: &[u64],
+    ) -> Result<(), RaftRefusal> {
         let change = VoterChange { add_voters: ids(voters), add_learners: ids(learners), remove: ids(remove) };
         self.with(id, |engine, now| engine.change(change, now)).map(|_| ())
     }
 
     pub(super) fn isolate(&mut self, id: u64) {
         for other in self.members.keys().filter(|other| **other != id) {
-            self.cuts.extend([(id, *other), (*other, id)]);
+            self.blocked.extend([(id, *other), (*other, id)]);
         }
     }
 
     pub(super) fn heal(&mut self) {
-        self.cuts.clear();
+        self.blocked.clear();
         self.stalled.clear();
-        self.weather = Weather { way: 2, disk: 2, ..Weather::default() };
+        self.faults = RaftFaults { net_delay: 2, disk_delay: 2, ..RaftFaults::default() };
     }
 }
 

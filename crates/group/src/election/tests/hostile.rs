@@ -8,8 +8,8 @@ use mutirao_wire::{
 };
 use proptest::prelude::*;
 
-use super::super::check::{MAX_INDEX, MAX_TERM_STEP, invalid_sets};
-use super::super::convert::conf_state_of;
+use super::super::convert::to_conf_state;
+use super::super::validate::{MAX_INDEX, MAX_TERM_STEP, invalid_sets};
 use super::super::*;
 use super::bench::*;
 
@@ -59,7 +59,7 @@ fn entries() -> impl Strategy<Value = Vec<LedgerEntry>> {
         (number(), term(), item()).prop_map(|(index, term, what)| LedgerEntry { index, term, what }),
         0..4,
     );
-    let lawful = (1..9_u64, prop::collection::vec((0..2_u64, item()), 0..5)).prop_map(|(first, items)| {
+    let valid = (1..9_u64, prop::collection::vec((0..2_u64, item()), 0..5)).prop_map(|(first, items)| {
         let mut term = 1;
         let entry = |(nth, (step, what))| {
             term += step;
@@ -67,10 +67,10 @@ fn entries() -> impl Strategy<Value = Vec<LedgerEntry>> {
         };
         items.into_iter().enumerate().map(entry).collect()
     });
-    prop_oneof![1 => wild, 4 => lawful]
+    prop_oneof![1 => wild, 4 => valid]
 }
 
-fn peer_message() -> impl Strategy<Value = PeerMessage> {
+fn peer_message() -> impl Strategy<Value = RaftMessage> {
     let group_id = prop_oneof![30 => Just(group()), 1 => Just(GroupId::new("ffffffffffff").unwrap())];
     let envelope =
         (group_id, prop_oneof![9 => 2..5_u64, 1 => number()], prop_oneof![20 => Just(1), 1 => number()], term())
@@ -120,23 +120,23 @@ fn peer_message() -> impl Strategy<Value = PeerMessage> {
         1 => (number(), number()).prop_map(|(last_index, next)| AgreeAnswerKind::Piece { last_index, next }),
     ];
     let kind = prop_oneof![
-        2 => elect.prop_map(Kind::Elect),
-        2 => vote.prop_map(Kind::Vote),
-        4 => agree.prop_map(Kind::Agree),
-        4 => answer.prop_map(Kind::Answer),
+        2 => elect.prop_map(ForgedKind::Elect),
+        2 => vote.prop_map(ForgedKind::Vote),
+        4 => agree.prop_map(ForgedKind::Agree),
+        4 => answer.prop_map(ForgedKind::Answer),
     ];
     (envelope, kind).prop_map(|(envelope, kind)| match kind {
-        Kind::Elect(kind) => PeerMessage::Elect(Elect { envelope, kind }),
-        Kind::Vote((pre, granted, commit_index, commit_term)) => {
-            PeerMessage::Vote(ElectVote { envelope, pre, granted, commit_index, commit_term })
+        ForgedKind::Elect(kind) => RaftMessage::Elect(Elect { envelope, kind }),
+        ForgedKind::Vote((pre, granted, commit_index, commit_term)) => {
+            RaftMessage::Vote(ElectVote { envelope, pre, granted, commit_index, commit_term })
         }
-        Kind::Agree(kind) => PeerMessage::Agree(Agree { envelope, kind }),
-        Kind::Answer(kind) => PeerMessage::Answer(AgreeAnswer { envelope, kind }),
+        ForgedKind::Agree(kind) => RaftMessage::Agree(Agree { envelope, kind }),
+        ForgedKind::Answer(kind) => RaftMessage::Answer(AgreeAnswer { envelope, kind }),
     })
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum ForgedKind {
     Elect(ElectKind),
     Vote((bool, bool, u64, u64)),
     Agree(AgreeKind),
@@ -144,11 +144,11 @@ enum Kind {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
-    PeerMessage(Box<PeerMessage>),
+enum HostileStep {
+    PeerMessage(Box<RaftMessage>),
     /// A message with the receiver's term, so that all checks apply.
-    Near(Box<PeerMessage>),
-    /// Answers the receiver's request for votes with yes.
+    InCurrentTerm(Box<RaftMessage>),
+    /// Grants the engine's pending vote requests.
     Elected,
     Wait(u64),
     Flush,
@@ -161,45 +161,45 @@ enum Step {
     Restart,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = HostileStep> {
     let change = (members(), members(), members()).prop_map(|(add_voters, add_learners, remove)| VoterChange {
         add_voters,
         add_learners,
         remove,
     });
     prop_oneof![
-        8 => peer_message().prop_map(|peer_message| Step::PeerMessage(Box::new(peer_message))),
-        12 => peer_message().prop_map(|peer_message| Step::Near(Box::new(peer_message))),
-        6 => Just(Step::Elected),
-        4 => (1..700_u64).prop_map(Step::Wait),
-        8 => Just(Step::Flush),
-        3 => Just(Step::Propose),
-        2 => change.prop_map(Step::Change),
-        2 => Just(Step::Read),
-        1 => Just(Step::Compact),
-        1 => (0..6_u64).prop_map(Step::Transfer),
-        1 => (0..6_u64).prop_map(Step::Unreachable),
-        1 => Just(Step::Restart),
+        8 => peer_message().prop_map(|peer_message| HostileStep::PeerMessage(Box::new(peer_message))),
+        12 => peer_message().prop_map(|peer_message| HostileStep::InCurrentTerm(Box::new(peer_message))),
+        6 => Just(HostileStep::Elected),
+        4 => (1..700_u64).prop_map(HostileStep::Wait),
+        8 => Just(HostileStep::Flush),
+        3 => Just(HostileStep::Propose),
+        2 => change.prop_map(HostileStep::Change),
+        2 => Just(HostileStep::Read),
+        1 => Just(HostileStep::Compact),
+        1 => (0..6_u64).prop_map(HostileStep::Transfer),
+        1 => (0..6_u64).prop_map(HostileStep::Unreachable),
+        1 => Just(HostileStep::Restart),
     ]
 }
 
-/// An engine that gets only forged messages. It cannot commit anything, but must go on, and must be able to restart
+/// An engine that gets only forged messages. It cannot commit anything, but must continue, and must be able to restart
 /// from its stored state.
-struct Victim {
-    engine: Engine,
+struct TargetEngine {
+    engine: RaftEngine,
     stored: StoredGroup,
     pending: Vec<(LogTicket, GroupWrite)>,
-    asked: Vec<PeerMessage>,
+    vote_requests: Vec<RaftMessage>,
     now: Time,
 }
 
-impl Victim {
+impl TargetEngine {
     fn drain(&mut self) {
         while let Some(effect) = self.engine.poll_action() {
             match effect {
-                Action::Write { ticket, write } => self.pending.push((ticket, write)),
-                Action::Send { peer_message: peer_message @ PeerMessage::Elect(_), .. } => {
-                    self.asked.push(peer_message)
+                RaftAction::Write { ticket, write } => self.pending.push((ticket, write)),
+                RaftAction::Send { peer_message: peer_message @ RaftMessage::Elect(_), .. } => {
+                    self.vote_requests.push(peer_message)
                 }
                 _ => {}
             }
@@ -207,64 +207,65 @@ impl Victim {
         self.engine.check_invariants();
     }
 
-    fn take(&mut self, mut peer_message: PeerMessage, near: bool) {
-        let before = self.engine.standing().term;
-        if near {
+    fn deliver(&mut self, mut peer_message: RaftMessage, in_current_term: bool) {
+        let before = self.engine.status().term;
+        if in_current_term {
             let envelope = match &mut peer_message {
-                PeerMessage::Elect(it) => &mut it.envelope,
-                PeerMessage::Vote(it) => &mut it.envelope,
-                PeerMessage::Agree(it) => &mut it.envelope,
-                PeerMessage::Answer(it) => &mut it.envelope,
+                RaftMessage::Elect(it) => &mut it.envelope,
+                RaftMessage::Vote(it) => &mut it.envelope,
+                RaftMessage::Agree(it) => &mut it.envelope,
+                RaftMessage::Answer(it) => &mut it.envelope,
             };
             envelope.term = before.max(1);
         }
         let _ = self.engine.step(peer_message, self.now);
         self.drain();
-        let after = self.engine.standing().term;
+        let after = self.engine.status().term;
         assert!(after >= before && after - before <= MAX_TERM_STEP + 1, "{before} to {after}");
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: HostileStep) {
         let now = self.now;
         match step {
-            Step::PeerMessage(peer_message) => self.take(*peer_message, false),
-            Step::Near(peer_message) => self.take(*peer_message, true),
-            Step::Elected => {
-                for peer_message in std::mem::take(&mut self.asked) {
-                    let PeerMessage::Elect(Elect { envelope, kind: ElectKind::Vote { pre, .. } }) = peer_message else {
+            HostileStep::PeerMessage(peer_message) => self.deliver(*peer_message, false),
+            HostileStep::InCurrentTerm(peer_message) => self.deliver(*peer_message, true),
+            HostileStep::Elected => {
+                for peer_message in std::mem::take(&mut self.vote_requests) {
+                    let RaftMessage::Elect(Elect { envelope, kind: ElectKind::Vote { pre, .. } }) = peer_message else {
                         continue;
                     };
                     let envelope = Envelope { from: envelope.to, to: envelope.from, ..envelope };
                     let vote = ElectVote { envelope, pre, granted: true, commit_index: 0, commit_term: 0 };
-                    self.take(PeerMessage::Vote(vote), false);
+                    self.deliver(RaftMessage::Vote(vote), false);
                 }
             }
-            Step::Wait(ms) => {
+            HostileStep::Wait(ms) => {
                 for _ in 0..ms.div_ceil(50) {
                     self.now = self.now + std::time::Duration::from_millis(50);
                     self.engine.tick(self.now);
                     self.drain();
                 }
             }
-            Step::Flush => {
+            HostileStep::Flush => {
                 for (ticket, write) in std::mem::take(&mut self.pending) {
                     store(&mut self.stored, &write);
                     self.engine.written(ticket, now);
                 }
             }
-            Step::Propose => drop(self.engine.propose(set("x", "y"), now)),
-            Step::Change(change) => drop(self.engine.change(change, now)),
-            Step::Read => drop(self.engine.read(1, now)),
-            Step::Compact => {
+            HostileStep::Propose => drop(self.engine.propose(set("x", "y"), now)),
+            HostileStep::Change(change) => drop(self.engine.change(change, now)),
+            HostileStep::Read => drop(self.engine.read(1, now)),
+            HostileStep::Compact => {
                 let applied = self.engine.view().applied;
                 self.engine.compact(applied, "text".to_owned(), now);
             }
-            Step::Transfer(to) => drop(self.engine.transfer(RaftId(to), now)),
-            Step::Unreachable(id) => self.engine.unreachable(RaftId(id)),
-            Step::Restart => {
+            HostileStep::Transfer(to) => drop(self.engine.transfer(RaftId(to), now)),
+            HostileStep::Unreachable(id) => self.engine.report_unreachable(RaftId(id)),
+            HostileStep::Restart => {
                 self.pending.clear();
-                self.asked.clear();
-                self.engine = Engine::new(&self.stored, Pace::default(), 3, LogTicket(1), now).expect("what it stored");
+                self.vote_requests.clear();
+                self.engine =
+                    RaftEngine::new(&self.stored, RaftTiming::default(), 3, LogTicket(1), now).expect("what it stored");
             }
         }
         self.drain();
@@ -273,12 +274,12 @@ impl Victim {
 
 #[test]
 fn a_snapshot_with_a_huge_index_is_installed_at_once() {
-    let mut engine = Engine::new(&joiner(1), Pace::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+    let mut engine = RaftEngine::new(&joiner(1), RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
     let envelope = Envelope { group_id: group(), from: RaftId(2), to: RaftId(1), term: 1 };
     let members = VoterSets { voters: vec![RaftId(2)], ..VoterSets::default() };
     let kind =
         AgreeKind::Snapshot { last_index: MAX_INDEX, last_term: 1, members, offset: 0, data: "x".into(), done: true };
-    engine.step(PeerMessage::Agree(Agree { envelope, kind }), Time::ZERO).unwrap();
+    engine.step(RaftMessage::Agree(Agree { envelope, kind }), Time::ZERO).unwrap();
     assert_eq!(engine.view().applied, MAX_INDEX);
 }
 
@@ -296,22 +297,22 @@ proptest! {
             1 => member_of(&[1], 1),
             _ => member_of(&[1, 2, 3], 1),
         };
-        let engine = Engine::new(&stored, Pace::default(), 7, LogTicket(1), Time::ZERO).unwrap();
-        let mut victim = Victim { engine, stored, pending: Vec::new(), asked: Vec::new(), now: Time::ZERO };
-        victim.drain();
+        let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+        let mut target = TargetEngine { engine, stored, pending: Vec::new(), vote_requests: Vec::new(), now: Time::ZERO };
+        target.drain();
         for step in steps {
-            victim.step(step);
+            target.step(step);
         }
     }
 
     #[test]
-    fn sets_that_are_lawful_are_taken_by_the_crate(sets in sets()) {
+    fn raft_accepts_all_valid_voter_sets(sets in sets()) {
         if invalid_sets(&sets).is_none() {
             let mut stored = member_of(&[1], 1);
             stored.snapshot.as_mut().unwrap().0.members = sets.clone();
-            let engine = Engine::new(&stored, Pace::default(), 7, LogTicket(1), Time::ZERO).unwrap();
+            let engine = RaftEngine::new(&stored, RaftTiming::default(), 7, LogTicket(1), Time::ZERO).unwrap();
             prop_assert_eq!(engine.view().members, sets.clone());
-            prop_assert_eq!(super::super::convert::sets_of(&conf_state_of(&sets)), sets);
+            prop_assert_eq!(super::super::convert::to_voter_sets(&to_conf_state(&sets)), sets);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of the engine: rules of the paper, forged messages, random faults, and a bounded search of all paths.
+//! Tests of the Raft engine: the rules from the Raft paper, forged messages, random faults, and a bounded exhaustive
+//! search.
 
 mod bench;
 mod directed;

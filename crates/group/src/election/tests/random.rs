@@ -13,7 +13,7 @@ use super::bench::*;
 use crate::number_from_env;
 
 /// The result of one run.
-struct Run {
+struct FaultRunStats {
     trace: u64,
     agreed: u64,
     terms: u64,
@@ -21,22 +21,22 @@ struct Run {
     changes: u64,
 }
 
-struct Storm {
-    bench: Bench,
+struct FaultInjector {
+    bench: RaftBench,
     next_id: u64,
     proposed: u64,
-    marks: u64,
+    read_counter: u64,
     changes: u64,
-    /// Proposals that their leader has applied, by index and term.
-    hoped: SortedSet<(u64, u64)>,
+    /// The proposals that a leader has accepted, by index and term.
+    proposals: SortedSet<(u64, u64)>,
 }
 
-impl Storm {
+impl FaultInjector {
     fn below(&mut self, bound: u64) -> u64 {
         self.bench.rng.below(bound)
     }
 
-    fn pick(&mut self, wanted: impl Fn(&Bench, u64) -> bool) -> Option<u64> {
+    fn pick(&mut self, wanted: impl Fn(&RaftBench, u64) -> bool) -> Option<u64> {
         let ids: Vec<u64> = self.bench.members.keys().copied().filter(|id| wanted(&self.bench, *id)).collect();
         (!ids.is_empty()).then(|| ids[self.bench.rng.below(ids.len() as u64) as usize])
     }
@@ -44,36 +44,36 @@ impl Storm {
     fn act(&mut self) {
         match self.below(100) {
             0..=29 => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
                     self.proposed += 1;
                     let length = if self.below(20) == 0 { 9000 } else { 5 };
                     let value = format!("{}{}", self.proposed, "x".repeat(length));
                     let offered = self.bench.with(id, |engine, now| engine.propose(set("x", &value), now));
-                    self.hoped.extend(offered.ok());
+                    self.proposals.extend(offered.ok());
                 }
             }
             30..=44 => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
-                    self.marks += 1;
-                    let agreed = self.bench.agreed.keys().next_back().copied().unwrap_or(1);
-                    self.bench.marks.insert(self.marks, agreed);
-                    let mark = self.marks;
-                    let _ = self.bench.with(id, |engine, now| engine.read(mark, now));
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
+                    self.read_counter += 1;
+                    let agreed = self.bench.committed.keys().next_back().copied().unwrap_or(1);
+                    self.bench.read_ids.insert(self.read_counter, agreed);
+                    let read_id = self.read_counter;
+                    let _ = self.bench.with(id, |engine, now| engine.read(read_id, now));
                 }
             }
             45..=52 => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
                     let kept = self.below(4) as usize;
                     self.bench.crash(id, kept);
                 }
             }
             53..=64 => {
-                if let Some(id) = self.pick(|bench, id| !bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| !bench.is_running(id)) {
                     self.bench.start(id);
                 }
             }
             65..=69 => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
                     let pause = Duration::from_millis(self.below(1500));
                     let until = self.bench.now + pause;
                     self.bench.members.get_mut(&id).unwrap().asleep_until = until;
@@ -82,14 +82,14 @@ impl Storm {
             70..=74 => {
                 let one = self.pick(|_, _| true).unwrap();
                 let other = self.pick(|_, _| true).unwrap();
-                self.bench.cuts.insert((one, other));
+                self.bench.blocked.insert((one, other));
                 if self.below(2) == 0 {
                     self.bench.isolate(one);
                 }
             }
-            75..=79 => self.bench.cuts.clear(),
+            75..=79 => self.bench.blocked.clear(),
             80..=84 => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
                     self.bench.compact(id);
                 }
             }
@@ -105,9 +105,9 @@ impl Storm {
             }
             97..=98 => self.bench.stalled.clear(),
             _ => {
-                if let Some(id) = self.pick(|bench, id| bench.runs(id)) {
+                if let Some(id) = self.pick(|bench, id| bench.is_running(id)) {
                     let late = Duration::from_millis(self.below(150));
-                    self.bench.with(id, |engine, _| engine.delayed(late));
+                    self.bench.with(id, |engine, _| engine.record_delay(late));
                 }
             }
         }
@@ -143,23 +143,23 @@ impl Storm {
     /// The latest committed voter sets.
     fn members(&self) -> VoterSets {
         let applied = |id: &&u64| self.bench.members[*id].applied;
-        let ahead = self.bench.members.keys().filter(|id| self.bench.runs(**id)).max_by_key(applied).unwrap();
+        let ahead = self.bench.members.keys().filter(|id| self.bench.is_running(**id)).max_by_key(applied).unwrap();
         self.bench.engine(*ahead).view().members
     }
 
-    fn calm(&mut self) {
+    fn stop_faults(&mut self) {
         self.bench.heal();
         let ids: Vec<u64> = self.bench.members.keys().copied().collect();
         for id in ids {
             self.bench.members.get_mut(&id).unwrap().asleep_until = Time::ZERO;
-            if !self.bench.runs(id) {
+            if !self.bench.is_running(id) {
                 self.bench.start(id);
             }
         }
         // Messages sent during the faults still arrive.
-        let agreed = self.bench.agreed.keys().next_back().copied().unwrap_or(1);
+        let agreed = self.bench.committed.keys().next_back().copied().unwrap_or(1);
         let mut waited = 0;
-        while self.bench.agreed.keys().next_back().copied().unwrap_or(1) <= agreed || self.bench.leader().is_none() {
+        while self.bench.committed.keys().next_back().copied().unwrap_or(1) <= agreed || self.bench.leader().is_none() {
             let engines = self.bench.members.values().map(|member| &member.engine).collect::<Vec<_>>();
             assert!(waited < THREE_TIMEOUTS, "nothing is agreed on after three election timeouts: {engines:#?}");
             self.bench.run(5);
@@ -175,7 +175,7 @@ impl Storm {
         };
         assert_eq!(
             Some(&last),
-            self.bench.agreed.keys().next_back(),
+            self.bench.committed.keys().next_back(),
             "the leader has every entry that was ever applied"
         );
         let members = self.members();
@@ -189,40 +189,41 @@ impl Storm {
 
 use mutirao_wire::time::Time;
 
-fn storm(seed: u64, voters: &[u64]) -> Run {
-    let bench = Bench::new(voters, seed);
+fn run_with_faults(seed: u64, voters: &[u64]) -> FaultRunStats {
+    let bench = RaftBench::new(voters, seed);
     let next_id = voters.len() as u64 + 1;
-    let mut storm = Storm { bench, next_id, proposed: 0, marks: 0, changes: 0, hoped: SortedSet::new() };
-    let bench = &mut storm.bench;
+    let mut injector =
+        FaultInjector { bench, next_id, proposed: 0, read_counter: 0, changes: 0, proposals: SortedSet::new() };
+    let bench = &mut injector.bench;
     let loss = bench.rng.below(4) * 60;
-    let doubled = bench.rng.below(3) * 60;
-    let way = [1, 10, 40, 120][bench.rng.below(4) as usize];
-    let disk = [1, 10, 60][bench.rng.below(3) as usize];
-    bench.weather = Weather { loss, doubled, way, disk };
+    let duplication = bench.rng.below(3) * 60;
+    let net_delay = [1, 10, 40, 120][bench.rng.below(4) as usize];
+    let disk_delay = [1, 10, 60][bench.rng.below(3) as usize];
+    bench.faults = RaftFaults { loss, duplication, net_delay, disk_delay };
     for _ in 0..160 {
-        storm.act();
-        let pause = 5 + storm.below(60);
-        storm.bench.run(pause);
+        injector.act();
+        let pause = 5 + injector.below(60);
+        injector.bench.run(pause);
     }
-    storm.calm();
-    let bench = &storm.bench;
-    for (index, term) in &storm.hoped {
+    injector.stop_faults();
+    let bench = &injector.bench;
+    for (index, term) in &injector.proposals {
         // If the entry committed at this index has this term, it must be the proposed one. This was checked when it was
         // applied.
-        assert!(bench.agreed.get(index).is_none_or(|entry| entry.term != *term || !line(entry).is_empty()));
+        assert!(bench.committed.get(index).is_none_or(|entry| entry.term != *term || !line(entry).is_empty()));
     }
-    Run {
+    FaultRunStats {
         trace: bench.trace.0,
-        agreed: bench.agreed.len() as u64,
+        agreed: bench.committed.len() as u64,
         terms: bench.leaders.len() as u64,
         installs: bench.installs,
-        changes: storm.changes,
+        changes: injector.changes,
     }
 }
 
-fn storms(voters: &[u64], seeds: u64) {
+fn run_seeds(voters: &[u64], seeds: u64) {
     if let Some(seed) = number_from_env("MUTIRAO_SIM_SEED") {
-        storm(seed, voters);
+        run_with_faults(seed, voters);
         return;
     }
     let mut agreed = 0;
@@ -230,9 +231,9 @@ fn storms(voters: &[u64], seeds: u64) {
     let mut installs = 0;
     let mut changes = 0;
     for seed in 0..number_from_env("MUTIRAO_SIM_SEEDS").unwrap_or(seeds) {
-        let told = PrintSeedOnPanic(seed);
-        let run = storm(seed, voters);
-        std::mem::forget(told);
+        let guard = PrintSeedOnPanic(seed);
+        let run = run_with_faults(seed, voters);
+        std::mem::forget(guard);
         agreed += run.agreed;
         terms += run.terms;
         installs += run.installs;
@@ -254,27 +255,27 @@ impl Drop for PrintSeedOnPanic {
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
-fn three_engines_agree_in_any_weather() {
-    storms(&[1, 2, 3], 60);
+fn three_engines_agree_under_random_faults() {
+    run_seeds(&[1, 2, 3], 60);
 }
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 #[ignore = "slow: .ci/run models"]
-fn five_engines_agree_in_any_weather() {
-    storms(&[1, 2, 3, 4, 5], 30);
+fn five_engines_agree_under_random_faults() {
+    run_seeds(&[1, 2, 3, 4, 5], 30);
 }
 
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
-fn one_engine_alone_grows_in_any_weather() {
-    storms(&[1], 30);
+fn a_group_of_one_grows_under_random_faults() {
+    run_seeds(&[1], 30);
 }
 
 #[test]
 fn same_seed_same_trace() {
     for seed in [3, 11] {
-        assert_eq!(storm(seed, &[1, 2, 3]).trace, storm(seed, &[1, 2, 3]).trace);
+        assert_eq!(run_with_faults(seed, &[1, 2, 3]).trace, run_with_faults(seed, &[1, 2, 3]).trace);
     }
-    assert_ne!(storm(3, &[1, 2, 3]).trace, storm(4, &[1, 2, 3]).trace);
+    assert_ne!(run_with_faults(3, &[1, 2, 3]).trace, run_with_faults(4, &[1, 2, 3]).trace);
 }

@@ -9,12 +9,12 @@ use super::super::*;
 use super::bench::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Act {
-    /// This member hears nothing until it stands for election.
+enum SearchAction {
+    /// Advances this member's clock until its election timeout expires.
     Silence(u64),
-    /// Delivers this member's oldest message and the following ones, up to the first that reaches nobody.
+    /// Delivers the oldest message addressed to this member.
     Deliver(u64),
-    /// Loses this member's oldest message.
+    /// Drops the oldest message sent by this member.
     Lose(u64),
     /// Completes the writes of this member.
     Flush(u64),
@@ -23,50 +23,53 @@ enum Act {
     Propose(u64),
 }
 
-fn acts() -> Vec<Act> {
+fn acts() -> Vec<SearchAction> {
     let mut acts = Vec::new();
     for id in [1, 2, 3] {
-        acts.extend([Act::Deliver(id), Act::Flush(id), Act::Crash(id)]);
+        acts.extend([SearchAction::Deliver(id), SearchAction::Flush(id), SearchAction::Crash(id)]);
         if id < 3 {
-            acts.extend([Act::Silence(id), Act::Propose(id), Act::Lose(id)]);
+            acts.extend([SearchAction::Silence(id), SearchAction::Propose(id), SearchAction::Lose(id)]);
         }
     }
     acts
 }
 
-fn begin() -> Bench {
-    let mut bench = Bench::new(&[1, 2, 3], 1);
-    bench.by_hand = true;
+fn begin() -> RaftBench {
+    let mut bench = RaftBench::new(&[1, 2, 3], 1);
+    bench.manual_delivery = true;
     bench
 }
 
-fn perform(bench: &mut Bench, act: Act) {
+fn perform(bench: &mut RaftBench, act: SearchAction) {
     match act {
-        Act::Silence(id) => {
+        SearchAction::Silence(id) => {
             for _ in 0..11 {
                 bench.now = bench.now + std::time::Duration::from_millis(50);
                 bench.with(id, |engine, now| engine.tick(now));
             }
         }
-        Act::Deliver(to) => {
-            if let Some(place) = bench.pool.iter().position(|(_, peer_message)| peer_message.envelope().to.0 == to) {
-                let (_, peer_message) = bench.pool.remove(place);
-                bench.hand_over(peer_message);
-            }
-        }
-        Act::Lose(from) => {
-            if let Some(place) = bench.pool.iter().position(|(_, peer_message)| peer_message.envelope().from.0 == from)
+        SearchAction::Deliver(to) => {
+            if let Some(position) =
+                bench.in_flight.iter().position(|(_, peer_message)| peer_message.envelope().to.0 == to)
             {
-                bench.pool.remove(place);
+                let (_, peer_message) = bench.in_flight.remove(position);
+                bench.deliver_one(peer_message);
             }
         }
-        Act::Flush(id) => bench.flush(id),
-        Act::Crash(id) => {
+        SearchAction::Lose(from) => {
+            if let Some(position) =
+                bench.in_flight.iter().position(|(_, peer_message)| peer_message.envelope().from.0 == from)
+            {
+                bench.in_flight.remove(position);
+            }
+        }
+        SearchAction::Flush(id) => bench.flush(id),
+        SearchAction::Crash(id) => {
             bench.crash(id, 0);
             bench.start(id);
         }
-        Act::Propose(id) => {
-            if bench.engine(id).standing().role == GroupRole::Leader && bench.engine(id).view().last < 5 {
+        SearchAction::Propose(id) => {
+            if bench.engine(id).status().role == GroupRole::Leader && bench.engine(id).view().last < 5 {
                 bench.propose(id, "x");
             }
         }
@@ -74,28 +77,28 @@ fn perform(bench: &mut Bench, act: Act) {
 }
 
 /// A fingerprint that distinguishes the states that matter for the search.
-fn print(bench: &Bench) -> u64 {
-    let mut print = Trace(0xcbf2_9ce4_8422_2325);
+fn fingerprint(bench: &RaftBench) -> u64 {
+    let mut hasher = TraceHash(0xcbf2_9ce4_8422_2325);
     for (id, member) in &bench.members {
         let engine = bench.engine(*id);
-        (id, &member.stored, member.applied, engine.standing(), engine.view(), engine.entries_tail(9)).hash(&mut print);
+        (id, &member.stored, member.applied, engine.status(), engine.view(), engine.entries_tail(9)).hash(&mut hasher);
         for (ticket, write, _) in &member.pending {
-            (ticket, write).hash(&mut print);
+            (ticket, write).hash(&mut hasher);
         }
     }
-    for (_, peer_message) in &bench.pool {
-        peer_message.hash(&mut print);
+    for (_, peer_message) in &bench.in_flight {
+        peer_message.hash(&mut hasher);
     }
-    print.finish()
+    hasher.finish()
 }
 
-/// Searches breadth first from the end of `way`, up to `most` states. Returns the number of states and of leaders.
-fn search(way: &[Act], most: usize) -> (usize, u64) {
+/// Searches breadth first from the end of `prefix`, up to `limit` states. Returns the number of states and of leaders.
+fn search(prefix: &[SearchAction], limit: usize) -> (usize, u64) {
     let mut seen = SortedSet::new();
-    let mut paths: Vec<Vec<Act>> = vec![way.to_vec()];
+    let mut paths: Vec<Vec<SearchAction>> = vec![prefix.to_vec()];
     let mut next = 0;
     let mut leaders = 0;
-    while next < paths.len() && seen.len() < most {
+    while next < paths.len() && seen.len() < limit {
         for act in acts() {
             let mut path = paths[next].clone();
             path.push(act);
@@ -103,7 +106,7 @@ fn search(way: &[Act], most: usize) -> (usize, u64) {
             for act in &path {
                 perform(&mut bench, *act);
             }
-            if seen.insert(print(&bench)) {
+            if seen.insert(fingerprint(&bench)) {
                 leaders = leaders.max(bench.leaders.keys().count() as u64);
                 paths.push(path);
             }
@@ -115,7 +118,7 @@ fn search(way: &[Act], most: usize) -> (usize, u64) {
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn no_short_path_from_the_begin_breaks_a_law() {
+fn no_short_path_from_the_start_breaks_an_invariant() {
     let (states, _) = search(&[], 1500);
     assert!(states >= 1500, "{states}");
 }
@@ -124,15 +127,15 @@ fn no_short_path_from_the_begin_breaks_a_law() {
 /// invariant.
 #[test]
 #[ignore = "slow without optimisation"]
-fn no_short_path_around_two_elections_breaks_a_law() {
-    use Act::*;
-    // 1 wins the pre-vote and the vote with the help of 2.
+fn no_short_path_around_two_elections_breaks_an_invariant() {
+    use SearchAction::*;
+    // Member 1 wins the pre-vote and the vote with the help of member 2.
     let elected = [Silence(1), Deliver(2), Deliver(1), Flush(1), Deliver(2), Flush(2), Deliver(1)];
     let mut bench = begin();
     for act in elected.iter() {
         perform(&mut bench, *act);
     }
-    assert_eq!(bench.leader(), Some(1), "{:?}", bench.pool);
+    assert_eq!(bench.leader(), Some(1), "{:?}", bench.in_flight);
     let (states, leaders) = search(&elected, 1500);
     assert!(states >= 1500 && leaders >= 1);
     let again = [Propose(1), Silence(2), Silence(3), Deliver(3), Deliver(2), Flush(2)];

@@ -1,21 +1,21 @@
-//! Learners that catch up by a snapshot in chunks, with restarts at every point.
+//! Tests of learners that catch up through a chunked snapshot, with restarts at every point.
 
 use mutirao_wire::{AGREE_BYTES, Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind};
 
 use super::super::*;
 use super::bench::*;
 
-fn is_piece(peer_message: &PeerMessage) -> bool {
-    matches!(peer_message, PeerMessage::Agree(Agree { kind: AgreeKind::Snapshot { .. }, .. }))
+fn is_chunk(peer_message: &RaftMessage) -> bool {
+    matches!(peer_message, RaftMessage::Agree(Agree { kind: AgreeKind::Snapshot { .. }, .. }))
 }
 
-fn is_answer(peer_message: &PeerMessage) -> bool {
-    matches!(peer_message, PeerMessage::Answer(AgreeAnswer { kind: AgreeAnswerKind::Piece { .. }, .. }))
+fn is_answer(peer_message: &RaftMessage) -> bool {
+    matches!(peer_message, RaftMessage::Answer(AgreeAnswer { kind: AgreeAnswerKind::Piece { .. }, .. }))
 }
 
-/// A group of three with a long ledger whose first entries are in no log any more.
-fn long_group(seed: u64) -> (Bench, u64) {
-    let mut bench = Bench::new(&[1, 2, 3], seed);
+/// Creates a group of three with a long ledger whose first entries have been compacted out of every log.
+fn long_group(seed: u64) -> (RaftBench, u64) {
+    let mut bench = RaftBench::new(&[1, 2, 3], seed);
     let leader = bench.elect();
     for _ in 0..30 {
         bench.propose(leader, &"x".repeat(AGREE_BYTES / 4));
@@ -32,35 +32,35 @@ fn long_group(seed: u64) -> (Bench, u64) {
     (bench, leader)
 }
 
-fn caught_up(bench: &Bench, id: u64) -> bool {
+fn caught_up(bench: &RaftBench, id: u64) -> bool {
     let leader = bench.leader().unwrap();
     bench.members[&id].applied == bench.members[&leader].applied
         && bench.members[&id].text == bench.members[&leader].text
 }
 
 #[test]
-fn a_learner_catches_up_in_pieces_and_is_promoted() {
+fn a_learner_catches_up_in_chunks_and_is_promoted() {
     let (mut bench, leader) = long_group(1);
     bench.change(leader, &[], &[4], &[]).unwrap();
     bench.add(4, joiner(4));
     bench.run(1000);
     assert!(caught_up(&bench, 4));
-    assert!(bench.pieces > 6 && bench.installs == 1, "{} pieces, {} snapshots", bench.pieces, bench.installs);
+    assert!(bench.chunks > 6 && bench.installs == 1, "{} pieces, {} snapshots", bench.chunks, bench.installs);
     let progress = bench.engine(leader).progress();
     let learner = progress.iter().find(|member| member.id == RaftId(4)).unwrap();
-    assert!(learner.heard && learner.matched == bench.engine(leader).view().last, "{learner:?}");
+    assert!(learner.is_active && learner.matched == bench.engine(leader).view().last, "{learner:?}");
     bench.change(leader, &[4], &[], &[]).unwrap();
     bench.run(200);
-    assert_eq!(bench.engine(4).standing().role, GroupRole::Follower);
+    assert_eq!(bench.engine(4).status().role, GroupRole::Follower);
     assert_eq!(bench.engine(4).view().members, bench.engine(leader).view().members);
 }
 
 #[test]
-fn lost_pieces_and_answers_are_sent_again() {
+fn lost_chunks_and_answers_are_sent_again() {
     let (mut bench, leader) = long_group(2);
     bench.change(leader, &[], &[4], &[]).unwrap();
     bench.add(4, joiner(4));
-    bench.weather = Weather { loss: 300, doubled: 300, way: 20, disk: 5 };
+    bench.faults = RaftFaults { loss: 300, duplication: 300, net_delay: 20, disk_delay: 5 };
     bench.run(20_000);
     bench.heal();
     bench.run(1000);
@@ -68,41 +68,41 @@ fn lost_pieces_and_answers_are_sent_again() {
 }
 
 #[test]
-fn doubled_pieces_do_not_multiply() {
+fn duplicate_chunks_do_not_multiply() {
     let (mut bench, leader) = long_group(3);
-    let before = bench.pieces;
+    let before = bench.chunks;
     bench.change(leader, &[], &[4], &[]).unwrap();
     bench.add(4, joiner(4));
-    bench.weather.doubled = 1000;
+    bench.faults.duplication = 1000;
     bench.run(1000);
     assert!(caught_up(&bench, 4));
-    let sent = bench.pieces - before;
+    let sent = bench.chunks - before;
     let whole = bench.members[&leader].text.len().div_ceil(AGREE_BYTES) as u64;
     assert!(sent <= whole + 4, "{sent} pieces for {whole}");
 }
 
 #[test]
-fn a_new_leader_begins_the_snapshot_anew() {
+fn a_new_leader_begins_the_snapshot_again() {
     let (mut bench, leader) = long_group(4);
     bench.change(leader, &[], &[4], &[]).unwrap();
     bench.run(100);
     bench.add(4, joiner(4));
-    bench.by_hand = true;
+    bench.manual_delivery = true;
     for _ in 0..200 {
         bench.run(5);
         // Deliver slowly: only the first three chunks.
-        if bench.pieces < 3 {
+        if bench.chunks < 3 {
             bench.deliver(|_| true);
         } else {
-            bench.deliver(|peer_message| !is_piece(peer_message));
+            bench.deliver(|peer_message| !is_chunk(peer_message));
         }
-        if bench.pieces >= 3 {
+        if bench.chunks >= 3 {
             break;
         }
     }
-    assert!(bench.members[&4].applied == 0 && bench.pieces >= 3);
-    bench.by_hand = false;
-    bench.pool.retain(|(_, peer_message)| !is_piece(peer_message) && !is_answer(peer_message));
+    assert!(bench.members[&4].applied == 0 && bench.chunks >= 3);
+    bench.manual_delivery = false;
+    bench.in_flight.retain(|(_, peer_message)| !is_chunk(peer_message) && !is_answer(peer_message));
     bench.crash(leader, 9);
     bench.run(3000);
     assert_ne!(bench.leader(), Some(leader));
@@ -114,8 +114,8 @@ fn a_receiver_that_crashes_midway_gets_all_of_it() {
     let (mut bench, leader) = long_group(5);
     bench.change(leader, &[], &[4], &[]).unwrap();
     bench.add(4, joiner(4));
-    let before = bench.pieces;
-    while bench.pieces < before + 4 {
+    let before = bench.chunks;
+    while bench.chunks < before + 4 {
         bench.run(5);
     }
     bench.crash(4, 0);
@@ -133,7 +133,7 @@ fn a_crash_at_each_write_of_a_snapshot_leaves_a_member_that_starts() {
         bench.add(4, joiner(4));
         bench.stalled.insert(4);
         bench.run(200);
-        // Its first write contains the term.
+        // The member's first write contains the term.
         bench.flush(4);
         bench.run(1000);
         bench.crash(4, kept);
@@ -149,7 +149,7 @@ fn a_crash_at_each_write_of_a_snapshot_leaves_a_member_that_starts() {
 fn a_restart_from_each_prefix_of_the_writes() {
     let mut kept = 0;
     loop {
-        let mut bench = Bench::new(&[1, 2, 3], 7);
+        let mut bench = RaftBench::new(&[1, 2, 3], 7);
         let leader = bench.elect();
         bench.run(200);
         let id = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
@@ -176,9 +176,9 @@ fn a_restart_from_each_prefix_of_the_writes() {
 }
 
 #[test]
-fn a_slow_follower_gets_entries_while_they_are_kept_and_else_the_ledger() {
+fn a_slow_follower_gets_retained_entries_or_else_a_snapshot() {
     for (missed, installs) in [(100, 0), (1000, 1)] {
-        let mut bench = Bench::new(&[1, 2, 3], 8);
+        let mut bench = RaftBench::new(&[1, 2, 3], 8);
         let leader = bench.elect();
         bench.run(100);
         let id = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
@@ -199,24 +199,25 @@ fn a_slow_follower_gets_entries_while_they_are_kept_and_else_the_ledger() {
 }
 
 #[test]
-fn what_is_stored_and_contradicts_itself_is_refused() {
-    let start =
-        |stored: &StoredGroup| Engine::new(stored, Pace::default(), 1, LogTicket(1), mutirao_wire::time::Time::ZERO);
-    let lawful = member_of(&[1, 2, 3], 1);
-    start(&lawful).unwrap();
-    let mut gap = lawful.clone();
+fn inconsistent_stored_state_is_refused() {
+    let start = |stored: &StoredGroup| {
+        RaftEngine::new(stored, RaftTiming::default(), 1, LogTicket(1), mutirao_wire::time::Time::ZERO)
+    };
+    let valid = member_of(&[1, 2, 3], 1);
+    start(&valid).unwrap();
+    let mut gap = valid.clone();
     gap.entries = vec![LedgerEntry { index: 3, term: 1, what: mutirao_wire::LedgerItem::Empty }];
-    let mut falls = lawful.clone();
+    let mut falls = valid.clone();
     falls.entries = vec![LedgerEntry { index: 2, term: 0, what: mutirao_wire::LedgerItem::Empty }];
-    let mut nobody = lawful.clone();
+    let mut nobody = valid.clone();
     nobody.membership.as_mut().unwrap().raft_id = RaftId(0);
-    let mut void = lawful.clone();
+    let mut void = valid.clone();
     void.snapshot.as_mut().unwrap().0.members.voters.clear();
-    let none = StoredGroup { membership: None, ..lawful.clone() };
+    let none = StoredGroup { membership: None, ..valid.clone() };
     for stored in [gap, falls, nobody, void, none] {
         start(&stored).unwrap_err();
     }
     // After a crash, the commit index may be larger than the last entry. That does no harm.
-    let ahead = StoredGroup { commit: 99, ..lawful };
+    let ahead = StoredGroup { commit: 99, ..valid };
     assert_eq!(start(&ahead).unwrap().view().committed, 1);
 }

@@ -10,58 +10,57 @@ use mutirao_wire::{
     MAX_MEMBERS, MAX_SNAPSHOT_BYTES, MAX_VOTERS, RaftId, VoterChange, VoterSets,
 };
 
-use super::log::Log;
-use super::{PeerMessage, Refused};
+use super::log::RaftLog;
+use super::{RaftMessage, RaftRefusal};
 
-/// The largest accepted jump of the term. With four elections a second, reaching it would take three days.
+/// The largest accepted increase of the term. At four elections a second, reaching it would take three days.
 pub(super) const MAX_TERM_STEP: u64 = 1_000_000;
-/// Larger than any real log.
+/// The largest accepted log index, far beyond any real log.
 pub(super) const MAX_INDEX: u64 = 1 << 60;
-/// The longest context of a heartbeat, in bytes.
+/// Maximum length of a heartbeat's context, in bytes.
 const MAX_CONTEXT: usize = 64;
 
 /// The state of the receiver, against which a message is validated.
-pub(super) struct Validator<'a> {
+pub(super) struct RaftValidator<'a> {
     pub(super) me: RaftId,
     pub(super) group_id: &'a GroupId,
     pub(super) term: u64,
-    /// 0 if unknown.
+    /// The current leader, or 0 if unknown.
     pub(super) leader: RaftId,
     pub(super) committed: u64,
-    pub(super) log: &'a Log,
+    pub(super) log: &'a RaftLog,
     /// Whether the whole log is durable.
     pub(super) persisted: bool,
     /// The last request for votes: whether it was a pre-vote, and its term.
-    pub(super) asked: Option<(bool, u64)>,
+    pub(super) vote_request: Option<(bool, u64)>,
     pub(super) members: &'a VoterSets,
 }
 
 /// What to do with a valid message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// Pass it to the `raft` crate.
-    Take,
-    /// Ignore it, because it comes too late.
+pub(super) enum MessageVerdict {
+    /// Pass the message to the `raft` crate.
+    Accept,
+    /// Ignore the message, because it is outdated.
     Drop,
 }
 
-fn invalid<T>(text: impl Into<String>) -> Result<T, Refused> {
-    Err(Refused::Invalid(text.into()))
+fn invalid<T>(text: impl Into<String>) -> Result<T, RaftRefusal> {
+    Err(RaftRefusal::Invalid(text.into()))
 }
 
-impl Validator<'_> {
-    /// Checks a message.
-    pub(super) fn validate(&self, peer_message: &PeerMessage) -> Result<Verdict, Refused> {
+impl RaftValidator<'_> {
+    pub(super) fn validate(&self, peer_message: &RaftMessage) -> Result<MessageVerdict, RaftRefusal> {
         self.validate_envelope(peer_message.envelope())?;
         match peer_message {
-            PeerMessage::Elect(elect) => self.validate_elect(elect),
-            PeerMessage::Vote(vote) => self.validate_vote(vote),
-            PeerMessage::Agree(agree) => self.validate_agree(agree),
-            PeerMessage::Answer(answer) => self.validate_answer(answer),
+            RaftMessage::Elect(elect) => self.validate_elect(elect),
+            RaftMessage::Vote(vote) => self.validate_vote(vote),
+            RaftMessage::Agree(agree) => self.validate_agree(agree),
+            RaftMessage::Answer(answer) => self.validate_answer(answer),
         }
     }
 
-    fn validate_envelope(&self, envelope: &Envelope) -> Result<(), Refused> {
+    fn validate_envelope(&self, envelope: &Envelope) -> Result<(), RaftRefusal> {
         if envelope.group_id != *self.group_id {
             return invalid("GROUP_ID belongs to another group");
         }
@@ -71,14 +70,14 @@ impl Validator<'_> {
         if envelope.from == self.me || envelope.from.0 == 0 {
             return invalid(format!("FROM is {}; expected another member", envelope.from));
         }
-        let most = self.term.saturating_add(MAX_TERM_STEP);
-        if envelope.term == 0 || envelope.term > most {
-            return invalid(format!("TERM is {}; expected 1 to {most}", envelope.term));
+        let limit = self.term.saturating_add(MAX_TERM_STEP);
+        if envelope.term == 0 || envelope.term > limit {
+            return invalid(format!("TERM is {}; expected 1 to {limit}", envelope.term));
         }
         Ok(())
     }
 
-    fn validate_elect(&self, elect: &Elect) -> Result<Verdict, Refused> {
+    fn validate_elect(&self, elect: &Elect) -> Result<MessageVerdict, RaftRefusal> {
         let term = elect.envelope.term;
         match elect.kind {
             ElectKind::Vote { last_log_index, last_log_term, commit_index, commit_term, .. } => {
@@ -91,17 +90,17 @@ impl Validator<'_> {
                 if commit_index > last_log_index || commit_term > last_log_term {
                     return invalid("COMMIT_INDEX or COMMIT_TERM is beyond the candidate's log");
                 }
-                Ok(Verdict::Take)
+                Ok(MessageVerdict::Accept)
             }
             // A leader sends this only to a member that has stored the whole log. Otherwise the message is outdated.
             ElectKind::Now if term == self.term && self.leader == elect.envelope.from && self.persisted => {
-                Ok(Verdict::Take)
+                Ok(MessageVerdict::Accept)
             }
-            ElectKind::Now => Ok(Verdict::Drop),
+            ElectKind::Now => Ok(MessageVerdict::Drop),
         }
     }
 
-    fn validate_vote(&self, vote: &ElectVote) -> Result<Verdict, Refused> {
+    fn validate_vote(&self, vote: &ElectVote) -> Result<MessageVerdict, RaftRefusal> {
         if vote.commit_index > MAX_INDEX || vote.commit_term > vote.envelope.term {
             return invalid("COMMIT_INDEX or COMMIT_TERM is beyond what TERM allows");
         }
@@ -109,17 +108,19 @@ impl Validator<'_> {
         if !self.members.voters.contains(&from) && !self.members.voters_outgoing.contains(&from) {
             return invalid(format!("FROM is {from}, which is not a voter"));
         }
-        // A refusal may carry a newer term, whatever the request was.
+        // A rejection with a newer term is accepted regardless of which request it answers.
         if !vote.granted && vote.envelope.term > self.term {
-            return Ok(Verdict::Take);
+            return Ok(MessageVerdict::Accept);
         }
-        match self.asked == Some((vote.pre, vote.envelope.term)) || (!vote.granted && self.asked.is_some()) {
-            true => Ok(Verdict::Take),
-            false => Ok(Verdict::Drop),
+        match self.vote_request == Some((vote.pre, vote.envelope.term))
+            || (!vote.granted && self.vote_request.is_some())
+        {
+            true => Ok(MessageVerdict::Accept),
+            false => Ok(MessageVerdict::Drop),
         }
     }
 
-    fn validate_agree(&self, agree: &Agree) -> Result<Verdict, Refused> {
+    fn validate_agree(&self, agree: &Agree) -> Result<MessageVerdict, RaftRefusal> {
         let Envelope { from, term, .. } = agree.envelope;
         if term == self.term && self.leader.0 != 0 && self.leader != from {
             return invalid(format!("FROM is {from}, but {} leads in TERM {term}", self.leader));
@@ -150,7 +151,7 @@ impl Validator<'_> {
                         return invalid("PREV_LOG_TERM contradicts a committed entry");
                     }
                 }
-                Ok(Verdict::Take)
+                Ok(MessageVerdict::Accept)
             }
             AgreeKind::Heartbeat { leader_commit, context } => {
                 if term >= self.term && *leader_commit > self.log.last() {
@@ -161,7 +162,7 @@ impl Validator<'_> {
             }
             AgreeKind::Snapshot { last_index, last_term, members, offset, data, done } => {
                 if term < self.term {
-                    return Ok(Verdict::Drop);
+                    return Ok(MessageVerdict::Drop);
                 }
                 if *last_index == 0 || *last_index > MAX_INDEX || *last_term == 0 || *last_term > term {
                     return invalid("LAST_INCLUDED_INDEX or LAST_INCLUDED_TERM is beyond what TERM allows");
@@ -180,22 +181,22 @@ impl Validator<'_> {
                 {
                     return invalid("LAST_INCLUDED_TERM contradicts a committed entry");
                 }
-                Ok(Verdict::Take)
+                Ok(MessageVerdict::Accept)
             }
         }
     }
 
-    fn validate_answer(&self, answer: &AgreeAnswer) -> Result<Verdict, Refused> {
+    fn validate_answer(&self, answer: &AgreeAnswer) -> Result<MessageVerdict, RaftRefusal> {
         let term = answer.envelope.term;
         if term > self.term {
             return match &answer.kind {
-                AgreeAnswerKind::Piece { .. } => Ok(Verdict::Drop),
-                AgreeAnswerKind::Append { .. } => Ok(Verdict::Take),
+                AgreeAnswerKind::Piece { .. } => Ok(MessageVerdict::Drop),
+                AgreeAnswerKind::Append { .. } => Ok(MessageVerdict::Accept),
                 AgreeAnswerKind::Heartbeat { context, .. } => self.validate_context(context.as_deref()),
             };
         }
         if term < self.term || self.leader != self.me {
-            return Ok(Verdict::Drop);
+            return Ok(MessageVerdict::Drop);
         }
         let last = self.log.last();
         match &answer.kind {
@@ -211,7 +212,7 @@ impl Validator<'_> {
                 if hint.is_some_and(|(index, hinted)| index > *match_index || hinted > term) {
                     return invalid("HINT_INDEX or HINT_TERM is beyond what was refused");
                 }
-                Ok(Verdict::Take)
+                Ok(MessageVerdict::Accept)
             }
             AgreeAnswerKind::Heartbeat { context, commit_index } => {
                 if *commit_index > last {
@@ -219,14 +220,14 @@ impl Validator<'_> {
                 }
                 self.validate_context(context.as_deref())
             }
-            AgreeAnswerKind::Piece { .. } => Ok(Verdict::Take),
+            AgreeAnswerKind::Piece { .. } => Ok(MessageVerdict::Accept),
         }
     }
 
-    fn validate_context(&self, context: Option<&str>) -> Result<Verdict, Refused> {
+    fn validate_context(&self, context: Option<&str>) -> Result<MessageVerdict, RaftRefusal> {
         match context.is_some_and(|context| context.len() > MAX_CONTEXT) {
             true => invalid(format!("CONTEXT is longer than {MAX_CONTEXT} bytes")),
-            false => Ok(Verdict::Take),
+            false => Ok(MessageVerdict::Accept),
         }
     }
 }
@@ -261,10 +262,10 @@ pub(super) fn invalid_sets(sets: &VoterSets) -> Option<String> {
 }
 
 /// Whether the leader `me` may propose this change of the voters.
-pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId) -> Result<(), Refused> {
+pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId) -> Result<(), RaftRefusal> {
     let VoterChange { add_voters, add_learners, remove } = change;
     if !sets.voters_outgoing.is_empty() {
-        return Err(Refused::NotNow("another change of voters is in progress"));
+        return Err(RaftRefusal::TryLater("another change of voters is in progress"));
     }
     let mut named = SortedSet::new();
     for id in add_voters.iter().chain(add_learners).chain(remove) {
@@ -276,7 +277,7 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
         return invalid("the change changes nothing");
     }
     if add_learners.contains(&me) || remove.contains(&me) {
-        return Err(Refused::NotNow("the leader must hand over the leadership first"));
+        return Err(RaftRefusal::TryLater("the leader must hand over the leadership first"));
     }
     let votes = |id: &RaftId| sets.voters.contains(id);
     let learns = |id: &RaftId| sets.learners.contains(id);

@@ -1,4 +1,4 @@
-//! Status answers about the group.
+//! Builds the answers to status queries about the group.
 
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
@@ -8,20 +8,20 @@ use mutirao_wire::{
 };
 
 use super::pending::PendingRequest;
-use super::state_machine::Group;
+use super::state_machine::ConsensusGroup;
 use super::{GroupStanding, GroupView};
 use crate::ledger::describe;
 
-impl Group {
+impl ConsensusGroup {
     /// The state of this member, for invariant checks. `None` without a group.
     pub fn view_as_member(&self) -> Option<GroupView> {
         let active = self.active.as_ref()?;
         Some(GroupView {
             group_id: active.membership.group_id.clone(),
             raft_id: active.membership.raft_id,
-            term: active.standing.term,
-            role: active.standing.role,
-            leader: active.standing.leader,
+            term: active.raft_status.term,
+            role: active.raft_status.role,
+            leader: active.raft_status.leader,
             applied: active.ledger.index(),
             voters: active.engine.view().members,
         })
@@ -29,7 +29,7 @@ impl Group {
 
     /// The role of this node in its group.
     pub fn standing(&self) -> GroupStanding {
-        GroupStanding { role: self.role(), term: self.active.as_ref().map_or(0, |active| active.standing.term) }
+        GroupStanding { role: self.role(), term: self.active.as_ref().map_or(0, |active| active.raft_status.term) }
     }
 
     /// The ledger as text. `None` without a group.
@@ -37,7 +37,7 @@ impl Group {
         self.active.as_ref().map(|active| active.ledger.text())
     }
 
-    /// The members, ordered by number, each with whether it votes.
+    /// The members in order of Raft id, each marked as a voter or a learner.
     pub(super) fn members(&self) -> Vec<(Member, Votes)> {
         let Some(active) = &self.active else { return Vec::new() };
         let voters = active.voters();
@@ -45,9 +45,9 @@ impl Group {
             let status = active.status(raft_id, &self.view, &self.own.server_id);
             let server_id = member.server_id.clone();
             let name = member.name.clone();
-            // A loopback address in the ledger may mean the machine of an earlier leader.
+            // A loopback address in the ledger may refer to an earlier leader's machine.
             let address = match self.view.master(&server_id) {
-                Some(sight) if member.address.is_loopback() && !sight.address.is_loopback() => sight.address.clone(),
+                Some(master) if member.address.is_loopback() && !master.address.is_loopback() => master.address.clone(),
                 _ => member.address.clone(),
             };
             let member = Member { raft_id, server_id, name, address, status };
@@ -56,36 +56,38 @@ impl Group {
         active.ledger.members().map(shown).collect()
     }
 
-    /// The answer to ELECT without fields.
+    /// The answer to a bare ELECT request, which queries the election state.
     pub fn elect_answer(&self, now: Time) -> ElectAnswer {
         let active = self.active.as_ref();
-        let missing = self.missing(now);
+        let missing = self.missing_voters(now);
         let members = self.members();
         let all = |wanted| members.iter().filter(|(_, votes)| *votes == wanted).map(|(it, _)| it.clone()).collect();
         let voters: Vec<Member> = all(Votes::Voter);
         let learners: Vec<Member> = all(Votes::Learner);
-        let leader = active.and_then(|active| active.standing.leader).filter(|_| missing.is_none());
+        let leader = active.and_then(|active| active.raft_status.leader).filter(|_| missing.is_none());
         // A joint configuration change needs a majority of both voter sets.
         let sets = active.map(|active| active.engine.view().members).unwrap_or_default();
         let is_alive =
             |id: &&RaftId| voters.iter().any(|member| member.raft_id == **id && member.status == Status::Alive);
         let spare = |set: &Vec<RaftId>| set.iter().filter(is_alive).count().saturating_sub(set.len() / 2 + 1) as u64;
         let sets = [&sets.voters, &sets.voters_outgoing].into_iter().filter(|set| !set.is_empty());
-        // It takes a while to be sure that a majority is missing. Until then, none is claimed either.
-        let is_heard = active.is_some_and(|active| active.hears_majority(self.quorum_patience(), now));
-        let spare = sets.map(spare).min().filter(|_| is_heard).unwrap_or(0);
-        let quorum = is_heard
+        // It takes a while to be sure that the majority is lost. Meanwhile, do not report a quorum either.
+        let has_majority = active.is_some_and(|active| active.has_majority_contact(self.quorum_timeout(), now));
+        let spare = sets.map(spare).min().filter(|_| has_majority).unwrap_or(0);
+        let quorum = has_majority
             && missing.is_none()
-            && active.is_some_and(|active| active.twin_until.is_none())
+            && active.is_some_and(|active| active.duplicate_until.is_none())
             && !voters.is_empty();
         let reason = match (active, &missing) {
-            (None, _) => Some(format!("no group yet: {}", self.waits_for)),
-            (Some(active), _) if active.twin_until.is_some() => Some(self.twin_text()),
+            (None, _) => Some(format!("no group yet: {}", self.wait_reason)),
+            (Some(active), _) if active.duplicate_until.is_some() => Some(self.duplicate_id_text()),
             (Some(_), Some(missing)) => Some(self.no_quorum_text(missing)),
             (Some(_), None) if leader.is_none() && voters.is_empty() => {
                 Some("waits for the leader to send the ledger".to_owned())
             }
-            (Some(_), None) if !is_heard => Some("this node hears no majority of the voters at the moment".to_owned()),
+            (Some(_), None) if !has_majority => {
+                Some("this node hears no majority of the voters at the moment".to_owned())
+            }
             (Some(_), None) if leader.is_none() => Some("an election is under way".to_owned()),
             (Some(_), None) => None,
         };
@@ -95,7 +97,7 @@ impl Group {
             group_id: active.map(|active| active.membership.group_id.clone()),
             raft_id: active.map(|active| active.membership.raft_id),
             state: self.role(),
-            term: active.map_or(0, |active| active.standing.term),
+            term: active.map_or(0, |active| active.raft_status.term),
             leader: leader.and_then(|leader| voters.iter().chain(&learners).find(|it| it.raft_id == leader)).cloned(),
             quorum,
             spare,
@@ -105,7 +107,7 @@ impl Group {
         }
     }
 
-    /// The answer to AGREE without fields.
+    /// The answer to a bare AGREE request, which queries the state of the log.
     pub fn ledger_answer(&self) -> LedgerAnswer {
         let active = self.active.as_ref();
         let log = active.map(|active| active.engine.view()).unwrap_or_default();
@@ -123,7 +125,7 @@ impl Group {
         }
     }
 
-    /// The answer to MEMBERS without fields. `None` without a group.
+    /// The answer to a bare MEMBERS request, which lists the members. `None` without a group.
     pub fn members_answer(&self) -> Option<MembersAnswer> {
         let active = self.active.as_ref()?;
         Some(MembersAnswer {
@@ -137,8 +139,8 @@ impl Group {
     }
 
     /// The error that says why there is no group.
-    pub fn no_group(&self) -> ErrorAnswer {
-        let detail = format!("this node has no group yet: {}", self.waits_for);
+    pub fn no_group_error(&self) -> ErrorAnswer {
+        let detail = format!("this node has no group yet: {}", self.wait_reason);
         ErrorAnswer::new("MEMBERS", ErrorCode::NoGroup, detail)
     }
 
@@ -171,7 +173,7 @@ impl Group {
         let mut leases: Vec<Lease> = ledger.leases().filter(behind).take(LEASES_PAGE + 1).collect();
         let more = leases.len() > LEASES_PAGE;
         leases.truncate(LEASES_PAGE);
-        let leases = leases.into_iter().map(|lease| self.shown(lease)).collect();
+        let leases = leases.into_iter().map(|lease| self.client_lease(lease)).collect();
         LeasesAnswer { index: ledger.index(), local: true, leases, more }
     }
 

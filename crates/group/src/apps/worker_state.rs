@@ -1,0 +1,61 @@
+//! The leader's state for one incarnation of a worker that reports its app instances.
+
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::room::Room;
+use mutirao_wire::AppName;
+use mutirao_wire::apps::{AppSync, Spec};
+use mutirao_wire::time::Time;
+
+/// Identifies a machine. An older worker does not name its machine, and counts as a machine of its own.
+pub(super) type MachineKey<'a> = Result<u64, &'a str>;
+
+/// A worker with its last report.
+#[derive(Debug)]
+pub(super) struct ReportingWorker {
+    pub(super) sync: AppSync,
+    /// When this leader got the first report from this incarnation, or the first after a silence.
+    pub(super) first_seen: Time,
+    pub(super) last_seen: Time,
+    /// The worker counts as unresponsive from this time.
+    pub(super) silent_at: Time,
+    /// For each app, a revision that has failed on this worker. Healthy instances of that revision are not moved here.
+    pub(super) failed_revisions: SortedMap<AppName, u64>,
+}
+
+impl ReportingWorker {
+    pub(super) fn machine(&self) -> MachineKey<'_> {
+        self.sync.machine.ok_or(self.sync.worker.as_str())
+    }
+
+    /// The worker's total resources.
+    pub(super) fn total_resources(&self) -> Room<'_> {
+        Room::new(self.sync.slots, self.sync.stock.as_ref())
+    }
+
+    /// Why the worker must give up all its instances of an app, as text to follow its name.
+    pub(super) fn reason_to_leave(&self, spec: &Spec) -> Option<&'static str> {
+        match &self.sync {
+            sync if sync.stopping => Some("is stopping"),
+            sync if sync.drained => Some("is drained, or belongs to another group"),
+            sync if (sync.open || spec.open) && !sync.for_anybody => {
+                Some("runs no commands for an open master; use --secret-file, or --allow-exec-from-anybody")
+            }
+            _ => None,
+        }
+    }
+
+    /// Why the worker would refuse an instance even if it ran no other, as text to follow its name.
+    pub(super) fn refusal(&self, spec: &Spec) -> Option<&'static str> {
+        if self.sync.machine.is_none() && spec.newer_option().is_some() {
+            return Some("runs an older version, which would ignore an option of the app");
+        }
+        let is_too_small = spec.takes().is_some_and(|needs| !self.total_resources().fits(&needs));
+        self.reason_to_leave(spec)
+            .or(is_too_small.then_some("lacks what the instance needs; `node member ls` shows what it has"))
+    }
+}
+
+/// The lease holder name for one incarnation of a worker.
+pub(super) fn holder(session: u64, sync: &AppSync) -> String {
+    format!("{session}/{}", sync.worker)
+}
