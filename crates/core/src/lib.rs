@@ -34,7 +34,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-pub use mutirao_queue::queue::Predecessor;
+pub use mutirao_queue::queue::DependencyJob;
 pub use mutirao_worker::{Adjustment, Ending, Ends, Withheld};
 pub use node::{
     AllocationBacklog, Core, CoreInput, CoreOutput, CoreView, FileEvent, FilePush, ForbiddenRequest, InputContent,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mutirao_auth::{Rights, forbidden, patterns_allow};
-use mutirao_core::{CoreView, Predecessor};
+use mutirao_core::{CoreView, DependencyJob};
 use mutirao_http_framing::{Head, Length};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, attempt_of, folder_of, is_file_name, is_optional,
@@ -59,7 +59,7 @@ pub enum FileOperation {
     /// Like `Get`, but downloads the outputs of `dependencies` as one file.
     GetOutputs {
         range: (Option<u64>, Option<u64>),
-        dependencies: Vec<Predecessor>,
+        dependencies: Vec<DependencyJob>,
     },
     /// Upload the body at offset `from` of a file of `total` bytes.
     Put {
@@ -211,7 +211,7 @@ pub fn outputs_of(
 }
 
 /// The dependencies of a job. Fails if its submitter may not read the outputs of one of them.
-pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
+pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<DependencyJob>, ErrorAnswer> {
     let dependencies = node.dependencies(job, now);
     if node.has_incomplete_dependencies(job)
         || dependencies.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
@@ -219,7 +219,7 @@ pub fn dependencies_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec
         let detail = "its predecessors have changed while it was starting; retry the job";
         return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
     }
-    let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
+    let method = |it: &DependencyJob| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
     if let Some(patterns) = node.after_of(job).and_then(|after| after.methods.as_ref())
         && let Some(method) = dependencies.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
     {

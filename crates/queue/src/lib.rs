@@ -1,10 +1,10 @@
-//! The state machines of jobs at their master: the `queue`, its `copies` at a second master, and the `history` of what
-//! has ended.
+//! The state machines that manage jobs on a master: the job queue, replication to a second master, and the history of
+//! finished jobs and events.
 //!
-//! It uses `state-machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+//! This crate depends on `state-machine` and `wire`, and uses no socket, clock, thread or source of randomness.
 
-pub mod copies;
 pub mod history;
 pub mod queue;
+pub mod replication;
 
 pub use queue::ServiceCounts;

@@ -284,7 +284,7 @@ fn add_jobs(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics)
     }
     let ended = page.metric("jobs_ended", "Jobs that have ended.");
     for (counts, status) in all().filter(|(_, status)| status.is_ended()) {
-        ended.add(&labels(counts, status), Counter(counts.reached(status)));
+        ended.add(&labels(counts, status), Counter(counts.finished(status)));
     }
     let limits = &node.config().queue;
     page.scalar("oldest_job_age_seconds", "How long the oldest QUEUED job has waited.", Seconds(statistics.oldest_job));

@@ -317,7 +317,8 @@ impl Oracle for AppsOracle {
     fn check_periodically(&mut self, world: &WorldView<'_>) -> Result<Vec<String>, String> {
         let all: Vec<_> = running(world.machines, world.now).collect();
         self.last_seen.extend(all.iter().map(|(_, it)| (it.index, world.now)));
-        let disks = world.machines.iter().map(|it| it.disk.failing_until.max(it.disk.slow.0)).max().unwrap_or_default();
+        let disks =
+            world.machines.iter().map(|it| it.disk.failing_until.max(it.disk.slowdown.0)).max().unwrap_or_default();
         let served = self.served.values().filter(|(_, last)| world.now <= *last + lease_duration(world.plan) / 4);
         let healthy_since =
             served.map(|(since, _)| *since).min().unwrap_or(Time::FAR).max(disks).max(self.last_disruption.2);

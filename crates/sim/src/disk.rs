@@ -101,7 +101,7 @@ pub(super) struct SimDisk {
     /// Most batches of writes fail until this time.
     pub(super) failing_until: Time,
     /// Until the given time, each batch takes the given duration longer.
-    pub(super) slow: (Time, Duration),
+    pub(super) slowdown: (Time, Duration),
     /// Deliberate fault: jobs that were reported as durable but are not.
     falsely_acked: SortedSet<JobNumber>,
     loses_outcomes: bool,
@@ -119,7 +119,7 @@ impl SimDisk {
             values: Vec::new(),
             queues: Default::default(),
             failing_until: Time::ZERO,
-            slow: (Time::ZERO, Duration::ZERO),
+            slowdown: (Time::ZERO, Duration::ZERO),
             falsely_acked: SortedSet::new(),
             loses_outcomes,
             was_lost: false,
@@ -160,7 +160,7 @@ impl SimDisk {
         }
         let most = if rng.chance(70) { queue.waiting.len() } else { 1 + rng.pick(queue.waiting.len()) };
         queue.in_flight = queue.waiting.drain(..most).collect();
-        let slow = if now < self.slow.0 { self.slow.1 } else { Duration::ZERO };
+        let slow = if now < self.slowdown.0 { self.slowdown.1 } else { Duration::ZERO };
         Some(rng.duration(Duration::ZERO, sync) + slow)
     }
 
@@ -220,7 +220,7 @@ impl SimDisk {
     /// Stops injecting write errors and delays.
     pub(super) fn heal(&mut self) {
         self.failing_until = Time::ZERO;
-        self.slow = (Time::ZERO, Duration::ZERO);
+        self.slowdown = (Time::ZERO, Duration::ZERO);
     }
 
     /// Simulates the loss of the data directory.

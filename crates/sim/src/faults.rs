@@ -95,7 +95,7 @@ impl World {
             11 => self.pause(host, long),
             12 => self.request_stop(host)?,
             13 => self.machines[master].disk.failing_until = now + long,
-            14 => self.machines[master].disk.slow = (now + long * 2, short),
+            14 => self.machines[master].disk.slowdown = (now + long * 2, short),
             15 if context.plan.agreement.as_ref().is_some_and(|plan| plan.loses_state) => {
                 // Wait long enough for all masters to restart and become voters.
                 context.quiet_until = now + timeout * 8 + QUIET_PERIOD;

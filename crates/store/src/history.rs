@@ -15,7 +15,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, unbounded};
 use mutirao_os::create_dir;
-use mutirao_queue::history::{RINGS, Record, Records, What};
+use mutirao_queue::history::{HistoryRecord, HistoryRecords, RINGS, RecordPayload};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::guests::GuestView;
 use mutirao_wire::incident::IncidentKind;
@@ -37,12 +37,12 @@ type HistoryLine<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
 ///
 /// In all methods, `epoch` is the origin of the node's clock, in milliseconds since 1970.
-pub struct HistoryStore(WriterThread<(Records, i64)>);
+pub struct HistoryStore(WriterThread<(HistoryRecords, i64)>);
 
 impl HistoryStore {
     /// Loads the intact records from a state directory and starts the writer thread. Fails only if the thread cannot be
     /// started.
-    pub fn open(state: &DataDir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
+    pub fn open(state: &DataDir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, HistoryRecords)> {
         let dir = state.join(HISTORY);
         let seed = crc32fast::hash(master.as_str().as_bytes());
         let mut logs = RINGS.map(|(name, capacity)| RingLog {
@@ -65,13 +65,13 @@ impl HistoryStore {
     }
 
     /// Queues new records. Never blocks.
-    pub fn save(&self, records: Records, epoch: i64) {
+    pub fn save(&self, records: HistoryRecords, epoch: i64) {
         let _ = self.0.queue().send((records, epoch));
     }
 }
 
-fn write_all(dir: &Path, logs: &mut [RingLog], queued: &Receiver<(Records, i64)>) {
-    let write = |message: Option<(Records, i64)>| {
+fn write_all(dir: &Path, logs: &mut [RingLog], queued: &Receiver<(HistoryRecords, i64)>) {
+    let write = |message: Option<(HistoryRecords, i64)>| {
         if let Some((records, epoch)) = message {
             logs.iter_mut().zip(records).for_each(|(log, new)| log.queue(&new, epoch));
         }
@@ -130,7 +130,7 @@ struct RingLog {
 }
 
 impl RingLog {
-    fn read(&mut self, epoch: i64) -> Vec<(Record, Option<Arc<str>>)> {
+    fn read(&mut self, epoch: i64) -> Vec<(HistoryRecord, Option<Arc<str>>)> {
         let files = [self.path.with_extension("old"), self.path.clone()].map(|path| {
             let warn = |error: &io::Error| log::warn!("history: cannot read {}: {error}; skipped", path.display());
             if_found(fs::read(&path)).inspect_err(warn).ok().flatten().unwrap_or_default()
@@ -150,42 +150,42 @@ impl RingLog {
         crc32fast::hash(json.as_bytes()) ^ self.seed
     }
 
-    fn parse(&self, line: &[u8], epoch: i64) -> Option<(Record, Option<Arc<str>>)> {
+    fn parse(&self, line: &[u8], epoch: i64) -> Option<(HistoryRecord, Option<Arc<str>>)> {
         let line = decrypt_line(&self.cipher, self.ring, line)?;
         let line = str::from_utf8(&line).ok()?.strip_suffix('\n')?.split_once(' ');
         let (_, json) = line.filter(|(sum, json)| u32::from_str_radix(sum, 16) == Ok(self.checksum(json)))?;
         let (seq, at, state, node, name, text, loan, job): HistoryLine<String> = serde_json::from_str(json).ok()?;
-        let what = match job {
+        let payload = match job {
             Some((number, service, method, attempt, took_ms)) => {
                 let number = JobNumber(number);
                 let status = JobStatus::parse(&state)?;
                 let service = ServiceName::new(service)?;
                 let method = ServiceName::new(method)?;
-                What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
+                RecordPayload::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
-            None if state == GUEST => What::Guest(Box::new(GuestView::parse(&loan?)?)),
+            None if state == GUEST => RecordPayload::Guest(Box::new(GuestView::parse(&loan?)?)),
             None => match IncidentKind::parse(&state) {
-                Some(kind) => What::Incident { kind, app: ServiceName::new(loan?)? },
-                None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
+                Some(kind) => RecordPayload::Incident { kind, app: ServiceName::new(loan?)? },
+                None => RecordPayload::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
             },
         };
         let at = at.saturating_sub(epoch);
         let node = node.and_then(ServerId::new);
-        Some((Record { seq, at, node, what, text: text.into() }, name.map(Arc::from)))
+        Some((HistoryRecord { seq, at, node, payload, text: text.into() }, name.map(Arc::from)))
     }
 
-    fn queue(&mut self, records: &[(Record, Option<Arc<str>>)], epoch: i64) {
-        for (Record { seq, at, node, what, text }, name) in records {
-            let guest = if let What::Guest(guest) = what { Some(guest.to_text()) } else { None };
-            let (state, loan, job) = match what {
-                What::Guest(_) => (GUEST, guest.as_deref(), None),
-                What::Job { number, status, service, method, attempt, took_ms, owner } => (
+    fn queue(&mut self, records: &[(HistoryRecord, Option<Arc<str>>)], epoch: i64) {
+        for (HistoryRecord { seq, at, node, payload, text }, name) in records {
+            let guest = if let RecordPayload::Guest(guest) = payload { Some(guest.to_text()) } else { None };
+            let (state, loan, job) = match payload {
+                RecordPayload::Guest(_) => (GUEST, guest.as_deref(), None),
+                RecordPayload::Job { number, status, service, method, attempt, took_ms, owner } => (
                     status.as_str(),
                     owner.as_deref(),
                     Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)),
                 ),
-                What::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
-                What::Incident { kind, app } => (kind.as_str(), Some(app.as_str()), None),
+                RecordPayload::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
+                RecordPayload::Incident { kind, app } => (kind.as_str(), Some(app.as_str()), None),
             };
             let node = node.as_ref().map(ServerId::as_str);
             let line: HistoryLine<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
@@ -236,8 +236,8 @@ mod tests {
     }
 
     fn write(log: &mut RingLog, dir: &Path, seqs: std::ops::Range<u64>) -> io::Result<()> {
-        let what = What::Event { kind: EventKind::Hot, loan: None };
-        let record = |seq| (Record { seq, at: 0, node: None, what: what.clone(), text: "é".into() }, None);
+        let what = RecordPayload::Event { kind: EventKind::Hot, loan: None };
+        let record = |seq| (HistoryRecord { seq, at: 0, node: None, payload: what.clone(), text: "é".into() }, None);
         log.queue(&seqs.map(record).collect::<Vec<_>>(), 0);
         log.write(dir)
     }

@@ -71,12 +71,13 @@ impl BatchHandler<'_> {
         self.read_marks();
         if !self.batch_sync.has_peers && self.gossip.as_ref().is_some_and(|it| it.members().iter().len() > 1) {
             self.batch_sync.has_peers = true;
-            self.queue.review_all_batches();
+            self.queue.mark_all_batches_changed();
         }
         while let Some(name) = self.queue.next_changed_batch(now) {
             self.publish_local_part(&name, now);
         }
-        let has_failed = std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.is_failing();
+        let has_failed =
+            std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.is_disk_failing();
         while let Some((ticket, reply, answer)) = self.batch_sync.waiting.front_mut() {
             if has_failed {
                 let detail = "the disk refuses to write, so a crash would undo the change; send it again later";
@@ -119,10 +120,10 @@ impl BatchHandler<'_> {
         let master = self.own.identity.server_id.short().to_owned();
         let key = format!("{PART_PREFIX}{name}:{master}");
         let is_empty = !self.queue.has_jobs_of(name);
-        let owners = self.queue.owners_here(name);
+        let owners = self.queue.local_owners(name);
         let wanted = self
             .queue
-            .own_part(name)
+            .local_part_is_replicated(name)
             .map(|is_copied| literal!(Part { master, is_copied, is_empty, owners }).to_value());
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());

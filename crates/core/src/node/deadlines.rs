@@ -152,7 +152,7 @@ impl Node {
     /// due jobs in batches, so that a node with a million jobs stays responsive.
     fn deadlines_after_tick(&mut self) -> [(&'static str, Option<Time>); Node::MACHINES] {
         let mut deadlines = self.deadlines();
-        let front = self.queue.front();
+        let front = self.queue.progress_marker();
         if self.progress.queue_marker.replace(front) != Some(front)
             && let Some((_, due)) = deadlines.iter_mut().find(|(machine, _)| *machine == QUEUE)
         {

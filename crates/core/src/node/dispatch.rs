@@ -10,7 +10,7 @@ use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
 use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
-use mutirao_queue::queue::{Finish, Pair, Queue, Turn, Wait};
+use mutirao_queue::queue::{FairSharePick, FinishResult, JobClassId, Queue, WaitReason};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;
@@ -37,15 +37,15 @@ pub(super) struct DispatchState {
 
 /// What the jobs of a class require of a worker.
 #[inline]
-pub(super) fn requirements_of(queue: &Queue, class: Pair) -> Demand<'_> {
+pub(super) fn requirements_of(queue: &Queue, class: JobClassId) -> Demand<'_> {
     let (service, method) = queue.method_of(class);
     Demand {
         service,
         method,
         needs: queue.needs_of(class),
-        time: queue.time_of(class),
-        is_local: queue.group_of(class).1,
-        filter: queue.filter_of(class),
+        time: queue.required_time(class),
+        is_local: queue.queue_and_locality(class).1,
+        filter: queue.worker_filter(class),
         person: Some(queue.owner_of(class)),
         estimates: None,
     }
@@ -53,8 +53,8 @@ pub(super) fn requirements_of(queue: &Queue, class: Pair) -> Demand<'_> {
 
 #[inline]
 pub(super) fn requirements_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
-    let (class, ..) = queue.pair_of(number)?;
-    let time = queue.time_of_job(class, number);
+    let (class, ..) = queue.class_of(number)?;
+    let time = queue.job_required_time(class, number);
     Some(Demand { estimates: queue.estimates_for(number), time, ..requirements_of(queue, class) })
 }
 
@@ -66,9 +66,10 @@ impl JobHandler<'_> {
         if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
             return;
         }
-        self.queue.review_links(|queue, class| super::placement::free_slots(queue, class, self.farm), now);
+        self.queue
+            .update_slow_link_exclusions(|queue, class| super::placement::free_slots(queue, class, self.farm), now);
         // Skip the search while consecutive jobs have the same class and the same worker remains the best choice.
-        let mut streak: Option<(queue::Pair, WorkerKey, usize)> = None;
+        let mut streak: Option<(queue::JobClassId, WorkerKey, usize)> = None;
         loop {
             let repeated = streak.as_mut().filter(|(.., left)| *left > 0).and_then(|(class, worker, left)| {
                 let (_, number) = self
@@ -81,7 +82,7 @@ impl JobHandler<'_> {
             let (number, worker) = match repeated {
                 Some(found) => found,
                 None => {
-                    let Some(pick @ Turn { job: number, worker, .. }) = self.choose() else {
+                    let Some(pick @ FairSharePick { job: number, worker, .. }) = self.choose() else {
                         if !self.preempt_speculative(now) {
                             let Some((number, worker)) = self.take_over(now) else { break };
                             self.start_on(number, worker, now);
@@ -101,17 +102,20 @@ impl JobHandler<'_> {
                         return;
                     }
                     let (number, worker) = local.map_or((number, worker), |choice| (choice.job, choice.worker));
-                    if self.queue.is_shared() {
-                        self.queue.count_turn(&pick);
+                    if self.queue.uses_fair_share() {
+                        self.queue.charge_start(&pick);
                     }
                     let worker = self.files.installations.worker_for(self.queue, self.farm, number).unwrap_or(worker);
                     // The free slot count predicts how many jobs fit only if each job takes one slot.
                     let is_simple =
-                        !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
-                    streak =
-                        self.queue.pair_of(number).filter(|it| is_simple && self.queue.filter_of(it.0).is_none()).map(
-                            |(class, service, method)| (class, worker, self.farm.in_a_row(worker, service, method) - 1),
-                        );
+                        !self.queue.uses_fair_share() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
+                    streak = self
+                        .queue
+                        .class_of(number)
+                        .filter(|it| is_simple && self.queue.worker_filter(it.0).is_none())
+                        .map(|(class, service, method)| {
+                            (class, worker, self.farm.in_a_row(worker, service, method) - 1)
+                        });
                     if local.is_some() {
                         streak = None;
                     }
@@ -121,7 +125,7 @@ impl JobHandler<'_> {
             let Some(id) = self.farm.id_of(worker) else { break };
             let overdue =
                 self.queue.overdue_before(number, id, now).filter(|_| self.farm.is_borrowed(id) == Some(false));
-            overdue.iter().for_each(|held| self.queue.take_back(*held, now));
+            overdue.iter().for_each(|held| self.queue.revoke_attempt(*held, now));
             let chosen = overdue.unwrap_or_else(|| self.files.prefetches.choose(self.queue, number, id, now));
             // The worker was picked for the original job's memory estimate, so substitute only a job with the same
             // estimate.
@@ -137,14 +141,14 @@ impl JobHandler<'_> {
             is_lent || !masters_offering(registry, service).is_empty()
         };
         let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
-            counts if counts.offering == 0 && is_elsewhere(service) => Wait::Elsewhere,
-            counts if counts.offering == 0 => Wait::NoWorker,
-            counts if counts.quarantined + counts.draining + counts.promised >= counts.alive => Wait::Unavailable,
-            _ => Wait::Busy,
+            counts if counts.offering == 0 && is_elsewhere(service) => WaitReason::Elsewhere,
+            counts if counts.offering == 0 => WaitReason::NoWorker,
+            counts if counts.quarantined + counts.draining + counts.promised >= counts.alive => WaitReason::Unavailable,
+            _ => WaitReason::Busy,
         };
-        self.queue.note_stalls(cause_of, now);
+        self.queue.record_stalls(cause_of, now);
         if let Some(slots) = self.slots.as_deref_mut() {
-            slots.dispatched(self.queue.waiting_lanes() > 0 || !self.queue.fetching_jobs().is_empty());
+            slots.dispatched(self.queue.waiting_class_count() > 0 || !self.queue.fetching_jobs().is_empty());
         }
     }
 
@@ -172,7 +176,7 @@ impl JobHandler<'_> {
     /// slot, and that no lender could take the job.
     fn may_wait_for_locality(&self) -> bool {
         let is_trading = self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted().next().is_some());
-        !is_trading && !self.queue.wants_review() && self.ready_heads().nth(1).is_none()
+        !is_trading && !self.queue.needs_review() && self.ready_heads().nth(1).is_none()
     }
 
     /// Starts a waiting job on a worker that has capacity for it. Returns the conditions that its assignment waits for.
@@ -187,9 +191,9 @@ impl JobHandler<'_> {
         };
         let order = Arc::new(order);
         self.files.locality.record_start(self.queue, number, id);
-        let gate = self.queue.gate(number);
-        let (class, ..) = self.queue.pair_of(number)?;
-        self.queue.placed(class, id, || self.farm.is_borrowed(id) == Some(true));
+        let gate = self.queue.start_gate(number);
+        let (class, ..) = self.queue.class_of(number)?;
+        self.queue.on_placed(class, id, || self.farm.is_borrowed(id) == Some(true));
         let needs = self.queue.needs_of(class);
         if !gate.is_open() || needs.is_large() || self.farm.is_desktop(worker) {
             self.farm.assign_for(self.queue.owner_of(class), worker, &order, needs, gate, now);
@@ -207,15 +211,15 @@ impl JobHandler<'_> {
 
     /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
     /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
-    fn choose(&mut self) -> Option<Turn<WorkerKey>> {
+    fn choose(&mut self) -> Option<FairSharePick<WorkerKey>> {
         self.farm.settle_loose();
         self.prune_reservations();
         let queue = &*self.queue;
         let mut large = if self.farm.kinds_with_room() > 0 { queue.large_heads() } else { Vec::new() };
         loop {
-            let next = match queue.is_shared() {
-                true => queue.next_in_turn(self.ready_heads()),
-                false => self.next_assignment().map(Turn::from),
+            let next = match queue.uses_fair_share() {
+                true => queue.pick_fairly(self.ready_heads()),
+                false => self.next_assignment().map(FairSharePick::from),
             };
             let is_ahead =
                 |it: &mut JobNumber| next.is_none_or(|next| *it != next.job && queue.precedes(*it, next.job));
@@ -234,7 +238,7 @@ impl JobHandler<'_> {
     /// those with idle workers, whichever are fewer, because thousands of jobs may be waiting for workers that never
     /// come.
     pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
-        if self.queue.waiting_lanes() <= self.farm.kinds_with_room() {
+        if self.queue.waiting_class_count() <= self.farm.kinds_with_room() {
             self.next_by_waiting()
         } else {
             self.next_by_free_worker()
@@ -250,7 +254,7 @@ impl JobHandler<'_> {
     }
 
     /// The head of each ready queue that fits on a worker, with its urgency and that worker.
-    fn ready_heads(&self) -> impl Iterator<Item = (queue::Urgency, (JobNumber, WorkerKey))> {
+    fn ready_heads(&self) -> impl Iterator<Item = (queue::SchedulingKey, (JobNumber, WorkerKey))> {
         self.farm.services_with_room().flat_map(move |service| {
             let heads = self.queue.heads_of(service);
             heads.filter_map(move |(_, urgency, number)| Some((urgency, self.find_worker(number)?)))
@@ -287,16 +291,16 @@ impl JobHandler<'_> {
         {
             let loss = Loss::by_end(cause).unwrap_or(Loss::HandedBack);
             match cause.is_refusal() {
-                true => self.queue.lost(&attempt, loss, detail, now),
+                true => self.queue.on_attempt_lost(&attempt, loss, detail, now),
                 false => self.on_worker_unfit(&attempt, &ack.worker, cause, detail, now),
             }
             self.bury_if_too_long(&attempt, loss, now);
             // Delay the ACK until the loss is persisted, because a restart could otherwise count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
-        let raced = self.queue.speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
+        let raced = self.queue.on_speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
         let finished = raced.as_ref().unwrap_or(&attempt);
-        if let Finish::Recorded(number) = self.finish(finished, (&ack.worker, None), outcome, cause, now) {
+        if let FinishResult::Recorded(number) = self.finish(finished, (&ack.worker, None), outcome, cause, now) {
             changed = Some(number);
         }
         match changed {
@@ -318,8 +322,8 @@ impl JobHandler<'_> {
 impl WaitExplainer<'_> {
     /// Explains in one sentence why a job is waiting for a worker. `None` if it is not.
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
-        let ahead = self.queue.ahead_of(number)?;
-        let (class, service, method) = self.queue.pair_of(number)?;
+        let ahead = self.queue.jobs_ahead_of(number)?;
+        let (class, service, method) = self.queue.class_of(number)?;
         let special = self
             .why_no_time(class)
             .or_else(|| self.why_desktops_exclude(number))
@@ -427,7 +431,7 @@ impl WaitExplainer<'_> {
         let service = &ready_queue.method.service;
         let mut others = masters_offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
-        if Pair::new(ready_queue.number).reach() == Reach::Home {
+        if JobClassId::new(ready_queue.number).scope() == Reach::Home {
             let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
             clauses.push((Cause::Other, clause.to_owned()));
             return clauses;

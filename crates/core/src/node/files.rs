@@ -84,35 +84,35 @@ impl JobHandler<'_> {
             }
             FileEvent::Transferred { is_upload, bytes, took } => {
                 if is_upload {
-                    self.queue.delivered(attempt, bytes, took, now);
+                    self.queue.on_outputs_uploaded(attempt, bytes, took, now);
                 }
                 return self.files.locality.record_transfer(is_upload, bytes, took);
             }
             FileEvent::RequestsStart => {
                 self.files.installations.record(self.queue, attempt);
-                return self.queue.has_fetched(attempt);
+                return self.queue.on_fetched(attempt);
             }
-            FileEvent::RequestsInputs => return self.queue.note_supply(&attempt.job_id, now),
+            FileEvent::RequestsInputs => return self.queue.on_inputs_requested(&attempt.job_id, now),
             FileEvent::Inspected => {
                 self.files.inspected = self.queue.compare_outputs(&attempt.job_id, now);
                 return;
             }
-            FileEvent::Lost => return self.queue.lose_outputs(&attempt.job_id),
+            FileEvent::Lost => return self.queue.mark_outputs_lost(&attempt.job_id),
             FileEvent::Evicted => return self.queue.evict(&attempt.job_id, now),
             FileEvent::Fetched => {
                 let Some(number) = self.queue.number(&attempt.job_id) else { return };
-                return self.queue.fetched(number, now);
+                return self.queue.mark_fetched(number, now);
             }
             FileEvent::AwaitsSpace => self.files.full_until = now + DISK_FULL_TTL,
             FileEvent::AwaitsCheckpoint => {
                 // Prevent a takeover, because any other worker would have to wait for the checkpoint too.
-                self.queue.has_fetched(attempt);
-                return self.queue.ordered(attempt, now);
+                self.queue.on_fetched(attempt);
+                return self.queue.on_assignment_sent(attempt, now);
             }
             FileEvent::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
             FileEvent::Uploading => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
         }
-        self.queue.prolong(attempt, now);
+        self.queue.extend_deadline(attempt, now);
     }
 }
 

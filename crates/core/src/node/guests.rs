@@ -40,7 +40,8 @@ impl Explainer<'_> {
         let is_gone = |(id, caller): &(&ServerId, NeighbourView)| {
             present.iter().all(|(other, it)| it.name != caller.name && other.and_then(master) != master(id))
         };
-        let gone = self.history.callers(now.since(self.own.started), now).filter(is_gone).take(MAX_DISCONNECTED);
+        let gone =
+            self.history.inbound_neighbours(now.since(self.own.started), now).filter(is_gone).take(MAX_DISCONNECTED);
         let mut all: Vec<NeighbourView> = gone.map(|(_, view)| view).collect();
         all.extend(present.into_iter().map(|(_, view)| view));
         all.order_by_key(|view| view.is_connected);

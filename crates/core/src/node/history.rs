@@ -1,7 +1,7 @@
 //! Records finished jobs and events in the history, and starts cluster-wide searches for HISTORY requests.
 
 use mutirao_queue::history::classify;
-use mutirao_queue::history::search::Peer;
+use mutirao_queue::history::search::PendingPeer;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::incident::{Incident, IncidentKind};
@@ -13,7 +13,7 @@ use super::subjects::HistoryHandler;
 impl HistoryHandler<'_> {
     #[inline]
     pub(super) fn record_jobs(&mut self) {
-        self.queue.move_ends(self.history, self.own.now);
+        self.queue.flush_completions(self.history, self.own.now);
     }
 
     /// Adds an event that is not about a job.
@@ -30,7 +30,7 @@ impl HistoryHandler<'_> {
             let name =
                 if is_worker { is_here(node).then(|| self.farm.name_of(node)) } else { self.registry.name_of(node) };
             if let Some(name) = name.or((*node == self.own.identity.server_id).then_some(&self.own.identity.name)) {
-                self.history.learn_name(node, name, is_here);
+                self.history.record_name(node, name, is_here);
             }
         }
         self.history.add_event(event.kind, node, loan, &event.detail, self.own.now);
@@ -46,7 +46,7 @@ impl HistoryHandler<'_> {
         }
         self.record_jobs();
         if let Some((worker, name)) = incident.worker.as_ref().zip(incident.name.as_ref()) {
-            self.history.learn_name(worker, name, |id| self.farm.is_borrowed(id).is_some());
+            self.history.record_name(worker, name, |id| self.farm.is_borrowed(id).is_some());
         }
         self.history.add_incident(incident, self.own.now);
     }
@@ -70,7 +70,7 @@ impl HistoryHandler<'_> {
             let name = peer.name.unwrap_or(peer.key);
             let address = peer.address;
             let link = peer.server_id.zip(native.map(|native| native.link));
-            Peer { link, unreached: Unreached { name, address, reason: reason.to_owned() } }
+            PendingPeer { link, unreached: Unreached { name, address, reason: reason.to_owned() } }
         });
         self.searches.begin(reply, query, (self.own.identity.server_id.clone(), page), peers.collect(), now);
     }

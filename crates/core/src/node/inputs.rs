@@ -86,7 +86,7 @@ impl Node {
     pub(super) fn on_files_pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(replicator) = &mut self.replicator {
-            replicator.pushed(set, to, result, now);
+            replicator.on_files_pushed(set, to, result, now);
         }
     }
 
@@ -108,7 +108,7 @@ impl Node {
     /// Records the contents cached by an attempt's worker. Lenders' workers are ignored, because this master does not
     /// choose among them.
     pub(super) fn on_cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::InputContent]) {
-        if let Some((nth, worker)) = self.queue.number(&attempt.job_id).and_then(|job| self.queue.running_at(job))
+        if let Some((nth, worker)) = self.queue.number(&attempt.job_id).and_then(|job| self.queue.running_attempt(job))
             && nth == attempt.attempt
             && self.farm.is_native(worker)
         {

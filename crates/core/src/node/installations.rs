@@ -31,7 +31,7 @@ pub(super) struct Installations {
 fn software_of(queue: &Queue, job: JobNumber) -> Option<u64> {
     let spec = CommandSpec::parse(&queue.params_of(job).filter(may_be_resident)?);
     let conda = spec.conda.as_ref().map_or("", |conda| &conda.id);
-    Some(digest([queue.owner_of(queue.pair_of(job)?.0), spec.setup.as_ref()?.name.as_str(), conda]))
+    Some(digest([queue.owner_of(queue.class_of(job)?.0), spec.setup.as_ref()?.name.as_str(), conda]))
 }
 
 /// A placement policy that admits only the local workers that have installed the software with this digest.
@@ -48,7 +48,7 @@ impl Installations {
     /// Records that an attempt's worker has finished installing the job's software.
     pub(super) fn record(&mut self, queue: &Queue, attempt: &Attempt) {
         if let Some(job) = queue.number(&attempt.job_id)
-            && let Some((_, worker)) = queue.running_at(job).filter(|(nth, _)| *nth == attempt.attempt)
+            && let Some((_, worker)) = queue.running_attempt(job).filter(|(nth, _)| *nth == attempt.attempt)
             && let Some(software) = software_of(queue, job)
         {
             let entry = (software, worker.clone());
@@ -73,7 +73,7 @@ impl Installations {
         self.runs.truncate(MAX_RUNS);
         let demand = requirements_of_job(queue, job).filter(|demand| demand.filter.is_none())?;
         let equipped = HasSoftware(self, software_of(queue, job)?);
-        let filter = Some(Filter { admission: &equipped, reach: queue.pair_of(job)?.0.reach() });
+        let filter = Some(Filter { admission: &equipped, reach: queue.class_of(job)?.0.scope() });
         farm.pick_for(job, &Demand { filter, ..demand }, |_| false)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_queue::queue::{Notice, Submitted};
+use mutirao_queue::queue::{QueueNotice, SubmitResult};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::cause::{Cause, Extra};
@@ -35,8 +35,8 @@ impl JobHandler<'_> {
             Ok(submitted) => {
                 self.assignments.may_assign = true;
                 let (number, duplicate) = match submitted {
-                    Submitted::New(number) => (number, false),
-                    Submitted::Known(number) => (number, true),
+                    SubmitResult::New(number) => (number, false),
+                    SubmitResult::Known(number) => (number, true),
                 };
                 let waiter = waiter(reply, JobTask::Submit, wait, output, now);
                 self.answer_or_wait(number, Waiter { duplicate, ignored, ..waiter }, now);
@@ -136,7 +136,7 @@ impl JobHandler<'_> {
     /// The error for a job whose state cannot be written. The client is not kept waiting, because the disk failure may
     /// last indefinitely.
     fn store_failed_error(&self, number: JobNumber, task: JobTask) -> Option<ErrorAnswer> {
-        let reason = mutirao_wire::quote(self.queue.unstored(number)?, mutirao_wire::MAX_QUOTE);
+        let reason = mutirao_wire::quote(self.queue.why_unstored(number)?, mutirao_wire::MAX_QUOTE);
         let detail =
             format!("the disk refuses to write the result of the job: {reason}; ask again when the disk works");
         Some(ErrorAnswer::new(task.as_str(), ErrorCode::StoreFailed, detail))
@@ -145,8 +145,8 @@ impl JobHandler<'_> {
     /// The error for a job whose write takes longer than the client can wait.
     fn store_slow_error(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
         let id = self.queue.id(number);
-        let problem = self.queue.disk_trouble(now);
-        let copying = self.replicator.as_ref().filter(|_| self.queue.is_uncopied(number));
+        let problem = self.queue.disk_problem(now);
+        let copying = self.replicator.as_ref().filter(|_| self.queue.awaits_replication(number));
         let problem = problem.or_else(|| copying?.describe(number));
         let problem = problem.unwrap_or_else(|| "the disk is slow".to_owned());
         let accepted = self.queue.is_accepted(number);
@@ -172,7 +172,7 @@ impl JobHandler<'_> {
     /// After a failed write, sends errors to the clients that are waiting for it.
     pub(super) fn fail_unstored_waiters(&mut self) {
         for number in self.waiters.jobs() {
-            if self.queue.unstored(number).is_none() {
+            if self.queue.why_unstored(number).is_none() {
                 continue;
             }
             for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, WaitUntil::Settled(_))) {
@@ -187,7 +187,9 @@ impl JobHandler<'_> {
     fn can_answer(&self, number: JobNumber, waiter: &Waiter) -> bool {
         // Report only durable states. A client that did not ask to wait for completion is answered as soon as the
         // current state is durable.
-        self.queue.settled_end(number).is_some_and(|ended| ended || matches!(waiter.until, WaitUntil::Settled(_)))
+        self.queue
+            .is_durably_finished(number)
+            .is_some_and(|ended| ended || matches!(waiter.until, WaitUntil::Settled(_)))
     }
 
     #[inline]
@@ -198,7 +200,7 @@ impl JobHandler<'_> {
             return self.refuse(waiter, error, Cause::NeverCopied);
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
-        let Some(mut answer) = self.queue.shown(number, now, false).map(answer) else {
+        let Some(mut answer) = self.queue.shown_view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
             return self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
@@ -216,7 +218,7 @@ impl JobHandler<'_> {
             }
         }
         if asked && job.status == JobStatus::Ok {
-            self.queue.result_sent(number, matches!(waiter.until, WaitUntil::Ended(_)), now);
+            self.queue.on_result_sent(number, matches!(waiter.until, WaitUntil::Ended(_)), now);
         }
         if job.reason.is_some() {
             codes.get_or_insert_with(|| self.queue.cause(number).into());
@@ -256,56 +258,56 @@ impl JobHandler<'_> {
             self.answer_waiter(number, &waiter, now);
         } else if let Some(error) = self.store_failed_error(number, waiter.task) {
             self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
-        } else if self.queue.is_uncopied(number) && matches!(waiter.until, WaitUntil::Ended(_)) {
+        } else if self.queue.awaits_replication(number) && matches!(waiter.until, WaitUntil::Ended(_)) {
             self.waiters.add(number, Waiter { until: WaitUntil::Settled(now + DURABILITY_TIMEOUT), ..waiter });
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: WaitUntil::Settled(at), ..waiter });
         } else {
-            let is_copying = self.queue.is_uncopied(number)
-                && self.queue.disk_trouble(now).is_none()
-                && self.replicator.as_ref().is_some_and(|replicator| replicator.is_copying(number));
+            let is_copying = self.queue.awaits_replication(number)
+                && self.queue.disk_problem(now).is_none()
+                && self.replicator.as_ref().is_some_and(|replicator| replicator.is_replicating(number));
             let cause = if is_copying { Cause::BeingCopied } else { Cause::Other };
             self.refuse(&waiter, self.store_slow_error(number, waiter.task, now), cause);
         }
     }
 
-    pub(super) fn on_queue(&mut self, notice: Notice, now: Time) {
+    pub(super) fn on_queue(&mut self, notice: QueueNotice, now: Time) {
         match notice {
-            Notice::FilesUnused(set) => self.files.release_files(set),
-            Notice::Accepted(number) => {
+            QueueNotice::FilesUnused(set) => self.files.release_files(set),
+            QueueNotice::Accepted(number) => {
                 self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
             }
-            Notice::Refused { number, error } => {
+            QueueNotice::Refused { number, error } => {
                 for waiter in self.waiters.take(number, |_| true) {
                     self.outbox.reply_error(&waiter.reply, waiter.refusal(error.clone()));
                 }
             }
-            Notice::Settled(number) => {
+            QueueNotice::Settled(number) => {
                 for attempt in self.assignments.unacknowledged.remove(&number).unwrap_or_default() {
                     self.farm.recorded(&attempt);
                 }
                 self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
             }
-            Notice::Stored { attempt, worker } => {
+            QueueNotice::Stored { attempt, worker } => {
                 if let Some(slots) = self.slots.as_mut() {
                     slots.stored(&attempt, now);
                 }
                 self.farm.stored(&worker, &attempt, now);
             }
-            Notice::Unwanted { attempt, worker, reason } => {
+            QueueNotice::Unwanted { attempt, worker, reason } => {
                 if let Some(slots) = self.slots.as_mut() {
                     slots.unwanted(&attempt, &reason, now);
                 }
                 self.farm.unwanted(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
-            Notice::Outrun { attempt, worker } => {
+            QueueNotice::SpeculationLost { attempt, worker } => {
                 self.farm.stop_guest(&worker, &attempt, "it is speculative, and not needed any more".to_owned(), now);
                 self.assignments.may_assign = true;
             }
-            Notice::Ended { job, kind, mut detail, worker } => {
+            QueueNotice::Ended { job, kind, mut detail, worker } => {
                 let describe = |worker| self.farm.describe(&worker).or_else(|| self.slots.as_ref()?.describe(&worker));
                 if let Some(description) = worker.and_then(describe) {
                     detail.push_str("; ");
@@ -317,7 +319,7 @@ impl JobHandler<'_> {
     }
 
     fn answer_ready_waiters(&mut self, number: JobNumber, now: Time) {
-        let Some(ended) = self.queue.settled_end(number) else { return };
+        let Some(ended) = self.queue.is_durably_finished(number) else { return };
         let ready = |waiter: &Waiter| ended || matches!(waiter.until, WaitUntil::Settled(_));
         let mut has_answered = false;
         for waiter in self.waiters.take(number, ready) {
@@ -325,7 +327,7 @@ impl JobHandler<'_> {
             has_answered = true;
         }
         if has_answered && ended {
-            self.queue.told(number);
+            self.queue.on_result_delivered(number);
         }
     }
 

@@ -25,14 +25,14 @@ impl LimitSender<'_> {
     }
 
     pub(super) fn resend_limits(&mut self, (): (), now: Time) {
-        let jobs = self.queue.raised_jobs();
+        let jobs = self.queue.jobs_with_raised_limits();
         self.raise(&jobs, now);
     }
 
     /// Starts the resend timer if any job has raised limits. Must be called after each input.
     #[inline]
     pub(super) fn schedule_resend(&mut self) {
-        if self.queue.has_raised_jobs() {
+        if self.queue.has_raised_limits() {
             self.raise_timer.due.get_or_insert(self.own.now + RESEND_INTERVAL);
         }
     }

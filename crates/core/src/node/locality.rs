@@ -85,7 +85,7 @@ fn inputs_key(queue: &Queue, job: JobNumber) -> Option<u64> {
     let options = queue.options_of(job)?;
     let set = options.files.as_ref()?.as_str();
     let Some(after) = &options.after else { return (!is_optional(set)).then(|| digest([set])) };
-    let tag = queue.predecessors_tag(job)?;
+    let tag = queue.dependencies_tag(job)?;
     Some(digest([set, tag.as_str()].into_iter().chain(after.take.iter().map(String::as_str))))
 }
 
@@ -289,7 +289,7 @@ impl Locality {
                 && demand.filter.is_none_or(|filter| filter.admits(worker, is_borrowed))
         };
         let admission = WorkerPredicate(&is_better);
-        let filter = Some(Filter { admission: &admission, reach: queue.pair_of(job)?.0.reach() });
+        let filter = Some(Filter { admission: &admission, reach: queue.class_of(job)?.0.scope() });
         farm.pick_for(job, &Demand { filter, ..demand }, |_| false)
     }
 }

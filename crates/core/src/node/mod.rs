@@ -99,10 +99,10 @@ use mutirao_loans::whole::Loans;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;
 use mutirao_peers::values::Values;
-use mutirao_queue::copies::Copies;
 use mutirao_queue::history::History;
-use mutirao_queue::history::search::Searches;
+use mutirao_queue::history::search::HistorySearches;
 use mutirao_queue::queue::Queue;
+use mutirao_queue::replication::Replicator;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Policy, Requests};
 use mutirao_state_machine::worker_timing::lost_after;
@@ -139,11 +139,11 @@ machines::node! {
         registry: Registry = Registry::new(config, identity.server_id.clone(), seed, now) => on_registry,
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => on_queue in jobs,
         /// `None` until the first replicated job.
-        replicator: Option<Box<Copies>> = None => on_replication,
+        replicator: Option<Box<Replicator>> = None => on_replication,
         farm: Farm = Farm::new(identity, config) => on_farm,
         calls: Calls = Calls::default() => on_calls in call_handler,
         distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in call_handler,
-        searches: Searches = Searches::default() => no_handler,
+        searches: HistorySearches = HistorySearches::default() => no_handler,
         /// `None` on a master.
         worker: Option<Box<Worker>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
         /// `None` until this worker's master has apps.
@@ -244,15 +244,15 @@ impl Node {
     }
 
     fn restore_jobs(&mut self, jobs: Vec<StoredJob>, now: Time) {
-        self.queue.hold_for(lost_after(self.own.config.timeout));
+        self.queue.set_hold_duration(lost_after(self.own.config.timeout));
         for job in jobs {
             self.queue.restore(job, now);
         }
-        if self.queue.has_changed() {
+        if self.queue.has_replica_changes() {
             self.replication().refresh_backups(now);
         }
         self.jobs().log_restored();
-        if self.queue.pending() + self.queue.held() > 0 {
+        if self.queue.pending() + self.queue.held_count() > 0 {
             self.maintenance.reconnect_deadline = now + lost_after(self.own.config.timeout);
         }
         self.history_handler().record_jobs();
@@ -311,7 +311,7 @@ impl Node {
         if self.farm.has_guests() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
             self.intake_state.last_borrowed = Some(now);
         }
-        self.queue.mute(!self.own.config.tell_ends && !self.outbox.events.has_subscribers());
+        self.queue.set_muted(!self.own.config.tell_ends && !self.outbox.events.has_subscribers());
         self.has_deferred_work = true;
         now
     }
@@ -414,9 +414,9 @@ impl Node {
             }
             Input::Datagram { from, datagram } => self.worker_side().on_datagram(from, datagram, now),
             Input::LoadSample(sample) => self.load.sample(sample),
-            Input::Written { through } => self.queue.written(through, now),
+            Input::Written { through } => self.queue.on_written(through, now),
             Input::WriteFailed { from, through, reason } => {
-                self.queue.write_failed(from, through, &reason, now);
+                self.queue.on_write_failed(from, through, &reason, now);
                 self.jobs().fail_unstored_waiters();
             }
             Input::Reader { link, slow } => self.jobs().set_reader_slow(link, slow),
@@ -637,7 +637,7 @@ impl Node {
         self.jobs().set_reader_slow(link, false);
         self.farm.closed(link, now);
         self.calls.link_gone(link, reason, now);
-        self.searches.link_gone(link, now);
+        self.searches.on_link_closed(link, now);
         self.waiters.on_link_closed(link);
         self.value_requests().on_link_closed(link);
     }

@@ -7,7 +7,7 @@ use mutirao_group::group;
 use mutirao_loans::whole::{Counts, Party, Unagreed};
 use mutirao_loans::{course, whole as loans};
 use mutirao_peers::{gossip, registry, values};
-use mutirao_queue::copies;
+use mutirao_queue::replication;
 use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Outcome, Request};
@@ -53,18 +53,18 @@ impl Node {
         }
     }
 
-    pub(super) fn on_replication(&mut self, notice: copies::Notice, now: Time) {
-        use copies::Notice;
+    pub(super) fn on_replication(&mut self, notice: replication::ReplicationNotice, now: Time) {
+        use replication::ReplicationNotice;
         match notice {
-            Notice::Due => {
+            ReplicationNotice::Due => {
                 self.replication().refresh_backups(now);
                 self.replication().step_replication(now);
             }
-            Notice::Ask { to, request } => {
+            ReplicationNotice::SendRequest { to, request } => {
                 let purpose = RequestPurpose::Replication(request.to.clone());
                 self.requests.ask(to, Body::Copy(request), purpose, now);
             }
-            Notice::Push { to, set } => self.files.push_files(set, to),
+            ReplicationNotice::PushFiles { to, set } => self.files.push_files(set, to),
         }
     }
 
@@ -83,10 +83,10 @@ impl Node {
                 if self.wait_if_unresponsive(&attempt, &worker, loss, now) {
                     return;
                 }
-                self.queue.speculation_ended(&attempt, &worker, false, now);
+                self.queue.on_speculation_ended(&attempt, &worker, false, now);
                 match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
                     Some(slots) => slots.guest_lost(&worker, attempt, &reason, loss, now),
-                    None => self.queue.lost(&attempt, loss, &reason, now),
+                    None => self.queue.on_attempt_lost(&attempt, loss, &reason, now),
                 }
             }
             Notice::Claim { worker, attempt } => {
@@ -96,7 +96,7 @@ impl Node {
                     return self.farm.keep_guest(worker, &attempt, &needs);
                 }
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
-                let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
+                let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number));
                 self.farm.claimed(worker, &attempt, kept);
                 if let Some((class, ..)) = class.filter(|_| kept) {
                     self.farm.book(worker, &attempt, self.queue.needs_of(class));
@@ -104,12 +104,12 @@ impl Node {
             }
             Notice::Unnamed { worker, attempt } => {
                 if let Some((class, ..)) =
-                    self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number))
+                    self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number))
                 {
                     self.farm.name_person(worker, &attempt, self.queue.owner_of(class));
                 }
             }
-            Notice::Ordered { attempt } => self.queue.ordered(&attempt, now),
+            Notice::Ordered { attempt } => self.queue.on_assignment_sent(&attempt, now),
             Notice::Welcomed { worker, process } => self.on_worker_returned(&worker, process, now),
             // A third-party worker cannot report whether it was restarted, so nothing counts against its job.
             Notice::ForeignJoined { worker } => self.on_worker_returned(&worker, Process::Same, now),
@@ -141,7 +141,7 @@ impl Node {
         }
         let silence = lost_after(self.own.config.timeout);
         self.slots.as_mut().is_some_and(|slots| slots.await_guest(worker, attempt, loss, silence, now))
-            || self.queue.wait_for(attempt, worker, silence, now)
+            || self.queue.hold_for_unresponsive_worker(attempt, worker, silence, now)
     }
 
     fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
@@ -154,7 +154,7 @@ impl Node {
         }
         // A borrowed worker that sent a registration first reports its slots only now.
         self.credit_storage.needs_recount |= self.farm.has_guests();
-        self.assignments.may_assign |= self.queue.returned(worker, process, now);
+        self.assignments.may_assign |= self.queue.on_worker_returned(worker, process, now);
         if let Some(slots) = &mut self.slots {
             slots.stop_awaiting(Some(worker), now);
         }

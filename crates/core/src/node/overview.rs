@@ -44,7 +44,7 @@ impl Node {
             jobs: self.queue.counts_by_service(),
             job_bytes: self.queue.bytes(),
             oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
-            disk_works: self.queue.disk_trouble(now).or_else(|| group?.disk_problem(now)).is_none(),
+            disk_works: self.queue.disk_problem(now).or_else(|| group?.disk_problem(now)).is_none(),
             group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
         }
     }

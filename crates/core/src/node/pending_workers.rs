@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_queue::queue::{Pair, Queue};
+use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::cause::Cause;
@@ -111,7 +111,7 @@ impl PendingWorker {
     }
 
     /// How many jobs of a class such a worker would run concurrently, up to `limit`.
-    fn capacity(&self, queue: &Queue, class: Pair, limit: u64) -> u64 {
+    fn capacity(&self, queue: &Queue, class: JobClassId, limit: u64) -> u64 {
         let demand = requirements_of(queue, class);
         let has_service =
             self.services.as_ref().is_none_or(|all| all.iter().any(|name| name == demand.service.as_str()));
@@ -167,12 +167,12 @@ impl CoreView<'_> {
             let recent_workers =
                 pending_workers[kind].recent_workers.iter().take(MAX_RECENT_WORKERS).cloned().filter_map(ServerId::new);
             let has_worker = || self.node().farm.could_take(None, &requirements_of(queue, class));
-            if let Some(why) = queue.why_futile(class, &Vec::from_iter(recent_workers), has_worker) {
+            if let Some(why) = queue.why_more_workers_would_fail(class, &Vec::from_iter(recent_workers), has_worker) {
                 share.failing = Some(why);
                 continue;
             }
-            let (name, _) = queue.group_of(class);
-            let free = queue_capacities.entry(name).or_insert(queue.room_in(name));
+            let (name, _) = queue.queue_and_locality(class);
+            let free = queue_capacities.entry(name).or_insert(queue.capacity_in(name));
             let jobs = count.min(*free);
             *free -= jobs;
             share.jobs += jobs;
@@ -224,7 +224,7 @@ impl WaitExplainer<'_> {
     }
 
     /// Adds the Slurm login node's status to a job's wait reason, if no connected worker can run the job.
-    pub(super) fn with_pending_workers(&self, class: Pair, (cause, reason): (Cause, String)) -> (Cause, String) {
+    pub(super) fn with_pending_workers(&self, class: JobClassId, (cause, reason): (Cause, String)) -> (Cause, String) {
         if self.announcements().next().is_none() || self.farm.could_take(None, &requirements_of(self.queue, class)) {
             return (cause, reason);
         }

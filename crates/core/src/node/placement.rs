@@ -7,7 +7,7 @@ mod tests;
 use mutirao_farm::farm::{Demand, Farm, WorkerKey};
 use mutirao_loans::slots::Slots;
 use mutirao_peers::registry::Registry;
-use mutirao_queue::queue::{Finish, Others, Pair, Queue, Site};
+use mutirao_queue::queue::{AlternativeWorkers, FailureSite, FinishResult, JobClassId, Queue};
 use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
@@ -38,22 +38,22 @@ impl Admission for TakeoverPolicy<'_> {
 
 fn alternatives_for_class(
     queue: &Queue,
-    class: Pair,
+    class: JobClassId,
     farm: &Farm,
     slots: Option<&Slots>,
     registry: &Registry,
-) -> Others {
+) -> AlternativeWorkers {
     let demand = requirements_of(queue, class);
     let (borrowed, own): (Vec<_>, Vec<_>) = farm.suitable(&demand).partition(|(_, is_borrowed)| *is_borrowed);
     let may_lend = |slots: &Slots| {
         slots.has_lender_for(&queue_info_of(queue, class)) || !masters_offering(registry, demand.service).is_empty()
     };
     let may_borrow = !demand.is_local && (!borrowed.is_empty() || slots.is_some_and(may_lend));
-    Others { own: own.into_iter().map(|(worker, _)| worker.clone()).collect(), may_borrow }
+    AlternativeWorkers { local: own.into_iter().map(|(worker, _)| worker.clone()).collect(), may_borrow }
 }
 
 /// The workers that could run the jobs of a class, each with its free slots.
-pub(super) fn free_slots(queue: &Queue, class: Pair, farm: &Farm) -> Vec<(ServerId, u32)> {
+pub(super) fn free_slots(queue: &Queue, class: JobClassId, farm: &Farm) -> Vec<(ServerId, u32)> {
     let demand = requirements_of(queue, class);
     let free = |id: &ServerId| farm.slots_of(id).unwrap_or(0).saturating_sub(farm.attempts_at(id) as u32);
     let able = farm.suitable(&demand).filter(|(id, _)| farm.could_take(Some(id), &demand));
@@ -62,20 +62,20 @@ pub(super) fn free_slots(queue: &Queue, class: Pair, farm: &Farm) -> Vec<(Server
 
 impl JobHandler<'_> {
     /// The workers that could run an attempt's job.
-    pub(super) fn alternatives_for(&self, attempt: &Attempt) -> Others {
-        let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
+    pub(super) fn alternatives_for(&self, attempt: &Attempt) -> AlternativeWorkers {
+        let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number));
         let others =
             |(class, _, _)| alternatives_for_class(self.queue, class, self.farm, self.slots.as_deref(), self.registry);
         class.map(others).unwrap_or_default()
     }
 
-    fn failure_site<'w>(&self, worker: &'w ServerId) -> Site<'w> {
-        if let Some((name, owner)) = self.slots.as_deref().and_then(|slots| slots.names_of(worker)) {
-            return Site { worker, name: name.to_owned(), owner: Some(owner.to_owned()) };
+    fn failure_site<'w>(&self, worker: &'w ServerId) -> FailureSite<'w> {
+        if let Some((name, lender)) = self.slots.as_deref().and_then(|slots| slots.names_of(worker)) {
+            return FailureSite { worker, name: name.to_owned(), lender: Some(lender.to_owned()) };
         }
-        let name_of = |owner| ServerId::new(owner).and_then(|id| self.registry.name_of(&id)).unwrap_or(owner);
-        let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| quote(name_of(owner), 64));
-        Site { worker, name: self.farm.name_of(worker).to_owned(), owner }
+        let name_of = |lender| ServerId::new(lender).and_then(|id| self.registry.name_of(&id)).unwrap_or(lender);
+        let lender = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, lender)| quote(name_of(lender), 64));
+        FailureSite { worker, name: self.farm.name_of(worker).to_owned(), lender }
     }
 
     /// Records the outcome of an attempt on a local or borrowed worker. `neighbour` is set if the worker belongs to
@@ -88,16 +88,16 @@ impl JobHandler<'_> {
         mut outcome: Outcome,
         cause: Cause,
         now: Time,
-    ) -> Finish {
+    ) -> FinishResult {
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
             && has_answer(result)
             && let Some(number) = self.queue.number(&attempt.job_id)
-            && self.queue.pair_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
+            && self.queue.class_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
             && let Some(marked) = self.queue.key_of(number).and_then(|key| with_origin(result, key, neighbour))
         {
             *result = marked;
         }
-        if let Some(finish) = self.queue.repeat_if_raised(attempt, worker, &outcome, now) {
+        if let Some(finish) = self.queue.retry_if_limits_raised(attempt, worker, &outcome, now) {
             return finish;
         }
         if let Outcome::Ok(result) = &outcome
@@ -106,11 +106,11 @@ impl JobHandler<'_> {
             return finish;
         }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
-            return self.queue.finish_as(attempt, worker, outcome, cause, now);
+            return self.queue.finish_with_cause(attempt, worker, outcome, cause, now);
         }
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
-        self.queue.failed(attempt, &site, outcome, cause, &others, now)
+        self.queue.on_attempt_failed(attempt, &site, outcome, cause, &others, now)
     }
 
     fn rerun_after_violation(
@@ -119,7 +119,7 @@ impl JobHandler<'_> {
         worker: &ServerId,
         result: &Json,
         now: Time,
-    ) -> Option<Finish> {
+    ) -> Option<FinishResult> {
         // Do a substring search first, which is much faster than parsing the JSON.
         if !result.as_str().contains(DOUBT) {
             return None;
@@ -127,7 +127,7 @@ impl JobHandler<'_> {
         let why = result.member(DOUBT)?.value();
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
-        self.queue.rerun_at_home(attempt, &site, why.as_str()?, &others, now)
+        self.queue.rerun_locally(attempt, &site, why.as_str()?, &others, now)
     }
 
     /// Records that a worker could not run an attempt because it does not meet the job's requirements.
@@ -140,7 +140,7 @@ impl JobHandler<'_> {
         now: Time,
     ) {
         let site = self.failure_site(worker);
-        self.queue.unfit(attempt, &site, cause, detail, now);
+        self.queue.on_worker_unfit(attempt, &site, cause, detail, now);
     }
 
     /// Takes back a job that gets almost no CPU at its lender, if another worker can run it. The attempt does not
@@ -148,7 +148,7 @@ impl JobHandler<'_> {
     pub(super) fn on_starved(&mut self, attempt: &Attempt, now: Time) {
         const REASON: &str = "it got almost no CPU, because the lender's own programs are busy";
         let Some(number) = self.queue.number(&attempt.job_id) else { return };
-        let Some((class, ..)) = self.queue.pair_of(number) else { return };
+        let Some((class, ..)) = self.queue.class_of(number) else { return };
         let Some(slots) = self.slots.as_deref() else { return };
         let Some(worker) = slots.borrowed_worker(attempt).cloned() else { return };
         let demand = requirements_of(self.queue, class);
@@ -156,7 +156,7 @@ impl JobHandler<'_> {
             |other: &ServerId| *other != worker && demand.filter.is_none_or(|filter| filter.admits(other, true));
         if self.farm.could_take(None, &demand) {
             let others = self.alternatives_for(attempt);
-            self.queue.lost_away(attempt, Loss::Recalled, REASON, &others, now);
+            self.queue.on_guest_lost(attempt, Loss::Recalled, REASON, &others, now);
         } else if slots.offered_workers().any(is_candidate) && self.queue.may_try_another_lender(number) {
             self.on_worker_unfit(attempt, &worker, Cause::Busy, REASON, now);
         } else {
@@ -171,15 +171,15 @@ impl JobHandler<'_> {
     /// files.
     pub(super) fn record_progress(&mut self, progress: Progress, is_borrowed: bool, now: Time) {
         if let Some(traffic) = Traffic::in_report(&progress) {
-            return self.queue.note_traffic(&progress.attempt, traffic, now);
+            return self.queue.on_transfer_report(&progress.attempt, traffic, now);
         }
         match is_fetching(&progress) {
             Some(true) => {
-                self.queue.fetches(&progress.attempt, is_borrowed, progress.result.as_str() == PREPARING);
+                self.queue.on_fetching(&progress.attempt, is_borrowed, progress.result.as_str() == PREPARING);
                 self.assignments.may_assign = true;
             }
             Some(false) => {}
-            None => self.queue.progress(progress, now),
+            None => self.queue.on_progress(progress, now),
         }
     }
 
@@ -187,8 +187,8 @@ impl JobHandler<'_> {
     /// so that a worker between jobs does not appear idle.
     #[inline]
     pub(super) fn review_placement(&mut self, now: Time) {
-        if self.queue.wants_review() && !self.own.stopped {
-            self.queue.review(
+        if self.queue.needs_review() && !self.own.stopped {
+            self.queue.review_failures(
                 &|queue, class| alternatives_for_class(queue, class, self.farm, self.slots.as_deref(), self.registry),
                 now,
             );
@@ -203,14 +203,14 @@ impl JobHandler<'_> {
     #[inline]
     pub(super) fn take_over(&mut self, now: Time) -> Option<(JobNumber, WorkerKey)> {
         let (number, worker) = self.queue.fetching_jobs().into_iter().find_map(|number| {
-            let (class, ..) = self.queue.pair_of(number)?;
+            let (class, ..) = self.queue.class_of(number)?;
             let policy = TakeoverPolicy(self.queue, number, now);
-            let filter = Some(Filter { admission: &policy, reach: class.reach() });
+            let filter = Some(Filter { admission: &policy, reach: class.scope() });
             let demand =
                 Demand { filter, estimates: self.queue.estimates_for(number), ..requirements_of(self.queue, class) };
             Some((number, self.farm.pick_for(number, &demand, |_| false)?))
         })?;
-        self.queue.take_back(number, now);
+        self.queue.revoke_attempt(number, now);
         Some((number, worker))
     }
 }
@@ -218,14 +218,14 @@ impl JobHandler<'_> {
 impl WaitExplainer<'_> {
     /// Explains that a job is waiting because some workers are avoided, due to failures or slow links.
     pub(super) fn why_workers_avoided(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let (class, ..) = self.queue.pair_of(number)?;
-        if class.reach() == Reach::Undecided {
+        let (class, ..) = self.queue.class_of(number)?;
+        if class.scope() == Reach::Undecided {
             let failure = self.queue.last_failure(number)?;
             return Some((Cause::Busy, format!("waits: another worker is to try it, because it has failed {failure}")));
         }
         let demand = requirements_of(self.queue, class);
         let filter = demand.filter?;
-        if self.farm.suitable(&demand).any(|(worker, _)| self.queue.withheld_from(class).contains(worker)) {
+        if self.farm.suitable(&demand).any(|(worker, _)| self.queue.excluded_workers(class).contains(worker)) {
             let reason = "waits: the workers on which it would end soonest are busy, and the others have slow links";
             return Some((Cause::Busy, reason.to_owned()));
         }
@@ -242,8 +242,8 @@ impl WaitExplainer<'_> {
 
     /// A message suffix that lists the workers on which similar jobs are failing. Empty if there are none.
     pub(super) fn describe_failing_workers(&self, number: JobNumber) -> String {
-        let Some((class, ..)) = self.queue.pair_of(number) else { return String::new() };
-        let failing = self.queue.failing_for(class, self.own.now).take(MAX_NAMED);
+        let Some((class, ..)) = self.queue.class_of(number) else { return String::new() };
+        let failing = self.queue.failing_workers_for(class, self.own.now).take(MAX_NAMED);
         failing.map(|it| BEFORE_FAILING.to_owned() + &it.reason).collect()
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn has_own_inputs(options: &JobOptions) -> bool {
 
 /// Whether two jobs have the same batch and job class, and so are interchangeable for scheduling.
 fn are_interchangeable(queue: &Queue, one: JobNumber, other: JobNumber) -> bool {
-    let kind = |job| Some((queue.pair_of(job)?.0, queue.options_of(job)?.batch.as_ref()?));
+    let kind = |job| Some((queue.class_of(job)?.0, queue.options_of(job)?.batch.as_ref()?));
     kind(one).is_some() && kind(one) == kind(other)
 }
 
@@ -71,7 +71,9 @@ impl PrefetchPromises {
         let Some(during) = queue.number(&attempt.job_id).filter(|during| self.promised_after(*during).is_none()) else {
             return;
         };
-        let Some((_, worker)) = queue.running_at(during).filter(|(nth, _)| *nth == attempt.attempt) else { return };
+        let Some((_, worker)) = queue.running_attempt(during).filter(|(nth, _)| *nth == attempt.attempt) else {
+            return;
+        };
         let job = self.first_unpromised(queue, during).filter(|job| queue.options_of(*job).is_some_and(has_own_inputs));
         if let Some(job) = job.filter(|_| self.0.len() < MAX_PROMISES) {
             let job = match locality.prefetch_choice((queue, farm, self), job, worker, now) {
@@ -107,14 +109,14 @@ impl PrefetchPromises {
 
     /// The most urgent waiting job that is interchangeable with `like` and not promised to any worker.
     fn first_unpromised(&self, queue: &Queue, like: JobNumber) -> Option<JobNumber> {
-        let waiting = queue.waiting_beside(like, self.0.len() + 1);
+        let waiting = queue.waiting_in_same_class(like, self.0.len() + 1);
         waiting.into_iter().find(|job| !self.is_promised(*job)).filter(|job| are_interchangeable(queue, *job, like))
     }
 
     /// Drops the promises that have timed out, or whose jobs are no longer queued.
     fn expire(&mut self, queue: &Queue, now: Time) {
         self.0.retain_mut(|promise| {
-            if queue.running_at(promise.during).is_none_or(|(_, worker)| *worker != promise.worker) {
+            if queue.running_attempt(promise.during).is_none_or(|(_, worker)| *worker != promise.worker) {
                 promise.expires_at.get_or_insert(now + PROMISE_GRACE);
             }
             queue.is_queued(promise.job) && promise.expires_at.is_none_or(|until| now < until)

@@ -232,7 +232,7 @@ impl JobHandler<'_> {
         let Some(worker) = self.farm.worker_on(link) else { return };
         if let Some(cores) = mutirao_wire::usage::busy_cores(&progress) {
             if let Some((class, ..)) =
-                self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.pair_of(job))
+                self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.class_of(job))
             {
                 // Never suggest more slots than the worker has, or the jobs could never start.
                 self.queue.suggest_slots(class, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
@@ -283,9 +283,9 @@ impl JobHandler<'_> {
         let now = self.own.now;
         if !self.readers.buffers.is_empty() && now >= self.readers.next_expiry {
             let OutputReaders { buffers, lagging, next_expiry, .. } = &mut *self.readers;
-            let has_ended = |number| match self.queue.pair_of(number) {
+            let has_ended = |number| match self.queue.class_of(number) {
                 _ if lagging.contains_key(&number) => Some(false),
-                Some(_) => Some(self.queue.settled_end(number) == Some(true)),
+                Some(_) => Some(self.queue.is_durably_finished(number) == Some(true)),
                 None => None,
             };
             buffers.expire(has_ended, now);

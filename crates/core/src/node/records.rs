@@ -36,7 +36,7 @@ impl JobHandler<'_> {
 
     /// The error for an `AFTER` cursor that is not one of this master's job ids.
     fn cursor_error(&self, task: &str, after: Option<&JobId>) -> Option<ErrorAnswer> {
-        let after = quote(after.filter(|after| !self.queue.is_id(after))?.as_str(), 80);
+        let after = quote(after.filter(|after| !self.queue.is_local_id(after))?.as_str(), 80);
         let detail = format!("`AFTER` is `{after}`; expected the JOB_ID of a job of this master");
         Some(ErrorAnswer::new(task, ErrorCode::BadField, detail))
     }
@@ -94,7 +94,7 @@ pub(super) fn jobs_answer(
 ) -> JobsAnswer {
     let queue = waits.queue;
     let (jobs, more) = if query.list {
-        let (mut jobs, more) = queue.list_of(owner, query, now);
+        let (mut jobs, more) = queue.list_for_owner(owner, query, now);
         for job in &mut jobs {
             if let Some((_, why)) = queue.number(&job.job_id).and_then(|number| waits.why_queued(number)) {
                 job.reason = Some(why);
@@ -111,7 +111,7 @@ pub(super) fn jobs_answer(
         max_jobs: config.max_jobs,
         max_bytes: config.max_bytes,
         durability: config.durability,
-        disk: queue.disk_trouble(now),
+        disk: queue.disk_problem(now),
         jobs,
         more,
     }

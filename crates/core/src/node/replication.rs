@@ -1,7 +1,7 @@
 //! Connects job replication to the node: chooses the masters that may store replicas, and routes requests and files to
 //! them.
 
-use mutirao_queue::copies::Copies;
+use mutirao_queue::replication::Replicator;
 use mutirao_sorted::Order;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
@@ -21,7 +21,7 @@ impl ReplicationHandler<'_> {
         found.order_by_key(|(id, address)| {
             (self.drains.has_master(id), address.host == own.host, id < own_id, id.clone())
         });
-        let new = || Box::new(Copies::new(own_id.clone(), &self.own.config, self.queue, now));
+        let new = || Box::new(Replicator::new(own_id.clone(), &self.own.config, self.queue, now));
         let replicator = self.replicator.get_or_insert_with(new);
         replicator.set_masters(own, found);
         *self.backups_listed_at = Some(now);
@@ -55,14 +55,14 @@ impl ReplicationHandler<'_> {
     #[inline]
     pub(super) fn step_replication(&mut self, now: Time) {
         if let Some(replicator) = &mut self.replicator {
-            let parked = self.queue.parked();
+            let parked = self.queue.parked_count();
             replicator.set_majority(
                 self.group.as_ref().and_then(|group| group.has_majority_contact(now)),
                 self.queue,
                 now,
             );
             replicator.step(self.queue, now);
-            self.assignments.may_assign |= self.queue.parked() != parked;
+            self.assignments.may_assign |= self.queue.parked_count() != parked;
         }
     }
 
@@ -76,14 +76,14 @@ impl ReplicationHandler<'_> {
         request.address = known.unwrap_or_else(|| self.registry.callable(&request.address, link.remote));
         self.refresh_backups(now);
         if let Some(replicator) = &mut self.replicator {
-            replicator.asked(reply, request, self.queue, now);
+            replicator.on_request(reply, request, self.queue, now);
         }
         self.assignments.may_assign = true;
     }
 
     pub(super) fn on_copy_answer(&mut self, partner: &ServerId, answer: Option<Body>, now: Time) {
         if let Some(replicator) = &mut self.replicator {
-            replicator.answered(partner, answer, self.queue, now);
+            replicator.on_answer(partner, answer, self.queue, now);
         }
         self.assignments.may_assign = true;
     }

@@ -49,7 +49,7 @@ impl StatusReporter<'_> {
     fn report(&self, now: Time) -> MasterReport {
         let load = self.load.report();
         let config = self.load.config();
-        let (completed, failed) = self.queue.ended();
+        let (completed, failed) = self.queue.finished_counts();
         let oldest = self.queue.oldest_queued(now).unwrap_or_default();
         MasterReport {
             server_id: self.own.identity.server_id.clone(),

@@ -1,7 +1,7 @@
 //! Routes each incoming message to its handler.
 
 use mutirao_loans::whole::Notice;
-use mutirao_queue::history::search::Searches;
+use mutirao_queue::history::search::HistorySearches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::cause::Extra;
@@ -49,8 +49,8 @@ impl Node {
                 self.peers().on_heartbeat_answer(link, id.as_ref(), answer, details, now)
             }
             Body::Leave { server_id } => self.peers().on_leave(link, id, &server_id, now),
-            Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(Searches::has_sent) => {
-                self.searches.answered(link, id, body, now);
+            Body::HistoryAnswer(_) | Body::Error(_) if id.as_ref().is_some_and(HistorySearches::is_search_id) => {
+                self.searches.on_answer(link, id, body, now);
             }
             Body::Slots(message) => {
                 let reply = self.outbox.links.take(link, id);

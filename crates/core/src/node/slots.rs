@@ -5,7 +5,7 @@
 
 use mutirao_farm::farm::{Demand, Farm, WorkerKey};
 use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
-use mutirao_queue::queue::{Pair, Queue};
+use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
@@ -26,30 +26,30 @@ use super::worker_side::not_a_master;
 const TASK: &str = "SLOTS";
 
 /// Describes a job class's ready queue for the slot-lending state machine.
-pub(super) fn queue_info_of(queue: &Queue, class: Pair) -> Lane {
+pub(super) fn queue_info_of(queue: &Queue, class: JobClassId) -> Lane {
     let (service, method) = queue.method_of(class);
-    let (_, is_local) = queue.group_of(class);
+    let (_, is_local) = queue.queue_and_locality(class);
     let method = Method { service: service.clone(), method: method.clone() };
     Lane { method, number: class.index() as u32, is_local, needs: queue.needs_of(class).clone() }
 }
 
 /// What the jobs of a ready queue require of a worker. The queue must have jobs.
 pub(super) fn requirements_of_queue<'q>(queue: &'q Queue, ready_queue: &Lane) -> Demand<'q> {
-    let class = Pair::new(ready_queue.number);
-    Demand { estimates: queue.estimates_for_lane(class), ..requirements_of(queue, class) }
+    let class = JobClassId::new(ready_queue.number);
+    Demand { estimates: queue.estimates_for_class(class), ..requirements_of(queue, class) }
 }
 
 pub(super) fn queue_info_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
-    Some(queue_info_of(queue, queue.pair_of(number)?.0))
+    Some(queue_info_of(queue, queue.class_of(number)?.0))
 }
 
 /// Whether a job can run on an offered slot, assuming that the slot supports its method.
 fn fits(queue: &Queue, slots: &Slots, offer: &Offer, number: JobNumber) -> bool {
-    queue.pair_of(number).is_some_and(|(class, ..)| {
-        let is_admitted = queue.filter_of(class).is_none_or(|filter| filter.admits(offer.worker(), true));
+    queue.class_of(number).is_some_and(|(class, ..)| {
+        let is_admitted = queue.worker_filter(class).is_none_or(|filter| filter.admits(offer.worker(), true));
         is_admitted
-            && !queue.is_crowded(class, offer.worker())
-            && queue.time_of(class).fits(offer.time())
+            && !queue.would_exceed_ceiling(class, offer.worker())
+            && queue.required_time(class).fits(offer.time())
             && slots.fits(offer, &queue_info_of(queue, class))
     })
 }
@@ -59,17 +59,17 @@ fn take_over_for(queue: &mut Queue, farm: &Farm, slots: &Slots, offer: &Offer, n
     let number = queue.fetching_jobs().into_iter().find(|number| {
         queue_info_of_job(queue, *number)
             .is_some_and(|ready_queue| offer.methods().contains(&ready_queue.method) && slots.fits(offer, &ready_queue))
-            && queue.pair_of(*number).is_some_and(|(class, ..)| queue.time_of(class).fits(offer.time()))
+            && queue.class_of(*number).is_some_and(|(class, ..)| queue.required_time(class).fits(offer.time()))
             && queue.may_take_over(*number, offer.worker(), true, now)
             && PythonMatcher { queue, farm, slots }.admits(*number, offer.worker(), now)
     })?;
-    queue.take_back(number, now);
+    queue.revoke_attempt(number, now);
     Some((number, queue_info_of_job(queue, number)?))
 }
 
 /// Adds to `waiting` the jobs that a faster borrowed worker could take over.
 fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) {
-    for number in queue.fetching_jobs().into_iter().filter(|number| queue.fetches_away(*number)) {
+    for number in queue.fetching_jobs().into_iter().filter(|number| queue.is_fetching_as_guest(*number)) {
         let Some(ready_queue) =
             queue_info_of_job(queue, number).filter(|ready_queue| waiting.iter().all(|it| it.lane != *ready_queue))
         else {
@@ -77,7 +77,7 @@ fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, farm: &Farm, slo
         };
         let (takers, except): (Vec<_>, Vec<_>) = slots.offered_workers().cloned().partition(|worker| {
             queue.may_take_over(number, worker, true, now)
-                && slots.short_of(queue.time_of(Pair::new(ready_queue.number))).all(|short| short != worker)
+                && slots.short_of(queue.required_time(JobClassId::new(ready_queue.number))).all(|short| short != worker)
                 && PythonMatcher { queue, farm, slots }.admits(number, worker, now)
         });
         if !takers.is_empty() {
@@ -105,8 +105,8 @@ fn job_for(queue: &mut Queue, farm: &Farm, slots: &Slots, offer: &Offer, now: Ti
         });
         ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
     }
-    let number = match queue.is_shared() {
-        true => queue.next_in_turn(ready.into_iter()).inspect(|turn| queue.count_turn(turn))?.job,
+    let number = match queue.uses_fair_share() {
+        true => queue.pick_fairly(ready.into_iter()).inspect(|turn| queue.charge_start(turn))?.job,
         false => ready.iter().min_by_key(|(urgency, _)| *urgency)?.1.0,
     };
     Some((number, queue_info_of_job(queue, number)?))
@@ -118,7 +118,7 @@ impl JobHandler<'_> {
     #[inline]
     pub(super) fn yield_to_fair_share(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> bool {
         let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_rivals()) else { return false };
-        let next = self.queue.pair_of(number).and_then(|(class, ..)| self.queue.standing_in(class));
+        let next = self.queue.class_of(number).and_then(|(class, ..)| self.queue.user_share_of(class));
         let Some((next, spare)) = next.zip(self.farm.spare(worker)) else { return false };
         let healthy = if slots.policy().keep > 0 { self.farm.healthy() } else { 0 };
         let is_retiring = self.maintenance.is_stopping() || self.drains.has_master(&self.own.identity.server_id);
@@ -157,14 +157,14 @@ impl JobHandler<'_> {
                     } else {
                         Watch::No
                     };
-                    self.queue.placed(Pair::new(ready_queue.number), offer.worker(), || true);
-                    self.queue.goes_to_lender(number);
+                    self.queue.on_placed(JobClassId::new(ready_queue.number), offer.worker(), || true);
+                    self.queue.on_assigned_to_lender(number);
                     // Do not speculate on a job whose output is being streamed: what the client has already shown
                     // cannot be replaced.
                     if offer.is_isolated() && !order.output.is_wanted() {
-                        self.queue.runs_isolated(number);
+                        self.queue.on_isolated_guest_started(number);
                     }
-                    let gate = self.queue.gate(number);
+                    let gate = self.queue.start_gate(number);
                     let user = self.queue.options_of(number).and_then(|options| options.owner.as_deref());
                     slots.run(ready_queue, order, user, gate, now);
                 }
@@ -180,10 +180,12 @@ impl JobHandler<'_> {
                 let avoided = |filter: Filter<'_>| {
                     slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
                 };
-                let mut except: Vec<_> = self.queue.filter_of(class).map(avoided).unwrap_or_default();
+                let mut except: Vec<_> = self.queue.worker_filter(class).map(avoided).unwrap_or_default();
                 except.extend(excluded.remove(&class.index()).unwrap_or_default());
-                except.extend(slots.offered_workers().filter(|worker| self.queue.is_crowded(class, worker)).cloned());
-                except.extend(slots.short_of(self.queue.time_of(class)).cloned());
+                except.extend(
+                    slots.offered_workers().filter(|worker| self.queue.would_exceed_ceiling(class, worker)).cloned(),
+                );
+                except.extend(slots.short_of(self.queue.required_time(class)).cloned());
                 let has_home = self.farm.could_take(None, &requirements_of(self.queue, class));
                 Waiting {
                     lane: ready_queue,
@@ -192,7 +194,7 @@ impl JobHandler<'_> {
                     is_slow,
                     has_home,
                     except,
-                    person: self.queue.standing_in(class),
+                    person: self.queue.user_share_of(class),
                 }
             });
             let mut waiting = waiting.collect();
@@ -240,7 +242,7 @@ impl JobHandler<'_> {
                     slots.may_go_to(&lender, ready_queue) && self.farm.is_borrowed(&worker).is_none()
                 };
                 let ready_queue = ready_queue.filter(may_continue).filter(|_| self.queue.claim(&attempt, &worker, now));
-                let kept = ready_queue.map(|ready_queue| (ready_queue, self.queue.age_of(&attempt, now)));
+                let kept = ready_queue.map(|ready_queue| (ready_queue, self.queue.attempt_age(&attempt, now)));
                 slots.claimed(&lender, (worker, &name), attempt, kept, now);
             }
             Notice::Finished { worker, attempt, outcome, cause, neighbour } => {
@@ -255,7 +257,7 @@ impl JobHandler<'_> {
             }
             Notice::Lost { attempt, reason, loss } => {
                 let others = self.alternatives_for(&attempt);
-                self.queue.lost_away(&attempt, loss, &reason, &others, now);
+                self.queue.on_guest_lost(&attempt, loss, &reason, &others, now);
                 self.bury_if_too_long(&attempt, loss, now);
             }
             Notice::Printed(link, output) => return self.on_output(link, &output),
@@ -263,12 +265,12 @@ impl JobHandler<'_> {
             Notice::Progress(progress) => return self.record_progress(progress, true, now),
             Notice::GuestEnded(guest) => return self.history.add_guest(guest, now),
             Notice::Caller { id, name, gone } => {
-                self.history.learn_name(&id, &name, |id| self.farm.is_borrowed(id).is_some() || slots.has_loan(id));
-                return self.history.add_caller(id, gone.as_deref(), now);
+                self.history.record_name(&id, &name, |id| self.farm.is_borrowed(id).is_some() || slots.has_loan(id));
+                return self.history.add_inbound_neighbour(id, gone.as_deref(), now);
             }
             Notice::Named { worker, name } => {
                 let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
-                self.history.learn_name(&worker, &name, is_here);
+                self.history.record_name(&worker, &name, is_here);
             }
         }
         self.assignments.may_assign = true;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_farm::farm::Farm;
 use mutirao_loans::slots::{OfferedPython, Slots};
-use mutirao_queue::queue::{Pair, Queue};
+use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::setup::needs_python;
@@ -36,8 +36,8 @@ pub(super) struct PythonMatcher<'a> {
 }
 
 /// The class of a job, if it runs its worker's default `python3`.
-fn class_if_python(queue: &Queue, number: JobNumber) -> Option<Pair> {
-    let (class, service, method) = queue.pair_of(number)?;
+fn class_if_python(queue: &Queue, number: JobNumber) -> Option<JobClassId> {
+    let (class, service, method) = queue.class_of(number)?;
     (is_shell(service, method) && runs_usual_python(&queue.params_of(number)?)).then_some(class)
 }
 
@@ -46,13 +46,13 @@ fn listed(versions: &SortedSet<String>) -> String {
 }
 
 impl<'a> PythonMatcher<'a> {
-    fn local_versions(&self, class: Pair) -> SortedSet<String> {
+    fn local_versions(&self, class: JobClassId) -> SortedSet<String> {
         let mut versions = self.farm.usual_pythons(self.queue.needs_of(class));
         if versions.is_empty() && !self.queue.needs_of(class).is_large() {
             let in_lab = self.slots.offered_pythons().filter(|python| python.is_of_own_lab);
             versions = in_lab.map(|python| python.version.to_owned()).collect();
         }
-        if versions.is_empty() { self.queue.software(class).home_pythons.clone() } else { versions }
+        if versions.is_empty() { self.queue.software(class).local_pythons.clone() } else { versions }
     }
 
     /// The workers offered by lenders that must not run this job because of their Python version.
@@ -72,7 +72,7 @@ impl<'a> PythonMatcher<'a> {
     }
 
     /// Messages about the lenders that cannot run a job.
-    fn notes(&self, class: Pair, number: JobNumber, now: Time) -> Vec<String> {
+    fn notes(&self, class: JobClassId, number: JobNumber, now: Time) -> Vec<String> {
         let ready_queue = queue_info_of(self.queue, class);
         if ready_queue.is_local {
             return Vec::new();
@@ -106,7 +106,7 @@ pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) -
             .insert(class.index(), matcher.excluded(head, now).iter().map(|python| python.worker.clone()).collect());
         let notes = matcher.notes(class, head, now);
         if class_if_python(queue, head).is_some() {
-            queue.software_mut(class).home_pythons = matcher.local_versions(class);
+            queue.software_mut(class).local_pythons = matcher.local_versions(class);
         }
         let known = &mut queue.software_mut(class).notes;
         for note in notes {
@@ -121,7 +121,7 @@ pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) -
 impl WaitExplainer<'_> {
     /// Advice for a job's user about software and slots. `None` if there will never be any.
     pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<Advice> {
-        let (class, service, method) = self.queue.pair_of(number)?;
+        let (class, service, method) = self.queue.class_of(number)?;
         let needs = self.queue.needs_of(class);
         let runs_python = class_if_python(self.queue, number).is_some();
         let mut notes = self.queue.software(class).notes.clone();
@@ -171,9 +171,9 @@ impl WaitExplainer<'_> {
         Some(format!("it does not go to the Python {version} of {lender}"))
     }
 
-    fn installation_notice(&self, class: Pair, now: Time) -> Option<String> {
+    fn installation_notice(&self, class: JobClassId, now: Time) -> Option<String> {
         let needs = self.queue.needs_of(class);
-        let (worker, waited, is_preparing) = self.queue.longest_wait(class, now)?;
+        let (worker, waited, is_preparing) = self.queue.longest_fetch(class, now)?;
         if waited < INSTALL_NOTICE_DELAY || !needs.has_name(conda::NEED) && !needs_python(needs) {
             return None;
         }

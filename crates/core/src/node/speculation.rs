@@ -25,9 +25,9 @@ impl JobHandler<'_> {
         if self.own.stopped {
             return;
         }
-        for number in self.queue.guests_to_race(now) {
+        for number in self.queue.speculation_candidates(now) {
             self.farm.settle_loose();
-            let Some((class, ..)) = self.queue.pair_of(number) else { continue };
+            let Some((class, ..)) = self.queue.class_of(number) else { continue };
             let ordinary = requirements_of(self.queue, class);
             let estimates = self.queue.estimates_for(number);
             let demand = Demand { method: &isolated_method(), is_local: true, estimates, ..ordinary };
@@ -40,7 +40,7 @@ impl JobHandler<'_> {
                 continue;
             }
             let slots = self.farm.suitable(&ordinary).filter_map(|(worker, _)| self.farm.slots_of(worker));
-            if self.queue.is_worth_racing(number, worker, slots.map(u64::from).sum(), now)
+            if self.queue.should_speculate(number, worker, slots.map(u64::from).sum(), now)
                 && let Some(order) = self.queue.speculate(number, worker, now)
             {
                 self.farm.assign_for(
@@ -58,7 +58,7 @@ impl JobHandler<'_> {
     /// Stops one speculative attempt on a worker that a waiting job could use. Returns whether it stopped one.
     #[inline]
     pub(super) fn preempt_speculative(&mut self, now: Time) -> bool {
-        let preempted = self.queue.give_way(|queue, worker| has_waiting_job_for(queue, self.farm, worker));
+        let preempted = self.queue.preempt_speculative(|queue, worker| has_waiting_job_for(queue, self.farm, worker));
         let Some((attempt, worker)) = preempted else { return false };
         self.farm.stop_guest(&worker, &attempt, "it is speculative, and another job waits".to_owned(), now);
         true

@@ -228,8 +228,8 @@ impl Startup {
         let grace_policy = if self.is_lab { Patience::Growing } else { Patience::Strict };
         let is_master = self.config.role == Role::Master;
         let mut node = Node::assemble(&self.config, &self.identity, self.boot, self.seed, now);
-        node.queue.set_lineage(self.restore_history);
-        node.queue.set_patience(grace_policy);
+        node.queue.set_restore_history(self.restore_history);
+        node.queue.set_grace_policy(grace_policy);
         node.restore_jobs(self.jobs, now);
         node.registry.restore_occupants(self.expected_masters);
         // Dependencies are checked before the shared values are loaded, so until then treat every batch that has a mark
@@ -294,7 +294,7 @@ impl Startup {
             node.start_values(stored, wall, now);
         }
         if self.is_lab {
-            node.queue.share_among_people();
+            node.queue.enable_user_shares();
             node.slots.iter_mut().for_each(|slots| slots.share_among_people());
         }
         if let Some(tag) = self.tag {
@@ -380,7 +380,7 @@ impl Node {
             self.queue.set_locale(self.settings.slot_options.locale.clone());
         }
         slots.set_locale(self.settings.slot_options.locale.clone());
-        if self.queue.held() > 0 {
+        if self.queue.held_count() > 0 {
             slots.search(now + lost_after(config.timeout), now);
             slots.look_out(now);
         }

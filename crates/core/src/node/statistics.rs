@@ -69,7 +69,7 @@ impl Throughput {
 
     fn current(&self, queue: &Queue) -> u64 {
         let ends =
-            |jobs: &ServiceCounts| [JobStatus::Ok, JobStatus::Nok, JobStatus::Buried].map(|end| jobs.reached(end));
+            |jobs: &ServiceCounts| [JobStatus::Ok, JobStatus::Nok, JobStatus::Buried].map(|end| jobs.finished(end));
         queue.counts_by_service().iter().flat_map(ends).sum::<u64>() - self.before
     }
 }
@@ -113,10 +113,10 @@ impl StatusReporter<'_> {
     /// Answers a query about the disk. The event loop adds the free space.
     pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
-        let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
+        let writes = !ledger_fails && self.queue.disk_problem(now).is_none();
         let files_wait = self.files.awaits_space(now);
-        let worker_is_full = self.queue.has_full_worker(now);
-        let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_use();
+        let worker_is_full = self.queue.any_worker_disk_full(now);
+        let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_usage();
         let answer =
             DiskAnswer { writes, free: None, files_wait, worker_is_full, kept_bytes_percent, kept_jobs_percent };
         self.outbox.reply(reply, Body::DiskAnswer(Box::new(answer)));

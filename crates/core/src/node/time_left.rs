@@ -1,6 +1,6 @@
 //! Explains why a job does not start on time-limited workers, and buries a job that is too long for all of them.
 
-use mutirao_queue::queue::{AFTER_OUTLASTING, Pair};
+use mutirao_queue::queue::{JobClassId, OUTLASTED_REASON};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
@@ -22,11 +22,11 @@ impl JobHandler<'_> {
 
 impl WaitExplainer<'_> {
     /// Explains that the jobs of a class are waiting because the workers have too little time left.
-    pub(super) fn why_no_time(&self, class: Pair) -> Option<(Cause, String)> {
+    pub(super) fn why_no_time(&self, class: JobClassId) -> Option<(Cause, String)> {
         let demand = requirements_of(self.queue, class);
         let need = demand.time;
         if need.is_endless {
-            return Some((Cause::Outlasted, format!("waits for a worker without an end: {AFTER_OUTLASTING}")));
+            return Some((Cause::Outlasted, format!("waits for a worker without an end: {OUTLASTED_REASON}")));
         }
         let is_short_elsewhere = self.slots.as_deref().is_some_and(|slots| slots.short_of(need).next().is_some());
         if !(self.farm.lacks_time_for(&demand) || is_short_elsewhere && !demand.is_local) {

@@ -25,18 +25,18 @@ impl<'a> CoreView<'a> {
 
     /// The full names of the other batches with the same short name as this one.
     pub fn same_named_batches(self, name: &BatchName) -> Vec<BatchName> {
-        self.node().queue.namesakes_of(name)
+        self.node().queue.same_named_batches(name)
     }
 
     /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
     pub fn conflicting_key_owner(self, job: &mutirao_wire::SubmitWith) -> Option<String> {
-        self.node().queue.rival_for_key(&job.submit, &job.options).map(str::to_owned)
+        self.node().queue.conflicting_key_owner(&job.submit, &job.options).map(str::to_owned)
     }
 
     /// The answer to `JOBS`, restricted to this user's jobs.
     pub fn user_jobs(self, user: &str, query: &JobsQuery, now: Time) -> JobsAnswer {
         let node = self.node();
-        let (counts, bytes) = node.queue.counts_of(user);
+        let (counts, bytes) = node.queue.user_counts(user);
         let answer = records::jobs_answer(&node.waits(), &self.config().queue, Some(user), query, now);
         JobsAnswer { counts, bytes, oldest: None, ..answer }
     }
@@ -68,7 +68,7 @@ impl<'a> CoreView<'a> {
     /// Whether this job would exceed the user's quota: their unfinished jobs already use as much capacity as remains
     /// free.
     pub fn is_at_job_quota(self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
-        self.node().queue.is_share_used(user, submit, options)
+        self.node().queue.is_quota_reached(user, submit, options)
     }
 
     /// Whether this value would exceed the user's quota: their values already use as much space as remains free.

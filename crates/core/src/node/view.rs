@@ -75,7 +75,7 @@ impl<'a> CoreView<'a> {
             None => vec![
                 ("shutdown", !node.own.stopped && !node.maintenance.is_stopping()),
                 ("drain", !node.availability().is_drained()),
-                ("disk", node.queue.disk_trouble(now).is_none()),
+                ("disk", node.queue.disk_problem(now).is_none()),
                 ("values", node.values.as_ref().is_none_or(|values| values.is_ready())),
             ],
         }
@@ -151,7 +151,7 @@ impl<'a> CoreView<'a> {
             let of_gossip = || Some(node.members().member(id)?.profile.name.as_str());
             node.registry.name_of(id).or_else(of_gossip).or_else(|| node.history.known_name(id))
         });
-        node.history.entry_of(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now)
+        node.history.event_entry(event, name, &node.own.identity, &|number| node.queue.id(number), node.own.now)
     }
 
     /// Whether new clients should be redirected to a web server with this load score.
@@ -372,14 +372,14 @@ impl<'a> CoreView<'a> {
     /// A job's service and method, for checking tokens that are restricted to certain methods.
     pub fn method_of(self, job: &JobRef) -> Option<(&'a ServiceName, &'a ServiceName)> {
         let queue = &self.node().queue;
-        queue.pair_of(queue.find(job)?).map(|(_, service, method)| (service, method))
+        queue.class_of(queue.find(job)?).map(|(_, service, method)| (service, method))
     }
 
     /// The job classes that need only a free slot: their service, whether they are local, and when the oldest job
     /// started waiting.
     pub fn waiting_classes(self) -> impl Iterator<Item = (&'a ServiceName, bool, Time)> {
         let queue = &self.node().queue;
-        queue.startable().map(|(class, _, since)| (queue.method_of(class).0, queue.group_of(class).1, since))
+        queue.startable().map(|(class, _, since)| (queue.method_of(class).0, queue.queue_and_locality(class).1, since))
     }
 
     /// The guest jobs that a stopped master must persist.
@@ -391,14 +391,14 @@ impl<'a> CoreView<'a> {
     /// Whether this attempt is its job's current attempt, or a speculative one that races it.
     pub fn is_running(self, attempt: &mutirao_wire::Attempt) -> bool {
         let queue = &self.node().queue;
-        let running = queue.number(&attempt.job_id).and_then(|number| queue.running_at(number));
+        let running = queue.number(&attempt.job_id).and_then(|number| queue.running_attempt(number));
         running.is_some_and(|(nth, _)| nth == attempt.attempt) || queue.speculative(attempt).is_some()
     }
 
     /// The number of a job's running attempt, and whether its worker has reported that it is draining.
     pub fn running_attempt(self, job: &JobId) -> Option<(u32, bool)> {
         let Node { queue, farm, .. } = self.node();
-        let (attempt, worker) = queue.running_at(queue.number(job)?)?;
+        let (attempt, worker) = queue.running_attempt(queue.number(job)?)?;
         Some((attempt, farm.link_of(worker).is_some() && farm.slots_of(worker).is_none()))
     }
 
@@ -409,7 +409,7 @@ impl<'a> CoreView<'a> {
 
     /// The jobs that have attempts exempt from the attempt limit, and how many each has.
     pub fn uncounted_attempts(self) -> impl Iterator<Item = (JobId, u32)> {
-        self.node().queue.all_spared()
+        self.node().queue.uncounted_attempts()
     }
 
     /// The timeout of each attempt of a job.
@@ -422,13 +422,13 @@ impl<'a> CoreView<'a> {
     pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
         let queue = &self.node().queue;
         let number = queue.find(&JobRef::Id(job.clone()))?;
-        Some((queue.options_of(number)?.files.as_ref()?, queue.shown(number, now, false)?))
+        Some((queue.options_of(number)?.files.as_ref()?, queue.shown_view(number, now, false)?))
     }
 
     /// Whether a job has finished but its replication partner has not confirmed that yet, as after a restart.
     pub fn has_unconfirmed_end(self, job: &JobId, now: Time) -> bool {
         let queue = &self.node().queue;
-        let number = queue.find(&JobRef::Id(job.clone())).filter(|number| queue.is_uncopied(*number));
+        let number = queue.find(&JobRef::Id(job.clone())).filter(|number| queue.awaits_replication(*number));
         number.and_then(|number| queue.view(number, now, false)).is_some_and(|job| job.status.is_ended())
     }
 
@@ -478,13 +478,13 @@ impl<'a> CoreView<'a> {
     pub fn after_of(self, job: &JobId) -> Option<&'a After> {
         let queue = &self.node().queue;
         let number = queue.number(job)?;
-        let (_, service, _) = queue.pair_of(number)?;
+        let (_, service, _) = queue.class_of(number)?;
         queue.options_of(number)?.after.as_deref().filter(|_| super::files::supports_files(service))
     }
 
     /// A cache key that is equal for two jobs only if their dependencies are. `None` if the job can no longer run.
     pub fn dependencies_tag(self, job: &JobId) -> Option<String> {
-        self.node().queue.predecessors_tag(self.node().queue.number(job)?)
+        self.node().queue.dependencies_tag(self.node().queue.number(job)?)
     }
 
     /// For the job of the last [`super::FileEvent::Inspected`]: the version id of its dependencies' current outputs,
@@ -500,7 +500,7 @@ impl<'a> CoreView<'a> {
 
     /// Whether a job would now receive only some of its dependencies' outputs.
     pub fn has_incomplete_dependencies(self, job: &JobId) -> bool {
-        self.node().queue.number(job).is_some_and(|number| self.node().queue.lacks_predecessors(number))
+        self.node().queue.number(job).is_some_and(|number| self.node().queue.has_incomplete_dependencies(number))
     }
 
     /// The services and methods that a batch's jobs call. This scans the whole batch.
@@ -509,9 +509,9 @@ impl<'a> CoreView<'a> {
     }
 
     /// The dependencies whose outputs this job receives.
-    pub fn dependencies(self, job: &JobId, now: Time) -> Vec<crate::Predecessor> {
+    pub fn dependencies(self, job: &JobId, now: Time) -> Vec<crate::DependencyJob> {
         let queue = &self.node().queue;
-        queue.number(job).map(|number| queue.predecessors(number, now)).unwrap_or_default()
+        queue.number(job).map(|number| queue.dependencies(number, now)).unwrap_or_default()
     }
 
     /// Iterates over the successful jobs that have a file set, starting after job `after`.
@@ -535,7 +535,7 @@ impl<'a> CoreView<'a> {
 
     /// Whether any worker is rejecting jobs because its disk is full.
     pub fn any_worker_disk_full(self, now: Time) -> bool {
-        self.node().queue.has_full_worker(now)
+        self.node().queue.any_worker_disk_full(now)
     }
 
     /// The file sets that are still in use. A set may appear more than once.

@@ -1,8 +1,8 @@
-//! The history of a master: its last ended jobs and events.
+//! The history of a master: its most recent finished jobs and events.
 //!
-//! Recording is on the path of every job, so a [`Record`] holds numbers and shared ids. Names and sentences are added
-//! when it is read. `page` searches this history, and `search` merges the pages of all masters. The event loop fetches
-//! new records for the disk, and restores them at the start.
+//! Recording is on the hot path of every job, so a [`HistoryRecord`] holds only numbers and shared ids; names and
+//! message texts are added on reading. `page` searches the local history, and `search` merges the pages of all masters.
+//! The event loop persists new records, and restores them at startup.
 
 mod neighbours;
 mod page;
@@ -19,32 +19,32 @@ use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
 
-/// The ring buffers of a history, with their capacities. They are separate so that frequent records do not displace
-/// rare ones.
+/// The names and capacities of the history's ring buffers. They are separate so that frequent records do not evict rare
+/// ones.
 pub const RINGS: [(&str, usize); 4] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000), ("guests", 10_000)];
 
-/// Each start skips more numbers than a crash can have left unstored.
+/// The gap in sequence numbers between restarts. It exceeds the number of records that a crash can lose.
 const SEQ_GAP: u64 = 1_000_000_000;
 
-/// The longest text of a record, in characters.
-const MAX_TEXT: usize = 300;
+/// The maximum length of a record's text, in characters.
+const MAX_TEXT_CHARS: usize = 300;
 
 /// One entry of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Record {
+pub struct HistoryRecord {
     pub seq: u64,
-    /// When it happened, as [`millis`]. May be negative after a restart.
+    /// The time of the entry, as [`millis`]. May be negative after a restart.
     pub at: i64,
-    /// The worker or peer.
+    /// The worker or peer that the record concerns.
     pub node: Option<ServerId>,
-    pub what: What,
-    /// The detail of an event, or why a job is not OK.
+    pub payload: RecordPayload,
+    /// The event's detail, or the reason why the job did not succeed.
     pub text: Box<str>,
 }
 
-/// What has happened.
+/// The job, event or incident that a record describes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum What {
+pub enum RecordPayload {
     Job {
         number: JobNumber,
         status: JobStatus,
@@ -62,25 +62,25 @@ pub enum What {
         kind: IncidentKind,
         app: ServiceName,
     },
-    /// A job of a neighbour has ended here.
+    /// A neighbour's guest job finished on this master.
     Guest(Box<mutirao_wire::guests::GuestView>),
 }
 
 /// The records of each ring, oldest first, each with the name of its node.
-pub type Records = [Vec<(Record, Option<Arc<str>>)>; RINGS.len()];
+pub type HistoryRecords = [Vec<(HistoryRecord, Option<Arc<str>>)>; RINGS.len()];
 
-/// Milliseconds on the clock of the node.
+/// Converts a time on the node's clock to milliseconds.
 pub fn millis(time: Time) -> i64 {
     (time.as_micros() / 1000) as i64
 }
 
-/// The text for a record: one line, which ends with `…` if it was cut.
-pub(crate) fn brief(text: &str) -> Box<str> {
-    let end = if text.chars().count() > MAX_TEXT { "…" } else { "" };
-    (quote(&text.replace('\n', " "), MAX_TEXT) + end).into()
+/// Flattens text to a single line, and truncates it with `…` if it is too long.
+pub(crate) fn one_line_text(text: &str) -> Box<str> {
+    let end = if text.chars().count() > MAX_TEXT_CHARS { "…" } else { "" };
+    (quote(&text.replace('\n', " "), MAX_TEXT_CHARS) + end).into()
 }
 
-/// The kind of the entry for an event, and whether the event is about a worker.
+/// Returns an event's history category, and whether the event concerns a worker.
 pub fn classify(kind: EventKind) -> (HistoryKind, bool) {
     use EventKind::*;
     match kind {
@@ -96,21 +96,21 @@ pub fn classify(kind: EventKind) -> (HistoryKind, bool) {
     }
 }
 
-/// The records of one master.
+/// One master's history, kept in ring buffers.
 #[derive(Debug, Default)]
 pub struct History {
-    /// Within a ring, `seq` grows and `at` never falls.
-    rings: [VecDeque<Record>; RINGS.len()],
+    /// Within each ring, `seq` is strictly increasing and `at` is non-decreasing.
+    rings: [VecDeque<HistoryRecord>; RINGS.len()],
     seq: u64,
     names: SortedMap<ServerId, Arc<str>>,
-    /// How many names were left when unused ones were last dropped.
+    /// The size of `names` after it was last pruned.
     names_in_use: usize,
 }
 
 impl History {
-    /// Continues with stored records. `boot` counts the starts of the master.
-    pub fn restored(stored: Records, boot: u32, now: Time) -> History {
-        // The count of starts keeps the numbers growing even if nothing could be stored.
+    /// Restores the history from stored records. `boot` is the master's boot count.
+    pub fn restored(stored: HistoryRecords, boot: u32, now: Time) -> History {
+        // The boot count keeps sequence numbers increasing even if no record could be stored.
         let mut history = History { seq: u64::from(boot.saturating_sub(1)) * SEQ_GAP, ..History::default() };
         for (ring, stored) in history.rings.iter_mut().zip(stored) {
             ring.reserve_exact(stored.len());
@@ -130,13 +130,13 @@ impl History {
         history
     }
 
-    /// No record has a larger number, and all later ones will.
+    /// The current sequence number: no existing record has a higher one, and every future record will.
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// Copies of the records with a larger number.
-    pub fn after(&self, seq: u64) -> Records {
+    /// Returns clones of the records with a sequence number above `seq`.
+    pub fn records_after(&self, seq: u64) -> HistoryRecords {
         self.rings.each_ref().map(|ring| {
             let new = ring.range(ring.partition_point(|record| record.seq <= seq)..);
             new.map(|record| (record.clone(), self.name(record).cloned())).collect()
@@ -145,13 +145,13 @@ impl History {
 
     /// Adds a record, and drops the oldest of its ring if that is full.
     #[inline]
-    pub(crate) fn add(&mut self, node: Option<ServerId>, what: What, text: Box<str>, now: Time) {
-        let index = match what {
-            What::Job { .. } => 0,
-            What::Event { kind, .. } if kind.is_change() => 1,
-            What::Event { .. } => 2,
-            What::Incident { .. } => 1,
-            What::Guest(_) => 3,
+    pub(crate) fn add(&mut self, node: Option<ServerId>, payload: RecordPayload, text: Box<str>, now: Time) {
+        let index = match payload {
+            RecordPayload::Job { .. } => 0,
+            RecordPayload::Event { kind, .. } if kind.is_change() => 1,
+            RecordPayload::Event { .. } => 2,
+            RecordPayload::Incident { .. } => 1,
+            RecordPayload::Guest(_) => 3,
         };
         let ring = &mut self.rings[index];
         let capacity = RINGS[index].1;
@@ -161,10 +161,11 @@ impl History {
             ring.reserve_exact(capacity - ring.len());
         }
         self.seq += 1;
-        ring.push_back(Record { seq: self.seq, at: millis(now), node, what, text });
+        ring.push_back(HistoryRecord { seq: self.seq, at: millis(now), node, payload, text });
     }
 
-    /// `loan`: the one that the event begins or ends. Events in between belong to the open loan of their worker.
+    /// Records an event. `loan` is the loan that the event starts or ends; events in between are attributed to their
+    /// worker's open loan.
     pub fn add_event(
         &mut self,
         kind: EventKind,
@@ -174,11 +175,11 @@ impl History {
         now: Time,
     ) {
         let loan = loan.or_else(|| self.open_loan(kind, node.as_ref()?));
-        self.add(node, What::Event { kind, loan }, brief(detail), now);
+        self.add(node, RecordPayload::Event { kind, loan }, one_line_text(detail), now);
     }
 
     pub fn add_incident(&mut self, Incident { kind, app, worker, detail, .. }: Incident, now: Time) {
-        self.add(worker, What::Incident { kind, app }, brief(&detail), now);
+        self.add(worker, RecordPayload::Incident { kind, app }, one_line_text(&detail), now);
     }
 
     fn open_loan(&self, kind: EventKind, worker: &ServerId) -> Option<LoanId> {
@@ -186,30 +187,31 @@ impl History {
             return None;
         }
 
-        self.rings[1].iter().rev().find_map(|record| match &record.what {
-            What::Event { kind, loan: Some(loan) } if record.node.as_ref() == Some(worker) => {
+        self.rings[1].iter().rev().find_map(|record| match &record.payload {
+            RecordPayload::Event { kind, loan: Some(loan) } if record.node.as_ref() == Some(worker) => {
                 Some((!matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded)).then(|| loan.clone()))
             }
             _ => None,
         })?
     }
 
-    /// Remembers the name of a worker or peer, for as long as it has a record or `is_here`.
-    pub fn learn_name(&mut self, node: &ServerId, name: &str, is_here: impl Fn(&ServerId) -> bool) {
+    /// Records the name of a worker or peer. The name is kept while a record refers to the node or `is_present` returns
+    /// true for it.
+    pub fn record_name(&mut self, node: &ServerId, name: &str, is_present: impl Fn(&ServerId) -> bool) {
         if self.names.len() > 2 * self.names_in_use + 1000 {
             let used: SortedSet<&ServerId> = self.rings.iter().flatten().flat_map(|record| &record.node).collect();
-            self.names.retain(|node, _| used.contains(node) || is_here(node));
+            self.names.retain(|node, _| used.contains(node) || is_present(node));
             self.names_in_use = self.names.len();
         }
         self.names.insert(node.clone(), name.into());
     }
 
-    /// The name of a worker or node, also of one that has gone.
+    /// The name of a worker or peer, even if it has left.
     pub fn known_name(&self, node: &ServerId) -> Option<&str> {
         self.names.get(node).map(|name| &**name)
     }
 
-    fn name(&self, record: &Record) -> Option<&Arc<str>> {
+    fn name(&self, record: &HistoryRecord) -> Option<&Arc<str>> {
         self.names.get(record.node.as_ref()?)
     }
 }

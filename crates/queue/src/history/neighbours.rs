@@ -1,4 +1,4 @@
-//! What the history remembers of neighbours: their ended jobs, and when those that call this master came and went.
+//! History records about neighbours: their finished guest jobs, and when inbound neighbours connected and disconnected.
 
 use std::time::Duration;
 
@@ -8,56 +8,58 @@ use mutirao_wire::sentences::shown;
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{EventKind, ServerId};
 
-use super::{History, Record, What, millis};
+use super::{History, HistoryRecord, RecordPayload, millis};
 
-/// A neighbour that has not called for this long is not missed any more.
-const MISSED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How long a disconnected inbound neighbour is still listed.
+const DISCONNECTED_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The texts by which the events of a neighbour differ from those of peers.
-const CAME: &str = "the neighbour is connected";
-const WENT: &str = "the neighbour is not connected: ";
+/// The event texts that distinguish a neighbour's events from a peer's.
+const CONNECTED_TEXT: &str = "the neighbour is connected";
+const DISCONNECTED_PREFIX: &str = "the neighbour is not connected: ";
 
-fn age(record: &Record, now: Time) -> Duration {
+fn age(record: &HistoryRecord, now: Time) -> Duration {
     Duration::from_millis(millis(now).abs_diff(record.at))
 }
 
 impl History {
     pub fn add_guest(&mut self, guest: Box<GuestView>, now: Time) {
-        self.add(Some(guest.worker.clone()), What::Guest(guest), Box::default(), now);
+        self.add(Some(guest.worker.clone()), RecordPayload::Guest(guest), Box::default(), now);
     }
 
-    /// The ended guests from this number on, oldest first, each with its number.
+    /// The finished guests from sequence number `from` onwards, oldest first, each with its sequence number.
     pub fn guests(&self, from: u64, now: Time) -> impl Iterator<Item = (u64, GuestView)> {
         let [.., ring] = &self.rings;
         ring.range(ring.partition_point(|record| record.seq < from)..).filter_map(move |record| {
-            let What::Guest(guest) = &record.what else { return None };
+            let RecordPayload::Guest(guest) = &record.payload else { return None };
             Some((record.seq, GuestView { age: age(record, now), ..(**guest).clone() }))
         })
     }
 
-    /// A neighbour that calls this master is connected, or is `gone` for this reason.
-    pub fn add_caller(&mut self, id: ServerId, gone: Option<&str>, now: Time) {
+    /// Records that an inbound neighbour has connected or, if `gone` gives a reason, disconnected.
+    pub fn add_inbound_neighbour(&mut self, id: ServerId, gone: Option<&str>, now: Time) {
         match gone {
-            Some(reason) => self.add_event(EventKind::PeerTimeout, Some(id), None, &format!("{WENT}{reason}"), now),
-            None => self.add_event(EventKind::PeerAlive, Some(id), None, CAME, now),
+            Some(reason) => {
+                self.add_event(EventKind::PeerTimeout, Some(id), None, &format!("{DISCONNECTED_PREFIX}{reason}"), now)
+            }
+            None => self.add_event(EventKind::PeerAlive, Some(id), None, CONNECTED_TEXT, now),
         }
     }
 
-    /// The neighbours that have called lately, each once, as they are shown if they are not connected now. `uptime`:
-    /// how long this master has run.
-    pub fn callers(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
+    /// The neighbours that have recently connected to this master, each with the view to show if it is now
+    /// disconnected. `uptime` is this master's uptime.
+    pub fn inbound_neighbours(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
         let mut seen = SortedSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {
             if !shown::is_of_neighbour(&record.text) {
                 return None;
             }
-            let What::Event { kind, .. } = record.what else { return None };
+            let RecordPayload::Event { kind, .. } = record.payload else { return None };
             let (ago, why) = match kind {
-                EventKind::PeerTimeout => (age(record, now), record.text.trim_start_matches(WENT)),
+                EventKind::PeerTimeout => (age(record, now), record.text.trim_start_matches(DISCONNECTED_PREFIX)),
                 EventKind::PeerAlive => (uptime, "this master was restarted"),
                 _ => return None,
             };
-            let name = self.name(record).filter(|name| seen.insert(*name) && ago < MISSED_FOR)?.to_string();
+            let name = self.name(record).filter(|name| seen.insert(*name) && ago < DISCONNECTED_RETENTION)?.to_string();
             let reason = format!("it has not called for {} ({why})", age_text(ago));
             Some((record.node.as_ref()?, NeighbourView { name, reason, ..NeighbourView::default() }))
         })
@@ -69,16 +71,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_is_missed_for_a_week_and_a_peer_is_no_caller() {
+    fn a_disconnected_neighbour_is_listed_for_a_week_and_peers_are_not() {
         let mut history = History::default();
         let [rui, peer] = ["rui/1", "peer"].map(|id| ServerId::new(id).unwrap());
-        history.learn_name(&rui, "rui", |_| true);
-        history.learn_name(&peer, "peer", |_| true);
+        history.record_name(&rui, "rui", |_| true);
+        history.record_name(&peer, "peer", |_| true);
         history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", Time::ZERO);
-        history.add_caller(rui.clone(), None, Time::ZERO);
-        history.add_caller(rui, Some("closed"), Time::ZERO);
-        let after = |time| Vec::from_iter(history.callers(Duration::ZERO, Time::ZERO + time).map(|it| it.1.reason));
-        assert!(matches!(&after(MISSED_FOR / 2)[..], [only] if only.ends_with("(closed)")));
-        assert!(after(MISSED_FOR).is_empty());
+        history.add_inbound_neighbour(rui.clone(), None, Time::ZERO);
+        history.add_inbound_neighbour(rui, Some("closed"), Time::ZERO);
+        let after =
+            |time| Vec::from_iter(history.inbound_neighbours(Duration::ZERO, Time::ZERO + time).map(|it| it.1.reason));
+        assert!(matches!(&after(DISCONNECTED_RETENTION / 2)[..], [only] if only.ends_with("(closed)")));
+        assert!(after(DISCONNECTED_RETENTION).is_empty());
     }
 }

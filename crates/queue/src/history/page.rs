@@ -1,4 +1,4 @@
-//! Searches the history of this master, and turns records into entries.
+//! Searches the local history, and converts the matching records into a page of entries for a `HISTORY` answer.
 
 use std::time::Duration;
 
@@ -10,34 +10,34 @@ use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
 };
 
-use super::{History, Record, What, classify, millis};
+use super::{History, HistoryRecord, RecordPayload, classify, millis};
 
-/// Bytes for the content of an answer. The rest of the line is for its `ID` and the other fields.
-pub(super) const ROOM: usize = MAX_LINE_BYTES - 2048;
+/// The maximum size of a page's content. The rest of the message is reserved for the `ID` and other fields.
+pub(super) const MAX_PAGE_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// How far `SINCE` looks back, in milliseconds.
-const RECENT: i64 = 3_600_000;
+/// The maximum age of the entries returned by a `SINCE` query, in milliseconds.
+const SINCE_WINDOW_MS: i64 = 3_600_000;
 
-/// The most entries in the answer to this query.
+/// The maximum number of entries in the answer to this query.
 pub(super) fn limit(query: &HistoryQuery) -> usize {
     query.limit.unwrap_or(if query.since.is_some() { HISTORY_PAGE } else { 100 }) as usize
 }
 
-impl Record {
-    /// Its `KIND` and `STATE`, and whether its node is a worker.
+impl HistoryRecord {
+    /// The record's `KIND` and `STATE`, and whether its node is a worker.
     fn class(&self) -> (HistoryKind, &'static str, bool) {
-        match self.what {
-            What::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
-            What::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
-            What::Guest(ref guest) => (HistoryKind::Job, guest.status().as_str(), true),
-            What::Incident { kind, .. } => (kind.history_kind(), kind.as_str(), true),
+        match self.payload {
+            RecordPayload::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
+            RecordPayload::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
+            RecordPayload::Guest(ref guest) => (HistoryKind::Job, guest.status().as_str(), true),
+            RecordPayload::Incident { kind, .. } => (kind.history_kind(), kind.as_str(), true),
         }
     }
 }
 
 impl History {
     /// Builds the history entry for a new event, without truncating its detail. `name` names its worker or peer.
-    pub fn entry_of(
+    pub fn event_entry(
         &self,
         event: &mutirao_wire::Event,
         name: Option<&str>,
@@ -46,15 +46,18 @@ impl History {
         now: Time,
     ) -> HistoryEntry {
         let node = event.server_id.clone().or_else(|| mutirao_wire::ServerId::new(event.address.as_ref()?.to_string()));
-        // Only the record knows the loan.
-        let is_it = |it: &&Record| it.node == node && matches!(it.what, What::Event { kind, .. } if kind == event.kind);
-        let recorded = self.rings[1].iter().rev().find(is_it).map(|record| record.what.clone());
-        let what = recorded.unwrap_or(What::Event { kind: event.kind, loan: None });
-        let record = Record { seq: event.seq, at: millis(now), node, what, text: event.detail.as_str().into() };
+        // The event does not carry the loan id, so look it up in the stored record.
+        let is_match = |it: &&HistoryRecord| {
+            it.node == node && matches!(it.payload, RecordPayload::Event { kind, .. } if kind == event.kind)
+        };
+        let recorded = self.rings[1].iter().rev().find(is_match).map(|record| record.payload.clone());
+        let payload = recorded.unwrap_or(RecordPayload::Event { kind: event.kind, loan: None });
+        let record =
+            HistoryRecord { seq: event.seq, at: millis(now), node, payload, text: event.detail.as_str().into() };
         History::entry(&record, name, master, job_id, now)
     }
 
-    /// The answer to a query with `LOCAL`. It fits into a line.
+    /// Answers a `LOCAL` query with one page of entries, which fits in a single message.
     pub fn page(
         &self,
         query: &HistoryQuery,
@@ -65,10 +68,11 @@ impl History {
         let before = query.before.as_ref().and_then(|cursor| cursor.get(&master.server_id)).unwrap_or(u64::MAX);
         let limit = limit(query);
         let mut found = Vec::new();
-        let matches = |record: &&Record| record.seq < before && self.matches(record, query, master, job_id);
+        let matches = |record: &&HistoryRecord| record.seq < before && self.matches(record, query, master, job_id);
         if let Some(since) = query.since {
             for ring in &self.rings[1..3] {
-                let first = ring.partition_point(|record| record.seq <= since || record.at < millis(now) - RECENT);
+                let first =
+                    ring.partition_point(|record| record.seq <= since || record.at < millis(now) - SINCE_WINDOW_MS);
                 found.extend(ring.range(first..).filter(matches).take(limit));
             }
             found.order_by_key(|record| record.seq);
@@ -84,7 +88,7 @@ impl History {
             .map(|record| History::entry(record, self.name(record).map(|name| &**name), master, job_id, now));
         answer.entries.extend(entries.take_while(|entry| {
             bytes += entry.size();
-            bytes <= ROOM
+            bytes <= MAX_PAGE_BYTES
         }));
         if query.since.is_some() {
             answer.entries.reverse();
@@ -96,41 +100,42 @@ impl History {
 
     fn matches(
         &self,
-        record: &Record,
+        record: &HistoryRecord,
         query: &HistoryQuery,
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
     ) -> bool {
         let (kind, state, is_worker) = record.class();
-        let what = &record.what;
+        let payload = &record.payload;
         let is_node = |text: &str| match &record.node {
-            // A name such as `a` or `w1` must not find every id that happens to begin like it.
-            Some(id) => begins(id.as_str(), text) || self.name(record).is_some_and(|name| **name == *text),
-            None => !is_worker && (begins(master.server_id.as_str(), text) || master.name == text),
+            // A short name such as `a` or `w1` must not match every id that happens to start with it.
+            Some(id) => is_id_prefix(id.as_str(), text) || self.name(record).is_some_and(|name| **name == *text),
+            None => !is_worker && (is_id_prefix(master.server_id.as_str(), text) || master.name == text),
         };
-        let has_id = |text: &str| match what {
-            // Job 1 must not be buried under the jobs 10 to 19, 100 to 199, and so on.
-            What::Job { number, .. } if text.splitn(3, '-').nth(2).is_some_and(|count| !count.is_empty()) => {
+        let has_id = |text: &str| match payload {
+            // Match complete ids exactly, so that a search for job 1 does not also return jobs 10 to 19, 100 to 199,
+            // and so on.
+            RecordPayload::Job { number, .. } if text.splitn(3, '-').nth(2).is_some_and(|count| !count.is_empty()) => {
                 job_id(*number).as_str() == text
             }
-            What::Job { number, .. } => begins(job_id(*number).as_str(), text),
-            What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
-            What::Guest(guest) => {
+            RecordPayload::Job { number, .. } => is_id_prefix(job_id(*number).as_str(), text),
+            RecordPayload::Event { loan, .. } => loan.as_ref().is_some_and(|loan| is_id_prefix(loan.as_str(), text)),
+            RecordPayload::Guest(guest) => {
                 guest.attempt.job_id.as_str() == text || guest.neighbour.split([' ', '(', ')']).any(|name| name == text)
             }
-            What::Incident { app, .. } => app.as_str() == text,
+            RecordPayload::Incident { app, .. } => app.as_str() == text,
         };
         let is_about = |text: &str| is_node(text) || has_id(text);
         let is_owned = |text: &str| {
-            let What::Job { owner: Some(owner), .. } = what else { return false };
+            let RecordPayload::Job { owner: Some(owner), .. } = payload else { return false };
             text.split_once(':').map_or(text == &**owner, |(name, rest)| name == &**owner && is_about(rest))
         };
         query.kind.is_none_or(|wanted| wanted == kind)
             && query.state.is_none_or(|wanted| wanted == state)
-            && query.service.as_ref().is_none_or(|it| match what {
-                What::Job { service, .. } | What::Incident { app: service, .. } => service == it,
-                What::Guest(guest) => guest.service == *it,
-                What::Event { .. } => false,
+            && query.service.as_ref().is_none_or(|it| match payload {
+                RecordPayload::Job { service, .. } | RecordPayload::Incident { app: service, .. } => service == it,
+                RecordPayload::Guest(guest) => guest.service == *it,
+                RecordPayload::Event { .. } => false,
             })
             && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
             && query
@@ -140,17 +145,17 @@ impl History {
     }
 
     fn entry(
-        record: &Record,
+        record: &HistoryRecord,
         name: Option<&str>,
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
         now: Time,
     ) -> HistoryEntry {
         let (kind, state, is_worker) = record.class();
-        let Record { node, text, .. } = record;
+        let HistoryRecord { node, text, .. } = record;
         let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
-        let (about, loan, task, detail) = match &record.what {
-            What::Job { number, service, method, attempt, took_ms, owner, .. } => {
+        let (about, loan, task, detail) = match &record.payload {
+            RecordPayload::Job { number, service, method, attempt, took_ms, owner, .. } => {
                 let took = Seconds(Duration::from_millis(*took_ms));
                 let on = named.map(|(_, name)| format!(" on {name}, attempt {attempt},")).unwrap_or_default();
                 let colon = if text.is_empty() { "" } else { ": " };
@@ -158,7 +163,7 @@ impl History {
                 let detail = format!("{service}.{method}{of} is {state}{on} after {took} s{colon}{text}");
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
-            What::Event { kind, loan } => {
+            RecordPayload::Event { kind, loan } => {
                 let detail = match (shown::with_own_name(text, &master.name), named) {
                     (Some(detail), _) if !is_worker => detail,
                     (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),
@@ -167,11 +172,13 @@ impl History {
                 };
                 (named.map(|(id, _)| id.to_owned()), loan.clone(), (None, None), detail)
             }
-            What::Guest(guest) => {
+            RecordPayload::Guest(guest) => {
                 let task = (Some(guest.service.clone()), Some(guest.method.clone()));
                 (Some(guest.attempt.job_id.to_string()), None, task, guest.sentence())
             }
-            What::Incident { app, .. } => (Some(app.to_string()), None, (Some(app.clone()), None), text.to_string()),
+            RecordPayload::Incident { app, .. } => {
+                (Some(app.to_string()), None, (Some(app.clone()), None), text.to_string())
+            }
         };
         let (service, method) = task;
         HistoryEntry {
@@ -192,12 +199,12 @@ impl History {
     }
 }
 
-/// Whether `text` is this id, or at least four bytes of its beginning.
-fn begins(id: &str, text: &str) -> bool {
+/// Whether `text` is `id` or a prefix of it that is at least four bytes long.
+fn is_id_prefix(id: &str, text: &str) -> bool {
     id.starts_with(text) && text.len() >= id.len().min(4)
 }
 
-/// Whether the detail of an event does not say whom it is about.
+/// Whether an event's detail omits the name of the node that it concerns.
 fn omits_name(kind: EventKind, detail: &str) -> bool {
     use EventKind::*;
     matches!(kind, PeerAlive | PeerTimeout | PeerLeft | PeerReplaced | PeerForgotten | WorkerQuarantined)

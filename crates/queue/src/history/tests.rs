@@ -1,4 +1,4 @@
-//! Histories and searches without a node.
+//! Unit tests of the history and of cluster-wide searches.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use mutirao_wire::{
     Body, HistoryAnswer, HistoryQuery, JobId, MAX_LINE_BYTES, Message, RequestId, Unreached, decode, encode,
 };
 
-use super::search::{Peer, Searches};
+use super::search::{HistorySearches, PendingPeer};
 use super::*;
 
 const NOW: u64 = 4_000_000;
@@ -25,8 +25,9 @@ fn job(history: &mut History, number: u64, text: &str, ms: u64) {
     let number = JobNumber(number);
     let service = ServiceName::new("sleep").unwrap();
     let method = ServiceName::run();
-    let what = What::Job { number, status: JobStatus::Ok, service, method, attempt: 1, took_ms: 5, owner: None };
-    history.add(Some(id("worker-id")), what, text.into(), at(ms));
+    let payload =
+        RecordPayload::Job { number, status: JobStatus::Ok, service, method, attempt: 1, took_ms: 5, owner: None };
+    history.add(Some(id("worker-id")), payload, text.into(), at(ms));
 }
 
 fn round_trip(body: Body) -> Body {
@@ -50,11 +51,11 @@ fn find(history: &History, fields: &str) -> Vec<u64> {
     page(history, 0, &query).entries.iter().map(|entry| entry.seq).collect()
 }
 
-/// A search on the first of `known` masters. Those without a history are silent.
+/// Runs a search on the first of `known` masters. Masters without an entry in `masters` never answer.
 fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAnswer {
     let unreached = Unreached { name: "n".repeat(64), address: "127.0.0.1:1".parse().unwrap(), reason: String::new() };
-    let peers = (1..known).map(|n| Peer { link: Some((id(n), LinkId(n as u64))), unreached: unreached.clone() });
-    let mut searches = Searches::default();
+    let peers = (1..known).map(|n| PendingPeer { link: Some((id(n), LinkId(n as u64))), unreached: unreached.clone() });
+    let mut searches = HistorySearches::default();
     let reply = Reply { link: LinkId(0), id: None, turn: None };
     searches.begin(reply, query.clone(), (id(0), page(&masters[0], 0, query)), peers.collect(), at(NOW));
     loop {
@@ -63,7 +64,7 @@ fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAns
                 let Body::History(query) = round_trip(message.body) else { panic!() };
                 let Some(history) = masters.get(link.0 as usize) else { continue };
                 let body = Body::HistoryAnswer(Box::new(page(history, link.0 as usize, &query)));
-                searches.answered(link, message.id, body, at(NOW));
+                searches.on_answer(link, message.id, body, at(NOW));
             }
             Some(Effect::Answer { body, .. }) => {
                 let Body::HistoryAnswer(answer) = round_trip(body) else { panic!() };
@@ -78,7 +79,7 @@ fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAns
 fn each_filter_selects_its_entries() {
     let mut history = History::default();
     let worker = id("worker-id");
-    history.learn_name(&worker, "w1", |_| false);
+    history.record_name(&worker, "w1", |_| false);
     job(&mut history, 1, "", 0);
     job(&mut history, 10, "", 0);
     for (kind, node, detail) in [
@@ -112,16 +113,16 @@ fn each_filter_selects_its_entries() {
 }
 
 #[test]
-fn jobs_and_attempts_displace_only_their_own_kind_and_unused_names_are_dropped() {
+fn records_evict_only_their_own_kind_and_unused_names_are_dropped() {
     let mut history = History::default();
-    history.learn_name(&id("peer"), "beta", |_| false);
+    history.record_name(&id("peer"), "beta", |_| false);
     history.add_event(EventKind::Leader, Some(id("peer")), None, "", at(0));
     for n in 0..12_000 {
         job(&mut history, n, "", 0);
-        history.learn_name(&id(n), "name", |node| *node == id(0));
+        history.record_name(&id(n), "name", |node| *node == id(0));
         history.add_event(EventKind::LoanRefused, Some(id(n)), None, "", at(0));
     }
-    assert_eq!(history.after(0).map(|ring| ring.len()), [10_000, 1, 1000, 0]);
+    assert_eq!(history.records_after(0).map(|ring| ring.len()), [10_000, 1, 1000, 0]);
     assert!(history.names.len() < 4000 && history.names.contains_key(&id(0)));
     assert_eq!(find(&history, r#""ABOUT":"beta""#), [1]);
 }
@@ -142,17 +143,17 @@ fn since_continues_with_the_oldest_events_of_the_last_hour() {
 }
 
 #[test]
-fn numbers_grow_after_a_crash_and_no_record_is_from_the_future() {
+fn sequence_numbers_increase_across_a_crash_and_no_record_is_in_the_future() {
     let mut history = History { seq: 7 * SEQ_GAP, ..History::default() };
     job(&mut history, 0, "", 2 * NOW);
-    let restored = History::restored(history.after(0), 2, at(NOW));
+    let restored = History::restored(history.records_after(0), 2, at(NOW));
     assert!(restored.seq() > history.seq() + 1_000_000);
     assert_eq!(page(&restored, 0, &HistoryQuery::default()).entries[0].age, Duration::ZERO);
-    assert_eq!(History::restored(Records::default(), 2, at(0)).seq(), SEQ_GAP);
+    assert_eq!(History::restored(HistoryRecords::default(), 2, at(0)).seq(), SEQ_GAP);
 }
 
 #[test]
-fn pages_have_each_entry_once_while_jobs_end_and_a_master_is_away() {
+fn paging_returns_each_entry_once_while_jobs_finish_and_a_master_is_down() {
     for (limit, is_away) in [(7, false), (1000, false), (50, true)] {
         let mut masters: [History; 3] = Default::default();
         for n in 0..600 {

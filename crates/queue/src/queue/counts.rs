@@ -1,13 +1,13 @@
-//! Counts jobs by service and status while they change, so that reading the counts visits no job.
+//! Job counts by service and status. They are updated incrementally, so reading them needs no scan of the jobs.
 //!
-//! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they
-//! keep until the node stops. All later ones are counted together.
+//! Service names come from clients, so only the first [`MAX_SERVICES`] are counted separately, for the lifetime of the
+//! node. All further services share one row.
 
 use mutirao_state_machine::attempts::Reach;
 use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
-use super::names::Pair;
+use super::job_classes::JobClassId;
 use super::state_machine::Queue;
 use super::table::STATUSES;
 
@@ -16,69 +16,70 @@ const MAX_SERVICES: usize = 100;
 /// The job counts of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ServiceCounts {
-    /// `None` stands for all services above the limit.
+    /// The service, or `None` for the row shared by all services beyond the limit.
     pub service: Option<ServiceName>,
     pub(super) current: [u64; STATUSES],
-    pub(super) reached: [u64; STATUSES],
+    pub(super) finished: [u64; STATUSES],
 }
 
 impl ServiceCounts {
-    /// How many jobs are shown with this status now.
+    /// The number of jobs that clients currently see with this status.
     pub fn current(&self, status: JobStatus) -> u64 {
         self.current[status as usize]
     }
 
-    /// How often an end with this status was stored since the node started, without the ends at other masters.
-    pub fn reached(&self, status: JobStatus) -> u64 {
-        self.reached[status as usize]
+    /// How many jobs have durably finished with this status since the node started, excluding those that finished on
+    /// other masters.
+    pub fn finished(&self, status: JobStatus) -> u64 {
+        self.finished[status as usize]
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct ByService {
+pub(super) struct CountsByService {
     pub(super) rows: Vec<ServiceCounts>,
-    /// For each pair, the index of its row.
+    /// The row index of each job class.
     row_of: Vec<u8>,
 }
 
-impl ByService {
-    /// The counts for a pair that comes from [`Queue::take_pair`].
+impl CountsByService {
+    /// The counts for a job class returned by [`Queue::acquire_class`].
     #[inline]
-    pub(super) fn of(&mut self, pair: Pair) -> &mut ServiceCounts {
-        &mut self.rows[usize::from(self.row_of[pair.index()])]
+    pub(super) fn for_class(&mut self, class: JobClassId) -> &mut ServiceCounts {
+        &mut self.rows[usize::from(self.row_of[class.index()])]
     }
 
     #[cold]
-    fn assign(&mut self, pair: Pair, service: &ServiceName) {
+    fn assign(&mut self, class: JobClassId, service: &ServiceName) {
         let known = self.rows.iter().position(|row| row.service.as_ref().is_none_or(|name| name == service));
         let row = known.unwrap_or_else(|| {
             let service = (self.rows.len() < MAX_SERVICES).then(|| service.clone());
             self.rows.push(ServiceCounts { service, ..ServiceCounts::default() });
             self.rows.len() - 1
         });
-        self.row_of.resize(self.row_of.len().max(pair.index() + 1), 0);
-        self.row_of[pair.index()] = u8::try_from(row).expect("MAX_SERVICES is below 256");
+        self.row_of.resize(self.row_of.len().max(class.index() + 1), 0);
+        self.row_of[class.index()] = u8::try_from(row).expect("MAX_SERVICES is below 256");
     }
 }
 
 impl Queue {
-    /// The pair of these names, for a job that is about to enter the table.
+    /// Acquires the job class for a job that is about to enter the table.
     #[inline]
-    pub(super) fn take_pair(
+    pub(super) fn acquire_class(
         &mut self,
         service: ServiceName,
         method: ServiceName,
         options: Option<&JobOptions>,
         needs: Needs,
         time: TimeNeed,
-    ) -> Pair {
-        let pair = self.names.take(service, method, options, needs, time);
-        if self.names.is_used_once(pair) {
-            for reach in Reach::ALL {
-                self.table.by_service.assign(pair.work().pair(reach), self.names.service(pair));
+    ) -> JobClassId {
+        let class = self.classes.acquire(service, method, options, needs, time);
+        if self.classes.is_used_once(class) {
+            for scope in Reach::ALL {
+                self.table.by_service.assign(class.workload().class(scope), self.classes.service(class));
             }
         }
-        pair
+        class
     }
 
     pub fn counts_by_service(&self) -> &[ServiceCounts] {

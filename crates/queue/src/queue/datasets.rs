@@ -1,5 +1,5 @@
-//! Remembers which workers lack the environment of a job, or its datasets that stay in place. The job waits as long as
-//! another one may have them.
+//! Tracks which workers lack a job's environment or its in-place (not transferred) datasets. The job keeps waiting as
+//! long as another worker may have them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,21 +9,22 @@ use mutirao_wire::command::Summary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Json, ServerId};
 
-/// After this time a worker is asked again, because somebody may have mounted the disk.
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-const MAX_REMEMBERED: usize = 16_384;
+/// How long a worker is assumed to lack a dataset. It is then tried again, because the disk may have been mounted in
+/// the meantime.
+const ENTRY_TTL: Duration = Duration::from_secs(60);
+const MAX_ENTRIES: usize = 16_384;
 
-/// The digests of datasets, each with a worker that has not seen them. The oldest come first.
+/// Entries of a dataset digest, a worker that lacks those datasets, and the time of the report, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Unseen(VecDeque<(u64, ServerId, Time)>);
+pub(super) struct MissingDatasets(VecDeque<(u64, ServerId, Time)>);
 
-impl Unseen {
-    /// Notes that a worker does not see the datasets of the job with these parameters. Returns all that do not.
-    pub(super) fn note(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
+impl MissingDatasets {
+    /// Records that a worker lacks the datasets named in `params`. Returns all workers that are known to lack them.
+    pub(super) fn record(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
         let Summary { datasets_in_place, environment, .. } = Summary::of(params);
         let datasets = digest(environment.into_iter().flatten().chain(datasets_in_place));
-        self.0.retain(|(other, by, time)| now.since(*time) < REMEMBERED_FOR && (*other, by) != (datasets, worker));
-        if self.0.len() >= MAX_REMEMBERED {
+        self.0.retain(|(other, by, time)| now.since(*time) < ENTRY_TTL && (*other, by) != (datasets, worker));
+        if self.0.len() >= MAX_ENTRIES {
             self.0.pop_front();
         }
         self.0.push_back((datasets, worker.clone(), now));

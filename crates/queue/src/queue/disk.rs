@@ -1,11 +1,10 @@
-//! Tracks the queue's writes: those on their way to the disk, and those that must wait until a failing disk works
-//! again.
+//! Tracks the queue's disk writes: those in flight, and those postponed until a failing disk recovers.
 //!
-//! A slow disk refuses nothing. Jobs that wait for it keep waiting, and their clients are told why.
+//! A slow disk does not cause jobs to be refused. They keep waiting, and their clients are told why.
 //!
 //! ```text
 //!              a write failed                       after 1 s, then 2, 4 ... 10 s: retry a small batch of postponed writes
-//!   working ─────────────────> failing ──────────────────────────────────> failing, one batch on its way
+//!   working ─────────────────> failing ──────────────────────────────────> failing, one batch in flight
 //!      ^                          ^  └─ after 1 s: try one submission ─────────^   │     │
 //!      │                          └──────────────────── failed ────────────────────┘     │
 //!      └────────────────────────────────────────────── written ──────────────────────────┘  then all postponed writes
@@ -18,215 +17,221 @@ use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobNumber, Ticket};
 use mutirao_wire::time::{Backoff, Time};
 
-/// The pauses between retries. A disk that works again is noticed within the longest.
-const PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+/// The backoff between retries. Its maximum bounds how long a recovery can go unnoticed.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Time between two submissions that are tried while the disk is failing.
-const PROBE_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which a submission is let through to probe a failing disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many writes are retried at once. If the disk is full, a few may fit where many do not.
+/// The number of writes per retry. It is small because a nearly full disk may still have space for a few.
 const RETRY_BATCH: usize = 64;
 
-/// How many postponed writes are sent at once after the disk has recovered, so that new ones need not wait for all of
-/// them.
+/// The number of postponed writes flushed at a time after the disk recovers. The limit keeps new writes from waiting
+/// behind the whole backlog.
 const FLUSH_BATCH: usize = 1000;
 
-/// The disk counts as slow if its oldest write takes longer than this. A healthy disk takes milliseconds. One that
-/// wakes up in a laptop takes some hundred milliseconds.
-const SLOW_DISK: Duration = Duration::from_secs(1);
+/// The disk is considered slow if its oldest pending write takes this long. A healthy disk takes milliseconds, and a
+/// laptop disk that is waking up takes a few hundred.
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// The subject of a write.
+/// The purpose of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
-    /// Accepts a job.
+pub(super) enum WriteKind {
+    /// Stores a new job.
     Put,
     /// Changes the state of a job.
     State,
     /// Removes a job.
     Remove,
-    /// Stores changed options of a job, or the counts of the expired jobs of a batch.
+    /// Stores a job's changed options, or a batch's counts of expired jobs.
     Rewrite,
-    /// Notes a running attempt. This helps after a restart, but nobody waits for it.
-    Note,
-    /// Says that the first attempt may have begun. Only its order waits for it.
+    /// Records a running attempt. This helps after a restart, but nothing waits for the write.
+    Hint,
+    /// Records that the first attempt may have started. Only its assignment waits for the write.
     Start,
 }
 
-/// A write whose result is not known yet.
+/// A write that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Flight {
+pub(super) struct PendingWrite {
     ticket: Ticket,
     pub(super) number: JobNumber,
-    pub(super) kind: Kind,
-    sent: Time,
+    pub(super) kind: WriteKind,
+    sent_at: Time,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Failing {
+struct DiskFailure {
     reason: Box<str>,
-    /// The last ticket that failed. A later success proves that the disk works again.
+    /// The ticket of the last failed write. A successful write with a higher ticket proves that the disk has recovered.
     through: Ticket,
-    /// How often postponed writes were tried again.
+    /// The number of retries so far.
     retries: u32,
-    /// When postponed writes are tried again.
-    retry: Time,
-    /// When the next submission may be tried.
-    probe: Time,
+    /// When to retry the postponed writes.
+    retry_at: Time,
+    /// When the next submission may probe the disk.
+    probe_at: Time,
 }
 
-/// The state of the disk and of the queue's writes.
+/// Tracks the queue's outstanding writes and the health of the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Disk {
-    pub(super) last: Ticket,
-    /// Writes on their way to the disk, in the order of their tickets.
-    flights: VecDeque<Flight>,
+pub(super) struct WriteTracker {
+    pub(super) last_ticket: Ticket,
+    /// The writes in flight, in ticket order.
+    pending: VecDeque<PendingWrite>,
     /// Jobs whose state must be written again.
     states: SortedSet<JobNumber>,
-    /// Jobs that must be removed again.
+    /// Jobs whose removal must be retried.
     removes: SortedSet<JobNumber>,
     rewrites: SortedSet<JobNumber>,
-    failing: Option<Failing>,
-    /// When the write was sent that showed that the disk is slow. Only set after this was reported.
-    slow: Option<Time>,
+    failing: Option<DiskFailure>,
+    /// When the first slow write was sent. Set only once the slowness has been reported.
+    slowdown: Option<Time>,
 }
 
-impl Disk {
-    /// Records that a write is sent, and returns its ticket.
-    pub(super) fn send(&mut self, number: JobNumber, kind: Kind, now: Time) -> Ticket {
-        self.last.0 += 1;
-        self.flights.push_back(Flight { ticket: self.last, number, kind, sent: now });
-        self.last
+impl WriteTracker {
+    /// Registers a new in-flight write, and returns its ticket.
+    pub(super) fn send(&mut self, number: JobNumber, kind: WriteKind, now: Time) -> Ticket {
+        self.last_ticket.0 += 1;
+        self.pending.push_back(PendingWrite { ticket: self.last_ticket, number, kind, sent_at: now });
+        self.last_ticket
     }
 
-    /// How long the oldest write has taken so far, if that is too long.
+    /// The age of the oldest pending write, if it has reached the slow-disk threshold.
     pub(super) fn slow_for(&self, now: Time) -> Option<Duration> {
-        self.flights.front().map(|oldest| now.since(oldest.sent)).filter(|age| *age >= SLOW_DISK)
+        self.pending.front().map(|oldest| now.since(oldest.sent_at)).filter(|age| *age >= SLOW_THRESHOLD)
     }
 
-    /// When the oldest write will count as too slow.
+    /// When the oldest pending write will reach the slow-disk threshold.
     pub(super) fn slow_at(&self) -> Option<Time> {
-        self.flights.front().map(|oldest| oldest.sent + SLOW_DISK)
+        self.pending.front().map(|oldest| oldest.sent_at + SLOW_THRESHOLD)
     }
 
-    /// Whether the disk has become slow and this was not reported yet. A failing disk does not count, because that is
-    /// reported instead.
-    pub(super) fn becomes_slow(&mut self, now: Time) -> bool {
-        let begins = self.slow.is_none() && self.failing.is_none() && self.slow_for(now).is_some();
-        if begins {
-            self.slow = self.flights.front().map(|oldest| oldest.sent);
+    /// Returns true once when the disk becomes slow. A failing disk is not also reported as slow.
+    pub(super) fn detect_slowdown(&mut self, now: Time) -> bool {
+        let is_first = self.slowdown.is_none() && self.failing.is_none() && self.slow_for(now).is_some();
+        if is_first {
+            self.slowdown = self.pending.front().map(|oldest| oldest.sent_at);
         }
-        begins
+        is_first
     }
 
-    /// Whether a disk that was reported as slow is fast again. Returns how long it was slow.
-    pub(super) fn catches_up(&mut self, now: Time) -> Option<Duration> {
-        let since = self.slow.take_if(|_| self.flights.front().is_none_or(|oldest| now < oldest.sent + SLOW_DISK))?;
+    /// If a disk that was reported as slow has caught up, clears that state and returns how long it lasted.
+    pub(super) fn detect_slowdown_end(&mut self, now: Time) -> Option<Duration> {
+        let since = self
+            .slowdown
+            .take_if(|_| self.pending.front().is_none_or(|oldest| now < oldest.sent_at + SLOW_THRESHOLD))?;
         Some(now.since(since))
     }
 
-    /// Moves the times after a pause of the process, because the disk could not answer meanwhile.
-    pub(super) fn excuse(&mut self, lost: Duration) {
-        let sent = self.flights.iter_mut().map(|flight| &mut flight.sent);
-        sent.chain(&mut self.slow).for_each(|sent| *sent = *sent + lost);
+    /// Shifts the send times after the process was suspended, because no write could complete in the meantime.
+    pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
+        let sent = self.pending.iter_mut().map(|write| &mut write.sent_at);
+        sent.chain(&mut self.slowdown).for_each(|sent| *sent = *sent + lost);
     }
 
     /// Postpones a write until the disk works again.
-    pub(super) fn postpone(&mut self, number: JobNumber, kind: Kind) {
+    pub(super) fn postpone(&mut self, number: JobNumber, kind: WriteKind) {
         match kind {
-            Kind::State => self.states.insert(number),
-            Kind::Remove => self.removes.insert(number),
-            Kind::Rewrite => self.rewrites.insert(number),
-            Kind::Put => unreachable!("a job whose Put failed is refused"),
-            Kind::Note | Kind::Start => unreachable!("such a write is not repeated as it was"),
+            WriteKind::State => self.states.insert(number),
+            WriteKind::Remove => self.removes.insert(number),
+            WriteKind::Rewrite => self.rewrites.insert(number),
+            WriteKind::Put => unreachable!("a job whose Put failed is refused"),
+            WriteKind::Hint | WriteKind::Start => unreachable!("such a write is not repeated as it was"),
         };
     }
 
-    /// Why the disk is failing. `None`: it works.
+    /// Why the disk is failing, or `None` if it is healthy.
     pub(super) fn failure(&self) -> Option<&str> {
         self.failing.as_ref().map(|failing| &*failing.reason)
     }
 
-    /// Whether a submission may be written now. A failing disk gets one a second, if nothing else is on its way.
-    pub(super) fn admits(&mut self, now: Time) -> bool {
-        let idle = self.flights.is_empty();
+    /// Whether a submission may be written now. A failing disk is probed with one per second, if no other write is in
+    /// flight.
+    pub(super) fn try_admit(&mut self, now: Time) -> bool {
+        let idle = self.pending.is_empty();
         match &mut self.failing {
             None => true,
-            Some(failing) if idle && now >= failing.probe => {
-                failing.probe = now + PROBE_EVERY;
+            Some(failing) if idle && now >= failing.probe_at => {
+                failing.probe_at = now + PROBE_INTERVAL;
                 true
             }
             Some(_) => false,
         }
     }
 
-    /// The next write that has become durable, given that all writes up to this ticket are done. Call until it returns
-    /// `None`.
-    pub(super) fn landed(&mut self, through: Ticket) -> Option<Flight> {
-        if self.flights.front()?.ticket > through {
+    /// Pops the next pending write with a ticket up to `through`. Call it until it returns `None`.
+    pub(super) fn pop_completed(&mut self, through: Ticket) -> Option<PendingWrite> {
+        if self.pending.front()?.ticket > through {
             return None;
         }
-        self.flights.pop_front()
+        self.pending.pop_front()
     }
 
-    /// Notes that the disk has finished all writes up to this ticket. Returns whether it has recovered by that.
-    pub(super) fn recovers(&mut self, through: Ticket) -> bool {
+    /// Records that all writes up to this ticket have succeeded. Returns whether this ends a disk failure.
+    pub(super) fn detect_recovery(&mut self, through: Ticket) -> bool {
         self.failing.take_if(|failing| through > failing.through).is_some()
     }
 
-    /// Notes that these writes have failed. Returns those that were on their way, and whether this is the first
-    /// failure.
-    pub(super) fn failed(&mut self, from: Ticket, through: Ticket, reason: &str, now: Time) -> (Vec<Flight>, bool) {
-        let begin = self.flights.partition_point(|flight| flight.ticket < from);
-        let end = self.flights.partition_point(|flight| flight.ticket <= through).max(begin);
-        let failed: Vec<_> = self.flights.drain(begin..end).collect();
+    /// Records that a range of writes has failed. Returns the affected writes, and whether this is the first failure.
+    pub(super) fn on_failure(
+        &mut self,
+        from: Ticket,
+        through: Ticket,
+        reason: &str,
+        now: Time,
+    ) -> (Vec<PendingWrite>, bool) {
+        let begin = self.pending.partition_point(|write| write.ticket < from);
+        let end = self.pending.partition_point(|write| write.ticket <= through).max(begin);
+        let failed: Vec<_> = self.pending.drain(begin..end).collect();
         let Some(last) = failed.last() else {
             return (failed, false);
         };
-        // The failure is reported instead of the slowness.
-        self.slow = None;
-        let (retries, begins) = self.failing.as_ref().map_or((0, true), |failing| (failing.retries, false));
-        self.failing = Some(Failing {
+        // A failing disk is not also reported as slow.
+        self.slowdown = None;
+        let (retries, is_first) = self.failing.as_ref().map_or((0, true), |failing| (failing.retries, false));
+        self.failing = Some(DiskFailure {
             reason: reason.into(),
             through: last.ticket.max(self.failing.as_ref().map_or(Ticket(0), |failing| failing.through)),
             retries,
-            retry: now + PAUSES.pause(retries),
-            probe: now + PROBE_EVERY,
+            retry_at: now + RETRY_BACKOFF.pause(retries),
+            probe_at: now + PROBE_INTERVAL,
         });
-        (failed, begins)
+        (failed, is_first)
     }
 
-    /// The postponed writes that may be sent now, at most one batch.
-    pub(super) fn due(&mut self, now: Time) -> Vec<(JobNumber, Kind)> {
-        let idle = self.flights.is_empty();
-        let most = match &mut self.failing {
+    /// Takes up to one batch of postponed writes that may be retried now.
+    pub(super) fn take_due(&mut self, now: Time) -> Vec<(JobNumber, WriteKind)> {
+        let idle = self.pending.is_empty();
+        let limit = match &mut self.failing {
             None => FLUSH_BATCH,
-            Some(failing) if idle && now >= failing.retry => {
+            Some(failing) if idle && now >= failing.retry_at => {
                 failing.retries = failing.retries.saturating_add(1);
-                failing.retry = now + PAUSES.pause(failing.retries);
+                failing.retry_at = now + RETRY_BACKOFF.pause(failing.retries);
                 RETRY_BATCH
             }
             Some(_) => return Vec::new(),
         };
-        let states = self.states.iter().map(|number| (*number, Kind::State));
-        let removes = self.removes.iter().map(|number| (*number, Kind::Remove));
-        let rewrites = self.rewrites.iter().map(|number| (*number, Kind::Rewrite));
-        let due: Vec<_> = rewrites.chain(states).chain(removes).take(most).collect();
+        let states = self.states.iter().map(|number| (*number, WriteKind::State));
+        let removes = self.removes.iter().map(|number| (*number, WriteKind::Remove));
+        let rewrites = self.rewrites.iter().map(|number| (*number, WriteKind::Rewrite));
+        let due: Vec<_> = rewrites.chain(states).chain(removes).take(limit).collect();
         for (number, kind) in &due {
             match kind {
-                Kind::State => self.states.remove(number),
-                Kind::Rewrite => self.rewrites.remove(number),
+                WriteKind::State => self.states.remove(number),
+                WriteKind::Rewrite => self.rewrites.remove(number),
                 _ => self.removes.remove(number),
             };
         }
         due
     }
 
-    /// When [`Disk::due`] or [`Disk::becomes_slow`] will have a result, if nothing else happens.
+    /// The next time at which [`WriteTracker::take_due`] or [`WriteTracker::detect_slowdown`] must be called.
     pub(super) fn deadline(&self) -> Option<Time> {
-        if !self.flights.is_empty() {
-            return self.slow_at().filter(|_| self.slow.is_none() && self.failing.is_none());
+        if !self.pending.is_empty() {
+            return self.slow_at().filter(|_| self.slowdown.is_none() && self.failing.is_none());
         }
-        self.failing.as_ref().filter(|_| self.postponed() > 0).map(|failing| failing.retry)
+        self.failing.as_ref().filter(|_| self.postponed() > 0).map(|failing| failing.retry_at)
     }
 
     /// The number of postponed writes.
@@ -234,26 +239,25 @@ impl Disk {
         self.states.len() + self.removes.len() + self.rewrites.len()
     }
 
-    /// Whether no write up to this ticket is on its way or postponed.
+    /// Whether all writes up to this ticket have completed, and none is postponed.
     pub(super) fn has_written(&self, ticket: Ticket) -> bool {
-        self.flights.front().is_none_or(|oldest| oldest.ticket > ticket) && self.postponed() == 0
+        self.pending.front().is_none_or(|oldest| oldest.ticket > ticket) && self.postponed() == 0
     }
 
-    /// The number of writes on their way.
     pub(super) fn in_flight(&self) -> usize {
-        self.flights.len()
+        self.pending.len()
     }
 
-    /// Whether the state of this job is postponed.
+    /// Whether a write of this job's state is postponed.
     pub(super) fn is_state_postponed(&self, number: JobNumber) -> bool {
         self.states.contains(&number)
     }
 
     /// Panics if the state is inconsistent.
     pub(super) fn check_invariants(&self) {
-        assert!(self.flights.back().is_none_or(|flight| flight.ticket <= self.last));
-        let live = self.failing.is_some() || self.postponed() == 0 || !self.flights.is_empty();
-        assert!(self.slow.is_none() || self.failing.is_none(), "the disk is either slow or failing");
+        assert!(self.pending.back().is_none_or(|write| write.ticket <= self.last_ticket));
+        let live = self.failing.is_some() || self.postponed() == 0 || !self.pending.is_empty();
+        assert!(self.slowdown.is_none() || self.failing.is_none(), "the disk is either slow or failing");
         assert!(live, "a working disk has postponed writes only behind those on their way");
     }
 }
@@ -267,15 +271,15 @@ mod tests {
     }
 
     #[test]
-    fn retries_are_small_and_ever_rarer_up_to_ten_seconds() {
-        let mut disk = Disk::default();
+    fn retries_use_small_batches_and_back_off_to_ten_seconds() {
+        let mut disk = WriteTracker::default();
         for n in 0..200 {
-            disk.send(JobNumber(n), Kind::State, second(0));
+            disk.send(JobNumber(n), WriteKind::State, second(0));
         }
-        let (failed, begins) = disk.failed(Ticket(1), Ticket(200), "full", second(0));
-        assert!(begins);
-        for flight in failed.iter() {
-            disk.postpone(flight.number, flight.kind);
+        let (failed, is_first) = disk.on_failure(Ticket(1), Ticket(200), "full", second(0));
+        assert!(is_first);
+        for write in failed.iter() {
+            disk.postpone(write.number, write.kind);
         }
         let mut now = second(0);
         let mut waits = Vec::new();
@@ -283,95 +287,95 @@ mod tests {
             let due = disk.deadline().unwrap();
             waits.push(due.since(now).as_secs());
             now = due;
-            let batch = disk.due(now);
+            let batch = disk.take_due(now);
             assert_eq!(batch.len(), RETRY_BATCH);
             let tickets: Vec<_> = batch.iter().map(|(number, kind)| disk.send(*number, *kind, second(0))).collect();
             assert_eq!(disk.deadline(), None, "wait for the batch that is on its way");
-            let (failed, begins) = disk.failed(tickets[0], *tickets.last().unwrap(), "full", now);
-            assert!(!begins, "it has been failing before");
-            for flight in failed.iter() {
-                disk.postpone(flight.number, flight.kind);
+            let (failed, is_first) = disk.on_failure(tickets[0], *tickets.last().unwrap(), "full", now);
+            assert!(!is_first, "it has been failing before");
+            for write in failed.iter() {
+                disk.postpone(write.number, write.kind);
             }
         }
         assert_eq!(waits, [1, 2, 4, 8, 10, 10]);
-        let batch = disk.due(disk.deadline().unwrap());
+        let batch = disk.take_due(disk.deadline().unwrap());
         for (number, kind) in batch.iter() {
             disk.send(*number, *kind, second(0));
         }
-        while disk.landed(disk.last).is_some() {}
-        assert!(disk.recovers(disk.last));
-        assert_eq!(disk.due(now).len(), 200 - RETRY_BATCH, "the disk works again, so write the rest at once");
+        while disk.pop_completed(disk.last_ticket).is_some() {}
+        assert!(disk.detect_recovery(disk.last_ticket));
+        assert_eq!(disk.take_due(now).len(), 200 - RETRY_BATCH, "the disk works again, so write the rest at once");
     }
 
     #[test]
-    fn what_was_sent_before_the_failure_proves_no_health() {
-        let mut disk = Disk::default();
+    fn a_write_sent_before_the_failure_does_not_prove_recovery() {
+        let mut disk = WriteTracker::default();
         (0..4).for_each(|n| {
-            disk.send(JobNumber(n), Kind::Put, second(0));
+            disk.send(JobNumber(n), WriteKind::Put, second(0));
         });
-        assert_eq!(disk.failed(Ticket(3), Ticket(3), "io", second(0)).0.len(), 1);
-        assert_eq!(disk.landed(Ticket(2)).map(|flight| flight.number), Some(JobNumber(0)));
-        assert!(!disk.recovers(Ticket(2)));
+        assert_eq!(disk.on_failure(Ticket(3), Ticket(3), "io", second(0)).0.len(), 1);
+        assert_eq!(disk.pop_completed(Ticket(2)).map(|write| write.number), Some(JobNumber(0)));
+        assert!(!disk.detect_recovery(Ticket(2)));
         assert!(disk.failure().is_some());
-        assert!(disk.recovers(Ticket(4)));
+        assert!(disk.detect_recovery(Ticket(4)));
     }
 
     #[test]
-    fn an_ill_disk_gets_one_submission_a_second() {
-        let mut disk = Disk::default();
-        disk.send(JobNumber(1), Kind::Put, second(0));
-        disk.failed(Ticket(1), Ticket(1), "io", second(0));
-        assert!(!disk.admits(second(0)));
-        assert!(disk.admits(second(1)));
-        assert!(!disk.admits(second(1)));
-        disk.send(JobNumber(2), Kind::Put, second(0));
-        assert!(!disk.admits(second(9)), "wait for the submission that is on its way");
+    fn a_failing_disk_gets_one_submission_a_second() {
+        let mut disk = WriteTracker::default();
+        disk.send(JobNumber(1), WriteKind::Put, second(0));
+        disk.on_failure(Ticket(1), Ticket(1), "io", second(0));
+        assert!(!disk.try_admit(second(0)));
+        assert!(disk.try_admit(second(1)));
+        assert!(!disk.try_admit(second(1)));
+        disk.send(JobNumber(2), WriteKind::Put, second(0));
+        assert!(!disk.try_admit(second(9)), "wait for the submission that is on its way");
     }
 
     #[test]
-    fn failures_of_nothing_in_flight_are_no_illness() {
-        let mut disk = Disk::default();
-        disk.send(JobNumber(1), Kind::Put, second(0));
-        assert_eq!(disk.failed(Ticket(7), Ticket(3), "io", second(0)), (vec![], false));
+    fn a_failure_without_pending_writes_is_ignored() {
+        let mut disk = WriteTracker::default();
+        disk.send(JobNumber(1), WriteKind::Put, second(0));
+        assert_eq!(disk.on_failure(Ticket(7), Ticket(3), "io", second(0)), (vec![], false));
         assert_eq!(disk.failure(), None);
     }
 
     #[test]
-    fn a_disk_is_slow_while_its_oldest_write_is_under_way_for_a_second() {
-        let mut disk = Disk::default();
+    fn a_disk_is_slow_once_its_oldest_write_has_been_pending_for_a_second() {
+        let mut disk = WriteTracker::default();
         let ms = |ms| Time::ZERO + Duration::from_millis(ms);
-        disk.send(JobNumber(1), Kind::Put, ms(0));
-        disk.send(JobNumber(2), Kind::Put, ms(900));
-        disk.send(JobNumber(3), Kind::Put, ms(2000));
-        assert_eq!((disk.deadline(), disk.becomes_slow(ms(999))), (Some(ms(1000)), false));
-        assert!(disk.becomes_slow(ms(1000)));
-        assert_eq!((disk.becomes_slow(ms(1500)), disk.deadline()), (false, None), "told once");
-        assert!(disk.landed(Ticket(1)).is_some());
-        assert_eq!(disk.catches_up(ms(2300)), None, "the next write is still slow");
+        disk.send(JobNumber(1), WriteKind::Put, ms(0));
+        disk.send(JobNumber(2), WriteKind::Put, ms(900));
+        disk.send(JobNumber(3), WriteKind::Put, ms(2000));
+        assert_eq!((disk.deadline(), disk.detect_slowdown(ms(999))), (Some(ms(1000)), false));
+        assert!(disk.detect_slowdown(ms(1000)));
+        assert_eq!((disk.detect_slowdown(ms(1500)), disk.deadline()), (false, None), "told once");
+        assert!(disk.pop_completed(Ticket(1)).is_some());
+        assert_eq!(disk.detect_slowdown_end(ms(2300)), None, "the next write is still slow");
         assert_eq!(disk.slow_for(ms(2300)), Some(Duration::from_millis(1400)));
-        assert!(disk.landed(Ticket(2)).is_some());
-        assert_eq!(disk.catches_up(ms(2300)), Some(Duration::from_millis(2300)));
-        assert_eq!((disk.catches_up(ms(2400)), disk.deadline()), (None, Some(ms(3000))), "the next episode");
+        assert!(disk.pop_completed(Ticket(2)).is_some());
+        assert_eq!(disk.detect_slowdown_end(ms(2300)), Some(Duration::from_millis(2300)));
+        assert_eq!((disk.detect_slowdown_end(ms(2400)), disk.deadline()), (None, Some(ms(3000))), "the next episode");
     }
 
     #[test]
-    fn of_a_slow_disk_that_refuses_only_that_is_told() {
-        let mut disk = Disk::default();
-        disk.send(JobNumber(1), Kind::Put, second(0));
-        disk.send(JobNumber(2), Kind::Put, second(0));
-        assert!(disk.becomes_slow(second(1)));
-        assert!(disk.failed(Ticket(1), Ticket(1), "io", second(2)).1);
-        assert_eq!((disk.becomes_slow(second(3)), disk.deadline()), (false, None));
-        assert!(disk.landed(Ticket(2)).is_some() && disk.recovers(Ticket(2)));
-        assert_eq!(disk.catches_up(second(4)), None);
+    fn a_slow_disk_that_fails_is_reported_only_as_failing() {
+        let mut disk = WriteTracker::default();
+        disk.send(JobNumber(1), WriteKind::Put, second(0));
+        disk.send(JobNumber(2), WriteKind::Put, second(0));
+        assert!(disk.detect_slowdown(second(1)));
+        assert!(disk.on_failure(Ticket(1), Ticket(1), "io", second(2)).1);
+        assert_eq!((disk.detect_slowdown(second(3)), disk.deadline()), (false, None));
+        assert!(disk.pop_completed(Ticket(2)).is_some() && disk.detect_recovery(Ticket(2)));
+        assert_eq!(disk.detect_slowdown_end(second(4)), None);
     }
 
     #[test]
-    fn a_disk_is_not_slow_while_nobody_listens_to_it() {
-        let mut disk = Disk::default();
-        disk.send(JobNumber(1), Kind::Put, second(0));
-        disk.excuse(Duration::from_secs(60));
-        assert_eq!((disk.becomes_slow(second(60)), disk.deadline()), (false, Some(second(61))));
-        assert!(disk.becomes_slow(second(61)) && disk.slow_for(second(62)) == Some(Duration::from_secs(2)));
+    fn time_spent_suspended_does_not_make_a_disk_slow() {
+        let mut disk = WriteTracker::default();
+        disk.send(JobNumber(1), WriteKind::Put, second(0));
+        disk.compensate_for_suspend(Duration::from_secs(60));
+        assert_eq!((disk.detect_slowdown(second(60)), disk.deadline()), (false, Some(second(61))));
+        assert!(disk.detect_slowdown(second(61)) && disk.slow_for(second(62)) == Some(Duration::from_secs(2)));
     }
 }

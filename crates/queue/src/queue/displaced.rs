@@ -1,7 +1,8 @@
-//! Keeps the results that an update takes out of a batch, so that a later update can restore them.
+//! Displaced results: successful jobs that an update has removed from their batch, and that are kept so that a later
+//! update can restore them.
 //!
-//! A displaced job keeps its id and its files. Its `BATCH` moves to `DISPLACED_FROM`, so counts, listings, successors
-//! and earlier releases see a job without a batch. It is the first to go when space is needed.
+//! A displaced job keeps its id and its files. Its `BATCH` moves to `DISPLACED_FROM`, so counts, listings, dependents
+//! and earlier releases see a job without a batch. Displaced jobs are evicted first when space is needed.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::command::Summary;
@@ -9,24 +10,25 @@ use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, JobId, JobStatus, Json, SetName};
 
-use super::job::{Job, State};
+use super::job::{Job, JobState};
 use super::state_machine::Queue;
 
 impl Job {
     #[inline]
     pub(super) fn displaced_from(&self) -> Option<&BatchName> {
-        self.rare.as_ref()?.stored.displaced_from.as_ref()
+        self.extras.as_ref()?.stored.displaced_from.as_ref()
     }
 
-    /// Its result, if it is OK.
+    /// The job's result, if it succeeded.
     pub(super) fn ok_result(&self) -> Option<&Json> {
         match &self.state {
-            State::Ended(end) if end.status == JobStatus::Ok => end.result.as_ref(),
+            JobState::Ended(end) if end.status == JobStatus::Ok => end.result.as_ref(),
             _ => None,
         }
     }
 
-    /// Whether it has succeeded in a private directory. Its replacement may overwrite the files of any other job.
+    /// Whether the job succeeded in a private directory. Otherwise its replacement may overwrite its files, so it
+    /// cannot be restored.
     pub(super) fn is_restorable(&self) -> bool {
         self.ok_result().is_some_and(|result| result.member(ATTACHED_FIELD).is_some())
             && self.options().is_some_and(|options| options.identity.is_some())
@@ -35,37 +37,38 @@ impl Job {
 }
 
 impl Queue {
-    /// Displaces an OK job from this batch, or with `None` restores it. Any other job is left alone.
+    /// Moves a successful job out of the batch `from` while keeping its result or, with `None`, restores it to its
+    /// batch. Does nothing for other jobs.
     pub(super) fn set_displaced(&mut self, number: JobNumber, from: Option<&BatchName>, now: Time) {
         if self.table.get(number).is_none_or(|job| job.ok_result().is_none() || job.displaced_from() == from) {
             return;
         }
         let is_lost = self.batches.lost.contains(&number);
-        self.withdraw(number);
+        self.remove_from_index(number);
         if from.is_some() {
-            self.tell_gates(number, true);
+            self.notify_gates(number, true);
         }
         self.table.change(number, |job| {
             self.batches.remove(number, job);
-            let stored = &mut job.rare.get_or_insert_default().stored;
+            let stored = &mut job.extras.get_or_insert_default().stored;
             stored.options.batch = std::mem::replace(&mut stored.displaced_from, from.cloned());
             // The update has deleted or overwritten the client's files.
             stored.is_fetched = false;
             self.batches.add(number, job);
         });
-        self.admit(number);
+        self.add_to_index(number);
         if is_lost {
-            self.lose_outputs(&self.id(number));
+            self.mark_outputs_lost(&self.id(number));
         }
         if from.is_none() {
-            self.disturb(number);
-            self.tell_gates(number, false);
+            self.invalidate_outputs(number);
+            self.notify_gates(number, false);
         }
         self.rewrite(number, now);
     }
 
-    /// The displaced jobs of a batch after a number, in order.
-    pub(super) fn displaced_of<'q>(
+    /// Iterates in order over the jobs that updates have displaced from a batch, starting after job `after`.
+    pub(super) fn displaced_jobs<'q>(
         &'q self,
         name: &BatchName,
         after: Option<JobNumber>,
@@ -73,14 +76,14 @@ impl Queue {
         self.jobs_in(self.batches.all.get(name).map(|batch| &batch.displaced), after)
     }
 
-    /// Deletes a displaced job. Returns its set of files.
+    /// Deletes a job that was displaced from its batch, and returns its file set.
     pub(super) fn discard(&mut self, number: JobNumber, now: Time) -> Option<SetName> {
-        let job = self.take_out(number, "it is discarded")?;
+        let job = self.remove_job(number, "it is discarded")?;
         self.send_remove(number, now);
         job.options()?.files.clone()
     }
 
-    /// The displaced jobs that no other job waits for, roughly oldest first, with their sets of files.
+    /// The displaced jobs that have no dependents and can be evicted, with their file sets, roughly oldest first.
     pub fn evictable(&self) -> impl Iterator<Item = (SetName, JobId)> {
         let unneeded = self.retention.displaced().filter(|number| !self.is_awaited(*number));
         unneeded.filter_map(|number| Some((self.options_of(number)?.files.clone()?, self.id(number))))

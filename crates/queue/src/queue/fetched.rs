@@ -1,7 +1,7 @@
-//! Notes which results a client has received, because these expire before the others.
+//! Tracks which results have been fetched by a client. Fetched results expire before unfetched ones.
 //!
-//! Only OK jobs count: a failed one may be retried. The note is stored a moment later, so that it delays no other
-//! write. If a crash loses it, the result is merely kept longer.
+//! Only successful jobs are marked, because a failed one may be retried. The mark is persisted slightly later, so that
+//! it delays no other write. If a crash loses it, the result is merely kept longer.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
@@ -11,9 +11,9 @@ use super::job::Job;
 use super::state_machine::Queue;
 
 impl Job {
-    /// Whether whoever gets its result has all its outputs.
+    /// Whether the job's result contains all its outputs, so that a client has nothing else to download.
     #[inline]
-    fn is_whole_in_result(&self, has_waited: bool) -> bool {
+    fn result_has_all_outputs(&self, has_waited: bool) -> bool {
         let Some(result) = self.ok_result() else { return false };
         let Some(set) = self.options().and_then(|options| options.files.as_ref()) else { return true };
         if result.as_str() == RESULT_IN_FILE || result.as_str().contains("_LEFT_OUT\"") {
@@ -21,7 +21,7 @@ impl Job {
         }
         match result.member(ATTACHED_FIELD) {
             Some(files) if files.member("COUNT").is_some_and(|count| count.as_str() == "0") => true,
-            // Tiny files travel in the result, but a client that only checks the status does not save them.
+            // Tiny files are embedded in the result, but a client that only checks the status does not save them.
             Some(files) => has_waited && files.member("LISTING").is_some(),
             None => is_optional(set.as_str()) && self.after().is_none() && !self.has_checkpoint(),
         }
@@ -29,31 +29,32 @@ impl Job {
 }
 
 impl Queue {
-    /// Reports that a client was sent the result of a job. `has_waited`: it has asked to wait for the job's end.
+    /// Records that a job's result was sent to a client. `has_waited` means that the client asked to wait for the job
+    /// to finish.
     #[inline]
-    pub fn result_sent(&mut self, number: JobNumber, has_waited: bool, now: Time) {
-        if self.table.get(number).is_some_and(|job| job.is_whole_in_result(has_waited)) {
-            self.fetched(number, now);
+    pub fn on_result_sent(&mut self, number: JobNumber, has_waited: bool, now: Time) {
+        if self.table.get(number).is_some_and(|job| job.result_has_all_outputs(has_waited)) {
+            self.mark_fetched(number, now);
         }
     }
 
-    /// Reports that a client has the outputs of a job.
-    pub fn fetched(&mut self, number: JobNumber, now: Time) {
+    /// Records that a client has fetched a job's outputs.
+    pub fn mark_fetched(&mut self, number: JobNumber, now: Time) {
         let Some(job) = self.table.get(number).filter(|job| job.ok_result().is_some()) else { return };
-        // A plain job is not worth another write.
+        // For a job without a batch or files, the mark is not worth an extra write.
         let is_stored = job.options().is_some_and(|options| options.batch.is_some() || options.files.is_some());
-        if self.retention.fetch(job.shelf(), job.since, number) && is_stored {
-            self.table.change_writes(number, |job| job.rare.get_or_insert_default().stored.is_fetched = true);
+        if self.retention.mark_fetched(job.retention_class(), job.since, number) && is_stored {
+            self.table.change_untracked(number, |job| job.extras.get_or_insert_default().stored.is_fetched = true);
             if self.is_durable() {
                 self.retention.store_later(number, now);
             }
         }
     }
 
-    /// Stores the notes that are due.
+    /// Persists the fetched marks that are due.
     pub(super) fn store_fetched(&mut self, now: Time) {
         for number in self.retention.take_unstored(now) {
-            if self.has(number) && !self.is_failing() {
+            if self.contains(number) && !self.is_disk_failing() {
                 self.rewrite(number, now);
             }
         }

@@ -1,6 +1,8 @@
-//! Learns how much memory and how many cores the commands of a batch use, and gives more room to a job after an OOM kill.
+//! Learns how much memory and how many cores the commands of a batch use, and gives a job more memory after an OOM
+//! kill.
 //!
-//! Estimates only delay starts, and are never enforced. Jobs that declare their memory have none. Nothing is stored.
+//! Memory estimates can delay the start of a job, but are never enforced as limits, and are not persisted. Jobs that
+//! declare their memory get no estimate.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Estimates;
@@ -10,33 +12,36 @@ use mutirao_wire::usage::Usage;
 use mutirao_wire::{Attempt, JobStatus, ServerId};
 
 use super::job::Job;
-use super::names::Pair;
+use super::job_classes::JobClassId;
 use super::state_machine::Queue;
 
-/// Peaks up to this many bytes are imprecise. They are ignored until a job is killed, so small jobs cost nothing.
-const NEGLIGIBLE: u64 = 32 << 20;
+/// Memory peaks up to this size are measured imprecisely. They are ignored until a job is OOM-killed, so small jobs
+/// incur no overhead.
+const NEGLIGIBLE_BYTES: u64 = 32 << 20;
 
-/// A peak counts for one to two windows of this many results, so that an outlier does not slow the whole batch.
+/// The window size, in results. A memory peak is forgotten after one to two windows, so that an outlier does not slow
+/// down the whole batch.
 const WINDOW: u64 = 32;
 
-/// Ceilings are lifted this many results after the last kill, because other programs may have freed their memory.
-const CEILINGS_LAST: u64 = 256;
+/// Per-worker memory ceilings are cleared this many results after the last OOM kill, because other programs may have
+/// freed memory since.
+const CEILING_LIFETIME: u64 = 256;
 
-/// What is known about one kind of work. Memory is in bytes.
+/// The observed resource use of one workload. Memory is in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Footprint {
+pub(super) struct ResourceFootprint {
     results: u64,
-    /// The highest peak in the current window, and in the previous one.
+    /// The highest memory peaks in the current and previous windows.
     peaks: [u64; 2],
-    /// The highest peak of the attempts that were killed since the last result.
+    /// The highest memory peak among the attempts that were OOM-killed since the last result.
     killed_peak: u64,
-    /// For each worker with an OOM kill, an amount that these jobs could not get there together.
+    /// For each worker with an OOM kill, a total amount of memory that the workload's jobs failed to get there.
     ceilings: SortedMap<ServerId, u64>,
     results_at_last_kill: u64,
     suggested_slots: Option<u32>,
 }
 
-impl Footprint {
+impl ResourceFootprint {
     fn add_result(&mut self, peak: u64) {
         if self.results.is_multiple_of(WINDOW) {
             self.peaks = [0, self.peaks[0]];
@@ -44,36 +49,36 @@ impl Footprint {
         self.results += 1;
         self.peaks[0] = self.peaks[0].max(peak);
         self.killed_peak = 0;
-        if self.results == self.results_at_last_kill + CEILINGS_LAST {
+        if self.results == self.results_at_last_kill + CEILING_LIFETIME {
             self.ceilings.clear();
         }
     }
 
-    /// `jobs`: how many ran on the worker, including the victim.
+    /// Records an OOM kill. `jobs` is how many jobs were running on the worker, including the victim.
     fn add_kill(&mut self, worker: &ServerId, peak: u64, jobs: u64) {
         self.killed_peak = self.killed_peak.max(peak);
         self.results_at_last_kill = self.results;
-        // The kernel kills the largest process, so the other jobs had no more than the victim.
+        // The kernel kills the largest process, so no other job was using more memory than the victim.
         self.ceilings.insert(worker.clone(), self.killed_peak.saturating_mul(jobs));
     }
 
-    /// The recent peak with a margin of an eighth, or 0 if it is negligible.
+    /// The recent peak memory plus a 12.5% margin, or 0 if it is negligible.
     fn estimate(&self) -> u64 {
         let peak = self.peaks[0].max(self.peaks[1]).max(self.killed_peak);
-        if peak <= NEGLIGIBLE && self.ceilings.is_empty() { 0 } else { peak + peak / 8 }
+        if peak <= NEGLIGIBLE_BYTES && self.ceilings.is_empty() { 0 } else { peak + peak / 8 }
     }
 }
 
-/// What the next attempt of a job gets after an OOM kill.
+/// The resources to reserve for a job's next attempt after an OOM kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct MoreRoom {
+pub(super) struct OomRetry {
     bytes: u64,
-    pub(super) is_alone: bool,
+    pub(super) is_exclusive: bool,
 }
 
 impl Job {
-    pub(super) fn more_room(&self) -> Option<MoreRoom> {
-        self.setbacks()?.more_room
+    pub(super) fn oom_retry(&self) -> Option<OomRetry> {
+        self.retry_history()?.oom_retry
     }
 }
 
@@ -87,111 +92,121 @@ impl Estimates for Queue {
     }
 
     fn ceiling(&self, job: JobNumber, worker: &ServerId) -> Option<u64> {
-        self.memory_ceiling(self.table.get(job)?.pair, worker)
+        self.memory_ceiling(self.table.get(job)?.class, worker)
     }
 
     fn is_retry(&self, job: JobNumber) -> bool {
-        self.table.get(job).and_then(Job::more_room).is_some()
+        self.table.get(job).and_then(Job::oom_retry).is_some()
     }
 }
 
 impl Queue {
-    /// Learns from the outcome of a job's running attempt, before that is recorded.
+    /// Updates the memory estimates from an attempt's outcome. Call it before the outcome is recorded.
     #[inline]
-    pub(super) fn measure(&mut self, number: JobNumber, worker: &ServerId, outcome: &Outcome, cause: Cause) {
+    pub(super) fn record_memory_usage(
+        &mut self,
+        number: JobNumber,
+        worker: &ServerId,
+        outcome: &Outcome,
+        cause: Cause,
+    ) {
         let (Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. }) = outcome else { return };
         let peak = Usage::of(result).map(|usage| usage.peak_memory.min(mutirao_wire::needs::MAX_MEMORY));
         if cause == Cause::OutOfMemory {
-            return self.note_oom_kill(number, worker, peak.unwrap_or(0));
+            return self.record_oom_kill(number, worker, peak.unwrap_or(0));
         }
         if let Some(peak) = peak
-            && let Some(pair) = self.table.get(number).map(|job| job.pair)
-            && self.is_estimated(pair)
+            && let Some(class) = self.table.get(number).map(|job| job.class)
+            && self.is_estimated(class)
         {
-            self.names.places_mut(pair).footprint.add_result(peak);
-            self.names.has_estimates |= peak > NEGLIGIBLE;
+            self.classes.placement_mut(class).footprint.add_result(peak);
+            self.classes.has_estimates |= peak > NEGLIGIBLE_BYTES;
         }
     }
 
-    fn is_estimated(&self, pair: Pair) -> bool {
-        self.names.places(pair).is_batch && self.needs_of(pair).memory().is_none()
+    fn is_estimated(&self, class: JobClassId) -> bool {
+        self.classes.placement(class).is_batch && self.needs_of(class).memory().is_none()
     }
 
-    fn note_oom_kill(&mut self, number: JobNumber, worker: &ServerId, peak: u64) {
-        let Some(pair) = self.table.get(number).map(|job| job.pair) else { return };
-        let is_estimated = peak > 0 && self.is_estimated(pair);
+    fn record_oom_kill(&mut self, number: JobNumber, worker: &ServerId, peak: u64) {
+        let Some(class) = self.table.get(number).map(|job| job.class) else { return };
+        let is_estimated = peak > 0 && self.is_estimated(class);
         if is_estimated {
-            let jobs = self.running_on(pair, worker).count() as u64;
-            self.names.places_mut(pair).footprint.add_kill(worker, peak, jobs);
+            let jobs = self.running_on(class, worker).count() as u64;
+            self.classes.placement_mut(class).footprint.add_kill(worker, peak, jobs);
         }
-        self.names.has_estimates = true;
+        self.classes.has_estimates = true;
         self.table.change(number, |job| {
-            let earlier = job.more_room();
-            // Emptying a worker leaves its slots idle, so a larger estimate is tried first where that can help.
-            let is_alone = !is_estimated || earlier.is_some() || job.attempt.saturating_add(1) >= job.limit();
-            let bytes = (peak + peak / 2).max(earlier.map_or(0, |room| room.bytes));
-            job.setbacks_mut().more_room = Some(MoreRoom { bytes, is_alone });
+            let earlier = job.oom_retry();
+            // Running a job exclusively leaves the worker's other slots idle, so try a larger estimate first if that
+            // can help.
+            let is_exclusive =
+                !is_estimated || earlier.is_some() || job.attempt.saturating_add(1) >= job.attempt_limit();
+            let bytes = (peak + peak / 2).max(earlier.map_or(0, |retry| retry.bytes));
+            job.retry_history_mut().oom_retry = Some(OomRetry { bytes, is_exclusive });
         });
     }
 
-    /// The jobs of this pair's work that run on a worker.
-    fn running_on(&self, pair: Pair, worker: &ServerId) -> impl Iterator<Item = JobNumber> {
-        self.table.after(None, Some(JobStatus::Running)).filter_map(move |(number, job)| {
-            (job.pair.work() == pair.work() && job.running()?.1 == worker).then_some(number)
+    /// The jobs of this class's workload that are running on `worker`.
+    fn running_on(&self, class: JobClassId, worker: &ServerId) -> impl Iterator<Item = JobNumber> {
+        self.table.iter_after(None, Some(JobStatus::Running)).filter_map(move |(number, job)| {
+            (job.class.workload() == class.workload() && job.running()?.1 == worker).then_some(number)
         })
     }
 
-    /// What the farm needs to fit a job's memory. `None` if estimates cannot delay this job.
+    /// The memory estimates that the farm needs to place a job. `None` if estimates cannot delay this job.
     #[inline]
     pub fn estimates_for(&self, number: JobNumber) -> Option<(JobNumber, &dyn Estimates)> {
-        let is_declared = || self.table.get(number).is_some_and(|job| self.needs_of(job.pair).memory().is_some());
-        (self.names.has_estimates && (self.memory_estimate(number) > 0 || is_declared())).then_some((number, self))
+        let is_declared = || self.table.get(number).is_some_and(|job| self.needs_of(job.class).memory().is_some());
+        (self.classes.has_estimates && (self.memory_estimate(number) > 0 || is_declared())).then_some((number, self))
     }
 
-    /// The same for the next job of a lane.
-    pub fn estimates_for_lane(&self, pair: Pair) -> Option<(JobNumber, &dyn Estimates)> {
-        self.estimates_for(*self.lanes.firsts(pair, 1).first()?)
+    /// The memory estimates for the next waiting job of a class.
+    pub fn estimates_for_class(&self, class: JobClassId) -> Option<(JobNumber, &dyn Estimates)> {
+        self.estimates_for(*self.ready_queues.most_urgent(class, 1).first()?)
     }
 
-    /// How many bytes a job will probably use without having declared them. 0 if that is unknown or negligible.
+    /// The estimated memory use, in bytes, of a job that declares none. 0 if unknown or negligible.
     #[inline]
     pub fn memory_estimate(&self, number: JobNumber) -> u64 {
-        if !self.names.has_estimates {
+        if !self.classes.has_estimates {
             return 0;
         }
-        let Some(job) = self.table.get(number).filter(|job| self.needs_of(job.pair).memory().is_none()) else {
+        let Some(job) = self.table.get(number).filter(|job| self.needs_of(job.class).memory().is_none()) else {
             return 0;
         };
-        self.names.places(job.pair).footprint.estimate().max(job.more_room().map_or(0, |room| room.bytes))
+        self.classes.placement(job.class).footprint.estimate().max(job.oom_retry().map_or(0, |retry| retry.bytes))
     }
 
-    /// How many bytes were too much for the jobs of this pair on a worker, if one was killed there recently.
-    fn memory_ceiling(&self, pair: Pair, worker: &ServerId) -> Option<u64> {
-        self.names.places(pair).footprint.ceilings.get(worker).copied()
+    /// The total bytes at which jobs of this class ran out of memory on `worker`, if one was killed there recently.
+    fn memory_ceiling(&self, class: JobClassId, worker: &ServerId) -> Option<u64> {
+        self.classes.placement(class).footprint.ceilings.get(worker).copied()
     }
 
-    /// Whether the next job of a lane would exceed that ceiling. This is all that is known about a lender's worker.
-    pub fn is_crowded(&self, pair: Pair, worker: &ServerId) -> bool {
-        self.memory_ceiling(pair, worker).is_some_and(|ceiling| {
-            let jobs = Vec::from_iter(self.running_on(pair, worker).chain(self.lanes.firsts(pair, 1)));
+    /// Whether the next job of a class would exceed the worker's memory ceiling. For a lender's worker, no other memory
+    /// information is available.
+    pub fn would_exceed_ceiling(&self, class: JobClassId, worker: &ServerId) -> bool {
+        self.memory_ceiling(class, worker).is_some_and(|ceiling| {
+            let jobs = Vec::from_iter(self.running_on(class, worker).chain(self.ready_queues.most_urgent(class, 1)));
             jobs.len() > 1 && jobs.iter().map(|job| self.memory_estimate(*job)).fold(0, u64::saturating_add) > ceiling
         })
     }
 
-    /// Notes that a job could use this many slots. The first number stays, so that the user is told only once.
-    pub fn suggest_slots(&mut self, pair: Pair, slots: u32) {
-        if slots >= 2 * self.needs_of(pair).slots() {
-            self.names.places_mut(pair).footprint.suggested_slots.get_or_insert(slots);
+    /// Records that jobs of this class could use `slots` slots. Only the first suggestion is kept, so that the user is
+    /// notified once.
+    pub fn suggest_slots(&mut self, class: JobClassId, slots: u32) {
+        if slots >= 2 * self.needs_of(class).slots() {
+            self.classes.placement_mut(class).footprint.suggested_slots.get_or_insert(slots);
         }
     }
 
-    /// How many slots the jobs of a pair should ask for, if they have far too few.
-    pub fn suggested_slots(&self, pair: Pair) -> Option<u32> {
-        self.names.places(pair).footprint.suggested_slots
+    /// How many slots the jobs of a class should request, if they currently request far too few.
+    pub fn suggested_slots(&self, class: JobClassId) -> Option<u32> {
+        self.classes.placement(class).footprint.suggested_slots
     }
 
-    /// Whether the jobs of a pair belong together.
-    pub fn is_batch(&self, pair: Pair) -> bool {
-        self.names.places(pair).is_batch
+    /// Whether the jobs of a class are treated as one batch.
+    pub fn is_batch(&self, class: JobClassId) -> bool {
+        self.classes.placement(class).is_batch
     }
 }

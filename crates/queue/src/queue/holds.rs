@@ -1,16 +1,18 @@
-//! Holds back jobs that may still be running on a worker after a restart of their master, or in a lab while
-//! that worker is silent (see `absences`).
+//! Holds back jobs that may still be running on a worker after their master has restarted or, in a lab, while that
+//! worker is unresponsive (see `unreachable_attempts`).
 //!
-//! The disk says which attempts may have begun (see `starts`). One that has run for [`NOTE_AFTER`] is written again,
-//! together with its worker. After a restart, such a job is held back, because a worker probably still runs it:
+//! The job log records which attempts may have started (see `starts`). An attempt that has run for [`PERSIST_AFTER`] is
+//! written again with its worker's id. After a restart, such jobs are held back, because they are probably still
+//! running:
 //!
 //! ```text
-//!   begun ──> held: DELAYED ──┬── its worker is back and has it: claimed, RUNNING
-//!                             ├── its worker is back without it, or the time is over: QUEUED, or BURIED
-//!                             └── its worker reports its end: it has ended
+//!   started ──> held: DELAYED ──┬── the worker reconnects and claims the attempt: RUNNING
+//!                               ├── the worker reconnects without it, or the hold expires: QUEUED or BURIED
+//!                               └── the worker reports a result: the attempt has finished
 //! ```
 //!
-//! The attempt counts only if a worker has it, or if its worker is known and may have gone down with it.
+//! A held attempt counts towards the attempt limit only if a worker claims it, or if its worker is known and may have
+//! crashed while running it.
 
 use std::time::Duration;
 
@@ -22,63 +24,63 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{JobStatus, JobView, ServerId};
 
 use super::LogLevel;
-use super::disk::Kind;
-use super::job::{Job, Run, State};
-use super::moment::Moment;
-use super::state_machine::{Failure, Queue};
+use super::disk::WriteKind;
+use super::job::{ActiveAttempt, Job, JobState};
+use super::signed_time::SignedTime;
+use super::state_machine::{AttemptFailure, Queue};
 
-/// How long an attempt runs before it is written. This may take up to twice as long.
-pub(super) const NOTE_AFTER: Duration = Duration::from_millis(250);
+/// How long an attempt runs before it is persisted with its worker. The actual delay may be up to twice as long.
+pub(super) const PERSIST_AFTER: Duration = Duration::from_millis(250);
 
-/// The longest hold for an attempt whose worker is not known. Workers are back within this time.
-const BACK_WITHIN: Duration = Duration::from_secs(3);
+/// The maximum hold for an attempt whose worker is unknown. Workers reconnect within this time.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
-/// How many further attempts a job gets if its worker merely stays away after restarts, as one does that has found
-/// another master.
-const EXTRA_IF_AWAY: u32 = 2;
+/// How many extra attempts a job gets if its worker simply fails to return after a restart, for example because it has
+/// found another master.
+const EXTRA_ATTEMPTS_IF_MISSING: u32 = 2;
 
-/// How many attempts are written at once, so that other writes need not wait long.
-const NOTE_BATCH: usize = 1000;
+/// The maximum number of running attempts persisted at a time, so that they do not delay other writes for long.
+const PERSIST_BATCH: usize = 1000;
 
-/// A job that is held back.
+/// A job that is not rescheduled yet, because its last attempt may still be running.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Hold {
+struct HeldJob {
     worker: Option<ServerId>,
-    /// Since when the job had waited for a worker.
-    since: Moment,
+    /// When the job originally started waiting for a worker.
+    since: SignedTime,
 }
 
-/// The jobs that are held back, and when running attempts are checked next.
+/// The jobs that are held back for their workers, and the timer for persisting running attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Holds {
+pub(super) struct HeldJobs {
     /// How long a job is held back.
-    time: Duration,
-    jobs: SortedMap<JobNumber, Hold>,
+    duration: Duration,
+    jobs: SortedMap<JobNumber, HeldJob>,
     by_worker: SortedMap<ServerId, SortedSet<JobNumber>>,
     /// The workers for which more than one job was held.
-    crowded: SortedSet<ServerId>,
-    /// The attempts that were running before the restart, each with its start.
-    pub(super) begun: SortedMap<JobNumber, (u32, Moment)>,
-    /// When running attempts are checked next. Only meaningful while some are running.
-    next_look: Time,
+    multi_job_workers: SortedSet<ServerId>,
+    /// The number and start time of each attempt that was running before the restart.
+    pub(super) restored_attempts: SortedMap<JobNumber, (u32, SignedTime)>,
+    /// When to next look for running attempts to persist. Only meaningful while attempts are running.
+    next_check: Time,
 }
 
-impl Holds {
-    fn insert(&mut self, number: JobNumber, hold: Hold) {
+impl HeldJobs {
+    fn insert(&mut self, number: JobNumber, hold: HeldJob) {
         if let Some(worker) = &hold.worker {
             if self.by_worker.contains_key(worker) {
-                self.crowded.insert(worker.clone());
+                self.multi_job_workers.insert(worker.clone());
             } else {
-                self.crowded.remove(worker);
+                self.multi_job_workers.remove(worker);
             }
             self.by_worker.entry(worker.clone()).or_default().insert(number);
         }
         self.jobs.insert(number, hold);
     }
 
-    /// Ends the hold on a job. Returns since when it had waited, if it was held.
-    pub(super) fn remove(&mut self, number: JobNumber) -> Option<Moment> {
-        let Hold { worker, since } = self.jobs.remove(&number)?;
+    /// Ends the hold on a job. If it was held, returns when it originally started waiting.
+    pub(super) fn remove(&mut self, number: JobNumber) -> Option<SignedTime> {
+        let HeldJob { worker, since } = self.jobs.remove(&number)?;
         if let Some(worker) = worker
             && let Some(jobs) = self.by_worker.get_mut(&worker)
         {
@@ -90,15 +92,14 @@ impl Holds {
         Some(since)
     }
 
-    /// Whether a job is held back.
-    pub(super) fn has(&self, number: JobNumber) -> bool {
+    pub(super) fn contains(&self, number: JobNumber) -> bool {
         self.jobs.contains_key(&number)
     }
 
-    /// Plans the next check, because an attempt begins.
-    pub(super) fn begins(&mut self, now: Time) {
-        if self.next_look <= now {
-            self.next_look = now + NOTE_AFTER;
+    /// Schedules the next check of running attempts. Called when an attempt starts.
+    pub(super) fn schedule_check(&mut self, now: Time) {
+        if self.next_check <= now {
+            self.next_check = now + PERSIST_AFTER;
         }
     }
 }
@@ -106,50 +107,50 @@ impl Holds {
 impl Queue {
     /// Sets how long jobs that were running before a restart are held back. Must be called before the first
     /// [`Queue::restore`]. Without this call, no jobs are held back.
-    pub fn hold_for(&mut self, time: Duration) {
-        self.holds.time = time;
+    pub fn set_hold_duration(&mut self, time: Duration) {
+        self.holds.duration = time;
     }
 
-    /// Holds back a restored job whose last attempt may have begun, at least for `wait`. `worker` is empty if it is
-    /// not known.
-    pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, worker: &str, wait: Duration, now: Moment) {
+    /// Holds back a restored job whose last attempt may have started, for at least `wait`. `worker` is empty if
+    /// unknown.
+    pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, worker: &str, wait: Duration, now: SignedTime) {
         let attempt = job.attempt;
-        job.spare(attempt);
-        job.doubtful = true;
-        // An attempt of the other master is stored without a worker. So is the first one, which no copy ever begins.
-        let is_own = !worker.is_empty() || attempt == 1 && !job.is_copy();
-        job.resumable = is_own || !job.has_copied_files();
-        if !self.holds.time.is_zero() {
+        job.mark_uncounted(attempt);
+        job.is_unconfirmed = true;
+        // The other master's attempts are stored without a worker. So is attempt 1, but a replica never starts that
+        // one.
+        let is_own = !worker.is_empty() || attempt == 1 && !job.is_replica();
+        job.resumable = is_own || !job.has_replicated_files();
+        if !self.holds.duration.is_zero() {
             let worker = ServerId::new(worker);
-            let time = if worker.is_some() { self.holds.time } else { self.holds.time.min(BACK_WITHIN) };
-            self.holds.insert(number, Hold { worker, since: job.since });
+            let time = if worker.is_some() { self.holds.duration } else { self.holds.duration.min(RECONNECT_GRACE) };
+            self.holds.insert(number, HeldJob { worker, since: job.since });
             job.since = now.after(time.max(wait));
         }
-        job.state = if job.since > now { State::Delayed } else { State::Queued };
+        job.state = if job.since > now { JobState::Delayed } else { JobState::Queued };
     }
 
-    /// Holds back a running job. The disk goes on saying that its attempt has begun.
-    pub(super) fn hold_running(&mut self, number: JobNumber, worker: &ServerId, until: Moment) {
-        self.withdraw(number);
+    /// Holds back a running job. Its persisted state still shows the attempt as started.
+    pub(super) fn hold_running(&mut self, number: JobNumber, worker: &ServerId, until: SignedTime) {
+        self.remove_from_index(number);
         self.table.change(number, |job| {
-            self.holds.insert(number, Hold { worker: Some(worker.clone()), since: job.since });
-            job.spare(job.attempt);
-            job.doubtful = true;
+            self.holds.insert(number, HeldJob { worker: Some(worker.clone()), since: job.since });
+            job.mark_uncounted(job.attempt);
+            job.is_unconfirmed = true;
             job.resumable = true;
             job.since = until;
-            job.state = State::Delayed;
+            job.state = JobState::Delayed;
         });
-        self.admit(number);
+        self.add_to_index(number);
     }
 
-    /// In a lab: the worker for which a job is held back. For the master with its copy, such a job still runs.
+    /// In a lab, the worker for which a job is held back. Replication reports such a job as still running.
     pub(super) fn awaited_worker(&self, number: JobNumber) -> Option<&ServerId> {
-        if self.patience == Patience::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
+        if self.grace_policy == Patience::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
     }
 
-    /// Reports that a worker is back and has claimed its running attempts. Other jobs that were held for it are
-    /// released.
-    pub fn returned(&mut self, worker: &ServerId, process: Process, now: Time) -> bool {
+    /// Releases the jobs still held for a worker, once it has reconnected and claimed its running attempts.
+    pub fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) -> bool {
         let Some(numbers) = self.holds.by_worker.get(worker).cloned() else { return false };
         for number in numbers {
             self.release(number, Some(process), now);
@@ -158,17 +159,18 @@ impl Queue {
     }
 
     /// The number of jobs that are held back.
-    pub fn held(&self) -> u64 {
+    pub fn held_count(&self) -> u64 {
         self.holds.jobs.len() as u64
     }
 
-    /// Releases a job, so that any worker can get it. `process`: what its worker has said, if it is back.
+    /// Releases a held job, so that any worker can run it. If its worker has returned, `process` says whether that was
+    /// restarted.
     pub(super) fn release(&mut self, number: JobNumber, process: Option<Process>, now: Time) {
-        let Some(Hold { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
+        let Some(HeldJob { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
         if self.awaited_worker(number).is_some() {
-            self.note_change(number);
+            self.mark_for_replication(number);
         }
-        let is_lab = self.patience == Patience::Growing;
+        let is_lab = self.grace_policy == Patience::Growing;
         let why = match (&worker, process) {
             (Some(worker), Some(Process::New)) if is_lab => format!("worker {worker} was restarted"),
             (Some(worker), None) if is_lab => format!("worker {worker} has not come back in time"),
@@ -177,84 +179,87 @@ impl Queue {
             (Some(worker), None) => format!("worker {worker} has not come back in time after a restart of this master"),
             (None, _) => "no worker has come back with it".to_owned(),
         };
-        self.withdraw(number);
+        self.remove_from_index(number);
         self.table.change(number, |job| {
-            // The wall clock may have been set back, so limit the time to the present.
-            job.state = State::Queued;
-            job.since = since.min(Moment::at(now));
+            // Clamp to the current time, because the wall clock may have been set back.
+            job.state = JobState::Queued;
+            job.since = since.min(SignedTime::at(now));
         });
-        self.admit(number);
+        self.add_to_index(number);
         let text = format!("job {} is not held back any longer: {why}", self.id(number));
         self.out.log(LogLevel::Debug, text);
         let Some(worker) = worker.filter(|_| process != Some(Process::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
-        // A power cut during the first attempt must not bury a job, whatever its number of attempts is. Attempts that
-        // do not count are included in `nth`: the disk does not say why they were spared, and a job that takes its
-        // machine down must end.
-        let excused = if process == Some(Process::New) { 1 } else { job.attempts.saturating_add(EXTRA_IF_AWAY) };
-        let is_shared = nth <= excused || self.holds.crowded.contains(&worker);
+        // A power cut during the first attempt must not bury a job, however few attempts it has. `nth` includes
+        // uncounted attempts, because the log does not record why they were not counted, and a job that crashes its
+        // machine must eventually stop.
+        let tolerated =
+            if process == Some(Process::New) { 1 } else { job.attempts.saturating_add(EXTRA_ATTEMPTS_IF_MISSING) };
+        let is_shared = nth <= tolerated || self.holds.multi_job_workers.contains(&worker);
         self.resume(number, nth, &worker, now);
-        self.fail(number, nth, Failure::Lost { is_shared }, why, now);
+        self.fail(number, nth, AttemptFailure::Lost { is_shared }, why, now);
     }
 
     /// Explains the state of a job that is held back.
     pub(super) fn explain_hold(&self, number: JobNumber, view: &mut JobView, now: Time) {
         let Some(hold) = self.holds.jobs.get(&number) else { return };
         let Some(job) = self.table.get(number) else { return };
-        let rest = Seconds(job.since.since(Moment::at(now)));
-        let place = match &hold.worker {
+        let remaining = Seconds(job.since.since(SignedTime::at(now)));
+        let location = match &hold.worker {
             Some(worker) => format!("worker {worker}, which has"),
             None => "a worker that has".to_owned(),
         };
-        let when = if self.patience == Patience::Growing { "yet" } else { "since the restart" };
+        let when = if self.grace_policy == Patience::Growing { "yet" } else { "since the restart" };
         view.reason = Some(format!(
-            "waits: its attempt {} may still run on {place} not come back {when}; held for at most {rest} s more",
+            "waits: its attempt {} may still run on {location} not come back {when}; held for at most {remaining} s more",
             job.attempt,
         ));
     }
 
-    /// Writes the attempts that have run for a while.
-    pub(super) fn note_runs(&mut self, now: Time) {
-        if self.notes_due().is_none_or(|due| due > now) {
+    /// Persists the attempts that have been running for a while, together with their workers.
+    pub(super) fn persist_running(&mut self, now: Time) {
+        if self.persist_running_due().is_none_or(|due| due > now) {
             return;
         }
-        self.holds.next_look = now + NOTE_AFTER;
-        self.end_reservations(now);
+        self.holds.next_check = now + PERSIST_AFTER;
+        self.expire_reservations(now);
         if self.disk.failure().is_some() {
             return;
         }
-        let old = |job: &Job, run: &Run| {
-            !job.noted && !job.order.is_unstored() && Moment::at(now).since(run.begun) >= NOTE_AFTER
+        let old = |job: &Job, run: &ActiveAttempt| {
+            !job.is_worker_stored
+                && !job.assignment.is_unstored()
+                && SignedTime::at(now).since(run.started) >= PERSIST_AFTER
         };
-        let running = self.table.after(None, Some(JobStatus::Running));
-        let due = running.filter(|(_, job)| matches!(&job.state, State::Running(run) if old(job, run)));
-        let due: Vec<JobNumber> = due.map(|(number, _)| number).take(NOTE_BATCH).collect();
+        let running = self.table.iter_after(None, Some(JobStatus::Running));
+        let due = running.filter(|(_, job)| matches!(&job.state, JobState::Running(run) if old(job, run)));
+        let due: Vec<JobNumber> = due.map(|(number, _)| number).take(PERSIST_BATCH).collect();
         for number in due {
-            self.table.change_writes(number, |job| job.noted = true);
-            self.send_unawaited(number, Kind::Note, now);
-            if self.patience == Patience::Growing {
-                // The master that keeps the job's copy needs the attempt's age to know how long to wait.
-                self.note_change(number);
+            self.table.change_untracked(number, |job| job.is_worker_stored = true);
+            self.send_unawaited(number, WriteKind::Hint, now);
+            if self.grace_policy == Patience::Growing {
+                // The job's backup needs the attempt's age to know how long to wait.
+                self.mark_for_replication(number);
             }
         }
     }
 
-    /// Panics if the tables contradict each other.
+    /// Panics if the indexes of held jobs are inconsistent.
     pub(super) fn check_holds(&self) {
-        let Holds { jobs, by_worker, .. } = &self.holds;
+        let HeldJobs { jobs, by_worker, .. } = &self.holds;
         let known = jobs.values().filter(|hold| hold.worker.is_some());
         assert_eq!(known.count(), by_worker.values().map(SortedSet::len).sum::<usize>());
         for (number, hold) in jobs {
             let is_listed = |worker| by_worker.get(worker).is_some_and(|jobs| jobs.contains(number));
             assert!(hold.worker.as_ref().is_none_or(is_listed), "{number:?}");
-            assert!(self.table.get(*number).is_some_and(|job| job.state == State::Delayed), "{number:?}");
+            assert!(self.table.get(*number).is_some_and(|job| job.state == JobState::Delayed), "{number:?}");
         }
     }
 
-    /// When [`Queue::note_runs`] is due.
-    pub(super) fn notes_due(&self) -> Option<Time> {
-        let runs = self.table.tally(JobStatus::Running).jobs > 0 || self.starts.has_reservations();
-        (runs && self.is_durable()).then_some(self.holds.next_look)
+    /// When [`Queue::persist_running`] is due.
+    pub(super) fn persist_running_due(&self) -> Option<Time> {
+        let runs = self.table.total(JobStatus::Running).jobs > 0 || self.starts.has_reservations();
+        (runs && self.is_durable()).then_some(self.holds.next_check)
     }
 }

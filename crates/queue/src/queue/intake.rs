@@ -1,4 +1,4 @@
-//! How jobs enter the queue: from a client, or from the disk after a restart.
+//! Adds jobs to the queue, either on submission or when restoring them from disk after a restart.
 
 use std::sync::Arc;
 
@@ -7,17 +7,16 @@ use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
 
-use super::Submitted;
-use super::disk::Kind;
-use super::job::{Job, Making, Rare, State, cost_of, names_of};
-use super::lanes::MAX_LANES;
-use super::moment::Moment;
-use super::state_machine::{Queue, enter, refusal, unstored, waits};
+use super::SubmitResult;
+use super::disk::WriteKind;
+use super::job::{Job, JobExtras, JobState, NewJob, cost_of, name_bytes_of};
+use super::ready_queues::MAX_READY_QUEUES;
+use super::signed_time::SignedTime;
+use super::state_machine::{Queue, index_job, refusal, store_failed_text, waiting_state};
 
 impl Queue {
-    /// Restores a job from the store. Must be called in ascending order, before the first input. A job that was running
-    /// waits again. For a while it can only be claimed by its worker, then any worker can get it. The job keeps its
-    /// age.
+    /// Restores a job from disk, preserving its age. Call it in ascending job order, before the first input. A job that
+    /// was running is held for its worker to reclaim, and becomes available to any worker after a while.
     pub fn restore(&mut self, stored: StoredJob, now: Time) {
         let StoredJob { number, spec, state, age, state_age } = stored;
         let JobSpec { service, method, params, priority, delay, timeout, attempts, key } = spec;
@@ -26,140 +25,151 @@ impl Queue {
         if self.table.get(number).is_some() {
             return;
         }
-        self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
+        self.next_number = self.next_number.max(JobNumber(number.0.saturating_add(1)));
         let batch = stored.as_ref().and_then(|stored| stored.options.batch.as_ref());
         if batch.is_some_and(|batch| self.batches.restore(number, batch, &state)) {
             return;
         }
         let original = stored.as_ref().and_then(|stored| stored.original.as_ref());
-        let now = Moment::at(now);
+        let now = SignedTime::at(now);
         let put = now.before(age);
         let accepted = original.map_or(put, |original| put.before(original.age));
         if let Some(original) = original {
             self.ids.alias(number, original.job_id.clone());
         }
-        let names = names_of(&service, &method);
+        let name_bytes = name_bytes_of(&service, &method);
         let options = stored.as_ref().map(|it| &it.options);
-        // The master's default keeps a job from no worker, however long it is.
+        // The master's default timeout, however long, does not restrict which workers a job may use.
         let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
         let needs = Needs::of_job(&submit, options);
-        let time = self.time_need(timeout, &submit.params, stored.as_ref());
+        let time = self.time_requirement(timeout, &submit.params, stored.as_ref());
         let Submit { service, method, params, .. } = submit;
-        let pair = self.take_pair(service, method, options, needs, time);
+        let class = self.acquire_class(service, method, options, needs, time);
         let since = put.after(delay);
-        let making =
-            Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
-        let mut job = Job::new(making);
+        let new_job = NewJob {
+            class,
+            name_bytes,
+            params,
+            key,
+            priority,
+            timeout,
+            attempts,
+            accepted,
+            since,
+            state: JobState::Queued,
+        };
+        let mut job = Job::new(new_job);
         job.restored = true;
-        job.rare = stored.map(Rare::new);
+        job.extras = stored.map(JobExtras::new);
         match state {
             StoredState::Open { attempt, spared } => {
                 job.attempt = attempt;
-                job.spared = spared;
-                job.resumable = attempt > 0 && !job.has_copied_files();
+                job.uncounted = spared;
+                job.resumable = attempt > 0 && !job.has_replicated_files();
                 if attempt > 0 {
-                    let until = now.before(state_age).after(job.pause(self.config.retry_pause, attempt));
+                    let until = now.before(state_age).after(job.retry_delay(self.config.retry_pause, attempt));
                     job.since = if until > now { until } else { job.since };
                 }
-                job.state = if job.since > now { State::Delayed } else { State::Queued };
+                job.state = if job.since > now { JobState::Delayed } else { JobState::Queued };
             }
             StoredState::Begun { attempt, spared, worker } => {
-                job.spared = spared;
+                job.uncounted = spared;
                 job.attempt = attempt;
-                let wait = self.restore_absent(number, &mut job, &worker, now.before(state_age), now);
+                let wait = self.restore_unreachable(number, &mut job, &worker, now.before(state_age), now);
                 self.hold(number, &mut job, &worker, wait, now);
                 if !worker.is_empty() {
-                    self.holds.begun.insert(number, (attempt, now.before(state_age)));
+                    self.holds.restored_attempts.insert(number, (attempt, now.before(state_age)));
                 }
-                if job.started_with().is_some() {
-                    self.starts.raised.insert(number);
+                if job.original_limits().is_some() {
+                    self.starts.raised_limits.insert(number);
                 }
             }
             StoredState::Ended(end) => {
-                // The disk does not say whether the end has reached the master with the other copy.
+                // The log does not record whether the final state has been replicated.
                 let shown = match &end.worker {
-                    _ if !job.has_copies() => end.status,
+                    _ if !job.is_replicated() => end.status,
                     Some(_) => JobStatus::Running,
                     None => JobStatus::Queued,
                 };
                 job.restore_end(*end, shown, now.before(state_age));
-                job.untold = false;
+                job.is_unreported = false;
             }
         }
         if let Some(key) = &job.key {
             self.keys.insert(key.clone(), number);
         }
-        if !matches!(job.state, State::Ended(_)) {
-            self.open_lane(pair);
+        if !matches!(job.state, JobState::Ended(_)) {
+            self.count_open_job(class);
         }
         self.batches.add(number, &job);
         self.table.insert(number, job);
-        self.after.is_restoring = true;
+        self.gates.is_restoring = true;
         self.join_gate(number);
-        self.tell_gates(number, false);
-        self.admit(number);
-        self.note_change(number);
+        self.notify_gates(number, false);
+        self.add_to_index(number);
+        self.mark_for_replication(number);
     }
 
     /// Submits a job without options.
     #[cfg(test)]
-    pub(crate) fn submit(&mut self, submit: Submit, now: Time) -> Result<Submitted, ErrorAnswer> {
+    pub(crate) fn submit(&mut self, submit: Submit, now: Time) -> Result<SubmitResult, ErrorAnswer> {
         self.submit_with(submit, None, now)
     }
 
-    /// Submits a job. After an error, nothing has changed.
+    /// Submits a job. On error, the queue is unchanged.
     #[inline]
     pub fn submit_with(
         &mut self,
         submit: Submit,
         options: Option<&JobOptions>,
         now: Time,
-    ) -> Result<Submitted, ErrorAnswer> {
-        let mut rare = options
-            .map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() })));
+    ) -> Result<SubmitResult, ErrorAnswer> {
+        let mut extras = options.map(|options| {
+            JobExtras::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() }))
+        });
         if submit.timeout == Some(self.config.job_timeout) && self.config.job_timeout < mutirao_wire::MAX_JOB_TIME {
-            rare.get_or_insert_default().stored.is_limit_stated = true;
+            extras.get_or_insert_default().stored.is_limit_stated = true;
         }
-        if let Some(rare) = &mut rare {
-            rare.stored.options.fit_row(&submit.params);
+        if let Some(extras) = &mut extras {
+            extras.stored.options.fit_row(&submit.params);
         }
-        self.enter_job(submit, rare, now)
+        self.insert_job(submit, extras, now)
     }
 
     #[inline]
-    pub(super) fn enter_job(
+    pub(super) fn insert_job(
         &mut self,
         submit: Submit,
-        mut rare: Option<Box<Rare>>,
+        mut extras: Option<Box<JobExtras>>,
         now: Time,
-    ) -> Result<Submitted, ErrorAnswer> {
+    ) -> Result<SubmitResult, ErrorAnswer> {
         if let Some(number) = submit.key.as_deref().and_then(|key| self.keys.get(key)).copied() {
             if self.table.get(number).and_then(Job::displaced_from).is_none() {
-                return Ok(Submitted::Known(number));
+                return Ok(SubmitResult::Known(number));
             }
-            // A job that has left its batch must not answer for new work with its key.
+            // A displaced job must not deduplicate a new submission with the same key.
             self.discard(number, now);
         }
-        // A copy may arrive before those of its predecessors.
-        if let Some(rare) = rare.as_mut().filter(|rare| rare.stored.original.is_none()) {
-            self.prepare_after(&submit, &mut rare.stored.options)?;
-            self.prepare_checkpoint(&submit, &mut rare.stored.options)?;
+        // Skip these checks for a replica, which may arrive before the replicas of its dependencies.
+        if let Some(extras) = extras.as_mut().filter(|extras| extras.stored.original.is_none()) {
+            self.prepare_dependencies(&submit, &mut extras.stored.options)?;
+            self.prepare_checkpoint(&submit, &mut extras.stored.options)?;
         }
-        let options = rare.as_ref().map(|rare| &rare.stored.options);
+        let options = extras.as_ref().map(|extras| &extras.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());
         let needs = Needs::of_job(&submit, options);
         let timeout = submit.timeout.unwrap_or(self.config.job_timeout);
-        let time = self.time_need(timeout, &submit.params, rare.as_ref().map(|rare| &rare.stored));
-        self.check_room(&submit, options, &needs, time)?;
-        let number = self.next;
+        let time = self.time_requirement(timeout, &submit.params, extras.as_ref().map(|extras| &extras.stored));
+        self.check_capacity(&submit, options, &needs, time)?;
+        let number = self.next_number;
         if number.boot() != self.ids.boot() {
             let detail = "this master has used up the job numbers of this start; restart it";
             return Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
         }
-        if !self.disk.admits(now) {
+        if !self.disk.try_admit(now) {
             let reason = self.disk.failure().unwrap_or_default();
-            return Err(refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason)));
+            return Err(refusal(JobTask::Submit, ErrorCode::StoreFailed, store_failed_text(reason)));
         }
         let Submit { service, method, params, priority, delay, attempts, key, .. } = submit;
         let attempts = attempts.unwrap_or(self.config.attempts);
@@ -168,46 +178,48 @@ impl Queue {
             let service = service.clone();
             let method = method.clone();
             let params = params.clone();
-            let key =
-                rare.as_ref().map(|rare| rare.stored.join(key.as_deref())).or_else(|| key.as_deref().map(Box::from));
+            let key = extras
+                .as_ref()
+                .map(|extras| extras.stored.join(key.as_deref()))
+                .or_else(|| key.as_deref().map(Box::from));
             let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
-            let ticket = self.disk.send(number, Kind::Put, now);
+            let ticket = self.disk.send(number, WriteKind::Put, now);
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
-        let names = names_of(&service, &method);
-        let pair = self.take_pair(service, method, options, needs, time);
+        let name_bytes = name_bytes_of(&service, &method);
+        let class = self.acquire_class(service, method, options, needs, time);
         let key: Option<Arc<str>> = key.map(Arc::from);
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
         }
-        self.names.places_mut(pair).expect_job(now);
-        self.open_lane(pair);
-        let accepted = Moment::at(now);
+        self.classes.placement_mut(class).prepare_for_job(now);
+        self.count_open_job(class);
+        let accepted = SignedTime::at(now);
         let since = accepted.after(delay);
-        let state = if durable { State::Accepting } else { waits(since, now) };
-        let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
-        let mut job = Job::new(making);
+        let state = if durable { JobState::Accepting } else { waiting_state(since, now) };
+        let new_job = NewJob { class, name_bytes, params, key, priority, timeout, attempts, accepted, since, state };
+        let mut job = Job::new(new_job);
         job.writes = u32::from(durable);
-        job.rare = rare;
+        job.extras = extras;
         if !durable && !has_after {
-            enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
+            index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, &job);
         }
         self.batches.add(number, &job);
         self.table.insert(number, job);
-        self.disturb(number);
-        self.next = JobNumber(number.0 + 1);
+        self.invalidate_outputs(number);
+        self.next_number = JobNumber(number.0 + 1);
         if has_after {
             self.join_gate(number);
-            // A job that is still being written enters no index.
-            self.admit(number);
+            // This does nothing while the job is still being written to disk.
+            self.add_to_index(number);
         } else if durable && delay.is_zero() {
-            self.reserve_new(number, pair, now);
+            self.reserve_new(number, class, now);
         }
-        Ok(Submitted::New(number))
+        Ok(SubmitResult::New(number))
     }
 
     #[inline]
-    fn check_room(
+    fn check_capacity(
         &self,
         submit: &Submit,
         options: Option<&JobOptions>,
@@ -216,24 +228,26 @@ impl Queue {
     ) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));
-        let open = self.table.open();
+        let open = self.table.unfinished();
         if open >= max_jobs {
             return full(format!("the queue is full: {open} jobs wait or run, and --max-jobs is {max_jobs}"));
         }
         let key = submit.key.as_ref().map_or(0, String::len);
-        let names = names_of(&submit.service, &submit.method);
+        let name_bytes = name_bytes_of(&submit.service, &submit.method);
         let bytes = self.bytes();
-        let cost = cost_of(names, submit.params.as_str().len(), key);
+        let cost = cost_of(name_bytes, submit.params.as_str().len(), key);
         if bytes + cost > max_bytes {
             return full(format!(
                 "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"
             ));
         }
-        if !self.lanes.has_room(None)
-            && !self.lanes.has_room(self.names.find(&submit.service, &submit.method, options, needs, time))
+        if !self.ready_queues.has_capacity(None)
+            && !self.ready_queues.has_capacity(self.classes.find(&submit.service, &submit.method, options, needs, time))
         {
             let kinds = if needs.is_large() { "methods or different needs" } else { "methods" };
-            return full(format!("the queue is full: jobs of {MAX_LANES} {kinds} wait or run, which is the limit"));
+            return full(format!(
+                "the queue is full: jobs of {MAX_READY_QUEUES} {kinds} wait or run, which is the limit"
+            ));
         }
         Ok(())
     }

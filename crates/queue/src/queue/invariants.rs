@@ -2,34 +2,38 @@
 
 use mutirao_state_machine::JobNumber;
 
-use super::job::{Job, Order, State};
+use super::job::{AssignmentState, Job, JobState};
 use super::state_machine::Queue;
 
 impl Queue {
-    /// Panics if the tables contradict each other. With more than 256 jobs, only some of them are checked: the cost of
-    /// checking all after each change grows with the square of their number.
+    /// Panics if the queue's tables are inconsistent. Above 256 jobs only a sample is checked, because a full check
+    /// after every change would take quadratic time.
     pub(super) fn check_tables(&self) {
-        const WHOLE: u64 = 256;
+        const FULL_CHECK_LIMIT: u64 = 256;
         let counts = self.counts();
-        assert_eq!(self.lanes.len(), counts.queued, "each QUEUED job is in a lane");
+        assert_eq!(self.ready_queues.len(), counts.queued, "each QUEUED job is in a lane");
         assert_eq!(
-            self.agenda.len() as u64,
+            self.deadlines.len() as u64,
             counts.delayed + counts.running,
             "each delayed or running job has a deadline"
         );
-        assert_eq!(self.retention.len(), self.table.len() - self.table.open(), "each ended job is in the retention");
-        let jobs: Box<dyn Iterator<Item = (JobNumber, &Job)>> = if self.table.len() <= WHOLE {
+        assert_eq!(
+            self.retention.len(),
+            self.table.len() - self.table.unfinished(),
+            "each ended job is in the retention"
+        );
+        let jobs: Box<dyn Iterator<Item = (JobNumber, &Job)>> = if self.table.len() <= FULL_CHECK_LIMIT {
             self.table.check_invariants();
-            self.lanes.check_invariants();
+            self.ready_queues.check_invariants();
             self.disk.check_invariants();
             self.check_holds();
             self.check_speculation();
-            assert_eq!(self.lanes.opened(), self.table.open(), "the lanes count all open jobs");
-            self.names.check_invariants();
-            assert_eq!(self.names.uses(), self.table.len(), "each job has a pair of names");
-            Box::new(self.table.some(2 * WHOLE as usize))
+            assert_eq!(self.ready_queues.open_jobs(), self.table.unfinished(), "the lanes count all open jobs");
+            self.classes.check_invariants();
+            assert_eq!(self.classes.total_refs(), self.table.len(), "each job has a pair of names");
+            Box::new(self.table.sample(2 * FULL_CHECK_LIMIT as usize))
         } else {
-            Box::new(self.table.some(256))
+            Box::new(self.table.sample(256))
         };
         for (number, job) in jobs {
             self.check_job(number, job);
@@ -38,25 +42,33 @@ impl Queue {
 
     fn check_job(&self, number: JobNumber, job: &Job) {
         match &job.state {
-            State::Accepting => assert!(job.writes + u32::from(job.uncopied) == 1 && job.attempt == 0, "{number:?}"),
-            State::Delayed => assert!(self.agenda.contains(&(job.since, number)), "{number:?}"),
-            State::Queued => {
-                assert!(self.lanes.contains(job.pair, job.priority, job.since, number), "{number:?}");
+            JobState::Accepting => {
+                assert!(job.writes + u32::from(job.awaits_replication) == 1 && job.attempt == 0, "{number:?}")
             }
-            State::Running(run) => {
-                assert!(self.agenda.contains(&(run.due, number)), "{number:?}");
-                assert!(job.attempt >= 1 && job.attempt <= job.limit(), "{number:?}");
+            JobState::Delayed => assert!(self.deadlines.contains(&(job.since, number)), "{number:?}"),
+            JobState::Queued => {
+                assert!(self.ready_queues.contains(job.class, job.priority, job.since, number), "{number:?}");
             }
-            State::Ended(end) => {
-                assert!(end.status.is_ended() && self.retention.contains(job.shelf(), job.since, number), "{number:?}");
+            JobState::Running(run) => {
+                assert!(self.deadlines.contains(&(run.due, number)), "{number:?}");
+                assert!(job.attempt >= 1 && job.attempt <= job.attempt_limit(), "{number:?}");
+            }
+            JobState::Ended(end) => {
+                assert!(
+                    end.status.is_ended() && self.retention.contains(job.retention_class(), job.since, number),
+                    "{number:?}"
+                );
                 assert!(end.shown == end.status || !job.is_settled(), "a stored end is shown: {number:?}");
             }
         }
-        assert!(job.order == Order::Sent || job.running().is_some(), "only an attempt has an order: {number:?}");
+        assert!(
+            job.assignment == AssignmentState::Sent || job.running().is_some(),
+            "only an attempt has an order: {number:?}"
+        );
         assert_eq!(job.postponed, self.disk.is_state_postponed(number), "{number:?}");
         assert!(job.writes as usize <= self.disk.in_flight(), "{number:?}");
         assert!(job.key.as_ref().is_none_or(|key| self.keys.contains_key(key)), "{number:?}");
-        assert!(!job.untold || !job.is_settled(), "the end of a settled job was not reported: {number:?}");
-        assert!(number < self.next, "{number:?}");
+        assert!(!job.is_unreported || !job.is_settled(), "the end of a settled job was not reported: {number:?}");
+        assert!(number < self.next_number, "{number:?}");
     }
 }

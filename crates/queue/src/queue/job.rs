@@ -1,4 +1,4 @@
-//! A single job: its data, its state, and what is reported about it.
+//! The in-memory representation of a job, and its conversions to stored records and client views.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,284 +14,289 @@ use mutirao_wire::{
     After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, abridge,
 };
 
-use super::copies::Numbers;
-use super::moment::Moment;
-use super::names::Pair;
-use super::past::Wait;
-use super::retention::Shelf;
-use super::setbacks::Setbacks;
-use super::starts::Record;
+use super::failure_attribution::RetryHistory;
+use super::job_classes::JobClassId;
+use super::replicas::AttemptParity;
+use super::retention::RetentionClass;
+use super::signed_time::SignedTime;
+use super::starts::StartRecord;
+use super::wait_reasons::WaitReason;
 
-/// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
-/// takes a moment.
-pub(super) const MARGIN: Duration = Duration::from_secs(1);
+/// How long the master waits beyond a job's timeout. The worker enforces the timeout itself, and its report takes time
+/// to arrive.
+pub(super) const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
-/// The same for a job with inputs. Short transfers are not reported, and a saturated link delays the first report.
+/// The timeout margin for a job with input files. It is longer because short transfers are not reported, and a
+/// saturated link delays the first report.
 const MARGIN_WITH_FILES: Duration = Duration::from_secs(10);
 
-/// The longest pause after a failed attempt.
-const MAX_PAUSE: Duration = Duration::from_secs(300);
+/// The longest delay before a failed attempt is retried.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
-/// The longest reason that is kept, in bytes: room for a sentence and the end of stderr.
-const MAX_REASON: usize = 4096;
+/// The longest reason that is kept, in bytes: enough for one sentence and the tail of stderr.
+const MAX_REASON_BYTES: usize = 4096;
 
-/// The size of a job without its texts, in bytes. This is about what it needs in memory, with its places in the
-/// indexes.
+/// The approximate memory use of a job in bytes, including its index entries but not its strings.
 const JOB_BYTES: u64 = 200;
 
-/// Longer parameters are not kept once nobody can run the job again, in bytes.
-const KEPT_PARAMS: usize = 4096;
-/// The duration of a job that did not end in a known attempt.
-const UNTIMED: [u8; 5] = [u8::MAX; 5];
+/// Parameters longer than this many bytes are dropped once the job can never run again.
+const MAX_KEPT_PARAMS: usize = 4096;
+/// The sentinel for a job whose final attempt has no known duration.
+const UNKNOWN_DURATION: [u8; 5] = [u8::MAX; 5];
 
-/// The state of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum State {
-    /// It is being written to the disk.
+pub(super) enum JobState {
+    /// The job is being written to disk.
     Accepting,
-    /// It is delayed until [`Job::since`].
+    /// The job is delayed until [`Job::since`].
     Delayed,
     Queued,
-    Running(Run),
-    /// It ended at [`Job::since`]. [`Job::why`] has the reason if it is not OK.
-    Ended(End),
+    Running(ActiveAttempt),
+    /// The job finished at [`Job::since`]. [`Job::failure_reason`] has the reason if it did not succeed.
+    Ended(FinalState),
 }
 
 /// A running attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Run {
+pub(super) struct ActiveAttempt {
     pub(super) worker: ServerId,
-    /// When it was started, or claimed again.
-    pub(super) begun: Moment,
-    /// When it is overdue.
-    pub(super) due: Moment,
+    /// When the attempt was started or reclaimed.
+    pub(super) started: SignedTime,
+    /// When the attempt times out.
+    pub(super) due: SignedTime,
 }
 
-/// Where the order for the running attempt is.
+/// Whether the assignment of the running attempt has been sent to its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Order {
-    /// It goes to its worker when its start is stored.
+pub(super) enum AssignmentState {
+    /// The assignment is sent once the start of the attempt is durable.
     AwaitsDisk,
-    /// It goes when its worker runs nothing else.
+    /// The assignment is sent once the worker is running nothing else.
     AwaitsWorker,
     AwaitsDiskAndWorker,
-    /// It has gone although its start is not stored yet. Foreign workers get it at once.
+    /// The assignment was sent before the start was durable, as it is for third-party workers.
     SentEarly,
-    /// It has gone, or no attempt is running.
+    /// The assignment has been sent, or no attempt is running.
     Sent,
 }
 
-impl Order {
-    /// Whether the start of its attempt is still being stored.
+impl AssignmentState {
+    /// Whether the attempt's start is not durable yet.
     pub(super) fn is_unstored(self) -> bool {
-        matches!(self, Order::AwaitsDisk | Order::AwaitsDiskAndWorker | Order::SentEarly)
+        matches!(self, AssignmentState::AwaitsDisk | AssignmentState::AwaitsDiskAndWorker | AssignmentState::SentEarly)
     }
 }
 
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct End {
+pub(super) struct FinalState {
     pub(super) status: JobStatus,
-    /// The status that clients see: the one from before this end, until it is stored.
+    /// The status that clients see. It remains the previous status until the final state is durable.
     pub(super) shown: JobStatus,
-    /// Another master has ended the job, and that is not counted yet.
-    pub(super) is_from_copy: bool,
-    /// The worker that finished it.
+    /// The job finished on another master, and has not been counted here yet.
+    pub(super) is_from_replica: bool,
+    /// The worker that ran the final attempt.
     pub(super) worker: Option<ServerId>,
     pub(super) result: Option<Json>,
-    /// How long the last attempt took, or [`UNTIMED`]. Five bytes hold 34 years; more would make every job larger.
+    /// How long the last attempt took, or [`UNKNOWN_DURATION`]. Five bytes hold 34 years; more would make every job
+    /// larger.
     took_ms: [u8; 5],
 }
 
-impl End {
-    pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> End {
-        End { status, shown: status, is_from_copy: false, worker, result, took_ms: UNTIMED }
+impl FinalState {
+    pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> FinalState {
+        FinalState { status, shown: status, is_from_replica: false, worker, result, took_ms: UNKNOWN_DURATION }
     }
 
-    fn set_took(&mut self, ms: u64) {
+    fn set_duration(&mut self, ms: u64) {
         let [low @ .., 0, 0, 0] = ms.to_le_bytes() else { return };
         self.took_ms = low;
     }
 }
 
-/// Data that few jobs have.
+/// Fields that few jobs need, boxed separately to keep jobs small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Rare {
+pub(super) struct JobExtras {
     pub(super) stored: StoredOptions,
-    /// Of an ended job: why the attempt before the last one failed.
-    earlier: Option<Box<str>>,
-    /// Of an ended job: the code for its reason.
+    /// For a finished job, why its second-to-last attempt failed.
+    earlier_failure: Option<Box<str>>,
+    /// For a finished job, the cause code of its reason.
     cause: Cause,
-    /// Of an open job: what it has printed so far, as a result. It is not stored.
-    /// It comes with the number of its attempt.
+    /// For an unfinished job, an attempt number and that attempt's output so far, in the form of a result. Not
+    /// persisted.
     pub(super) progress: Option<(u32, Json)>,
-    pub(super) setbacks: Option<Box<Setbacks>>,
-    /// Its description must be written with its state, until the job is settled.
+    pub(super) retry_history: Option<Box<RetryHistory>>,
+    /// The job was revised, so its spec must be written along with its state until the revision is durable.
     pub(super) is_revision_unstored: bool,
-    /// The set of files from before that revision, which a crash would bring back.
-    pub(super) replaced: Option<Box<ServiceName>>,
+    /// The file set from before an unpersisted revision, which would be needed again after a crash.
+    pub(super) replaced_files: Option<Box<ServiceName>>,
 }
 
-impl Rare {
-    pub(super) fn new(stored: StoredOptions) -> Box<Rare> {
-        Box::new(Rare { stored, ..Rare::default() })
+impl JobExtras {
+    pub(super) fn new(stored: StoredOptions) -> Box<JobExtras> {
+        Box::new(JobExtras { stored, ..JobExtras::default() })
     }
 }
 
-/// A job. There may be a million in memory, so its size matters: rare data share a field, and names are stored only
-/// once.
+/// A job. There may be a million in memory, so its size matters: rarely used fields are boxed together, and names are
+/// interned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Job {
-    pub(super) pair: Pair,
-    /// The parameters. `None`: they were longer than [`KEPT_PARAMS`], and the job is OK.
+    pub(super) class: JobClassId,
+    /// The job's parameters. `None` if they exceeded [`MAX_KEPT_PARAMS`] and were dropped when the job succeeded.
     pub(super) params: Option<Json>,
-    pub(super) rare: Option<Box<Rare>>,
-    /// Why it waited.
-    pub(super) wait: Wait,
+    pub(super) extras: Option<Box<JobExtras>>,
+    /// Why the job had to wait before it started.
+    pub(super) wait_reason: WaitReason,
     pub(super) key: Option<Arc<str>>,
-    pub(super) accepted: Moment,
-    /// DELAYED: until when. QUEUED and RUNNING: since when it has waited, or had waited. Ended: when it ended.
-    pub(super) since: Moment,
+    pub(super) accepted: SignedTime,
+    /// Depends on the state. DELAYED: when the delay ends. QUEUED and RUNNING: when the job started waiting. Finished:
+    /// when it finished.
+    pub(super) since: SignedTime,
     /// The timeout of an attempt, in microseconds.
     pub(super) timeout: u64,
-    pub(super) state: State,
-    /// Why the last attempt failed, or why an ended job is not OK.
-    pub(super) why: Option<Box<str>>,
-    /// How many attempts were begun.
+    pub(super) state: JobState,
+    /// Why the last attempt failed, or why a finished job did not succeed.
+    pub(super) failure_reason: Option<Box<str>>,
+    /// The number of attempts started so far.
     pub(super) attempt: u32,
-    /// How many attempts one round has. A job that is kicked after it has used them up gets another round.
+    /// The number of attempts per round. A job that is retried manually after using them up gets another round.
     pub(super) attempts: u32,
-    /// How many of the attempts do not count, because their worker was taken away. Only the first 255 are exempt.
-    pub(super) spared: u8,
-    /// The number of writes whose result is not known yet.
+    /// The number of attempts that do not count towards the limit, for example because they were preempted. Saturates
+    /// at 255.
+    pub(super) uncounted: u8,
+    /// The number of this job's writes that are in flight.
     pub(super) writes: u32,
     pub(super) priority: u8,
-    /// The length of its service and method together, in bytes.
-    names: u8,
-    /// Its state must be written again.
+    /// The combined length of the service and method names, in bytes.
+    name_bytes: u8,
+    /// A write of the job's state is postponed until the disk recovers.
     pub(super) postponed: bool,
-    /// Its state has not reached the master with its other copy.
-    pub(super) uncopied: bool,
-    /// Its end must be reported when that is durable.
-    pub(super) untold: bool,
-    /// It was restored after a restart, so attempts may have been forgotten.
+    /// The job's state has not been replicated to the other master yet.
+    pub(super) awaits_replication: bool,
+    /// The job's completion must still be reported, once it is durable.
+    pub(super) is_unreported: bool,
+    /// The job was restored after a restart, so some of its attempts may be unknown.
     pub(super) restored: bool,
-    /// The last attempt was lost without an answer, so its worker may come back with it.
+    /// The last attempt was lost without a result, so its worker may reconnect and resume it.
     pub(super) resumable: bool,
-    /// The worker of the running attempt was written to the disk.
-    pub(super) noted: bool,
-    pub(super) record: Record,
-    pub(super) order: Order,
-    /// The last attempt is from before a restart. It is spared until a worker shows that it has begun.
-    pub(super) doubtful: bool,
-    /// The master with its other copy has begun the next attempt.
-    pub(super) begun_elsewhere: bool,
-    pub(super) numbers: Numbers,
-    /// How many workers in a row went down while they ran it.
-    pub(super) losses: u8,
+    /// The running attempt has been persisted together with its worker's id.
+    pub(super) is_worker_stored: bool,
+    pub(super) start_record: StartRecord,
+    pub(super) assignment: AssignmentState,
+    /// The last attempt predates a restart. It does not count unless a worker confirms that it started.
+    pub(super) is_unconfirmed: bool,
+    /// The other master that holds this job has started the next attempt.
+    pub(super) started_remotely: bool,
+    pub(super) parity: AttemptParity,
+    /// The number of consecutive workers that died while running this job.
+    pub(super) worker_losses: u8,
 }
 
 /// The data for a new job.
-pub(super) struct Making {
-    pub(super) pair: Pair,
-    /// The length of its service and method together, in bytes: see [`names_of`].
-    pub(super) names: u8,
+pub(super) struct NewJob {
+    pub(super) class: JobClassId,
+    /// The combined length of the service and method names, in bytes: see [`name_bytes_of`].
+    pub(super) name_bytes: u8,
     pub(super) params: Json,
     pub(super) key: Option<Arc<str>>,
     pub(super) priority: u8,
     pub(super) timeout: Duration,
     pub(super) attempts: u32,
-    pub(super) accepted: Moment,
-    pub(super) since: Moment,
-    pub(super) state: State,
+    pub(super) accepted: SignedTime,
+    pub(super) since: SignedTime,
+    pub(super) state: JobState,
 }
 
 impl Job {
-    /// A job without attempts.
+    /// Creates a job that has not been attempted yet.
     #[inline]
-    pub(super) fn new(making: Making) -> Box<Job> {
-        let Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state } = making;
+    pub(super) fn new(new_job: NewJob) -> Box<Job> {
+        let NewJob { class, name_bytes, params, key, priority, timeout, attempts, accepted, since, state } = new_job;
         Box::new(Job {
-            pair,
-            names,
+            class,
+            name_bytes,
             params: Some(params),
-            rare: None,
-            wait: if since > accepted { Wait::Delay } else { Wait::Unknown },
+            extras: None,
+            wait_reason: if since > accepted { WaitReason::Delay } else { WaitReason::Unknown },
             key,
             accepted,
             since,
             timeout: micros(timeout),
             state,
-            why: None,
+            failure_reason: None,
             attempt: 0,
             attempts: attempts.max(1),
-            spared: 0,
+            uncounted: 0,
             writes: 0,
             priority,
             postponed: false,
-            uncopied: false,
-            untold: false,
+            awaits_replication: false,
+            is_unreported: false,
             restored: false,
             resumable: false,
-            noted: false,
-            record: Record::Missing,
-            order: Order::Sent,
-            doubtful: false,
-            begun_elsewhere: false,
-            numbers: Numbers::All,
-            losses: 0,
+            is_worker_stored: false,
+            start_record: StartRecord::Missing,
+            assignment: AssignmentState::Sent,
+            is_unconfirmed: false,
+            started_remotely: false,
+            parity: AttemptParity::All,
+            worker_losses: 0,
         })
     }
 
-    /// Its status. `None`: it is not accepted yet.
+    /// The job's status, or `None` if it is not accepted yet.
     pub(super) fn status(&self) -> Option<JobStatus> {
         match &self.state {
-            State::Accepting => None,
-            State::Delayed => Some(JobStatus::Delayed),
-            State::Queued => Some(JobStatus::Queued),
-            State::Running(_) => Some(JobStatus::Running),
-            State::Ended(end) => Some(end.status),
+            JobState::Accepting => None,
+            JobState::Delayed => Some(JobStatus::Delayed),
+            JobState::Queued => Some(JobStatus::Queued),
+            JobState::Running(_) => Some(JobStatus::Running),
+            JobState::Ended(end) => Some(end.status),
         }
     }
 
-    /// Whether all its writes are done, also those of its copy.
+    /// Whether the job's state is durable: all its writes have completed, and it has been replicated if necessary.
     pub(super) fn is_settled(&self) -> bool {
-        self.writes == 0 && !self.postponed && !self.uncopied
+        self.writes == 0 && !self.postponed && !self.awaits_replication
     }
 
-    /// The status that clients see. `None`: it is not accepted yet.
+    /// The status that clients see, or `None` if the job is not accepted yet.
     #[inline]
-    pub(super) fn shown(&self) -> Option<JobStatus> {
+    pub(super) fn shown_status(&self) -> Option<JobStatus> {
         match &self.state {
-            State::Running(_) if self.is_unsent() => Some(JobStatus::Queued),
-            State::Ended(end) => Some(end.shown),
+            JobState::Running(_) if self.is_unsent() => Some(JobStatus::Queued),
+            JobState::Ended(end) => Some(end.shown),
             _ => self.status(),
         }
     }
 
-    /// Whether it has a slot for an attempt whose order has not gone to the worker yet.
+    /// Whether the job holds a slot, but its assignment has not been sent to the worker yet.
     pub(super) fn is_unsent(&self) -> bool {
-        !matches!(self.order, Order::Sent | Order::SentEarly)
+        !matches!(self.assignment, AssignmentState::Sent | AssignmentState::SentEarly)
     }
 
-    /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.
+    /// The job's size in bytes: [`JOB_BYTES`] plus the length of its strings.
     #[inline]
     pub(super) fn cost(&self) -> u64 {
         let text = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
         let state = match &self.state {
-            State::Ended(end) => {
+            JobState::Ended(end) => {
                 let result = end.result.as_ref().map_or(0, |result| result.as_str().len());
                 result + end.worker.as_ref().map_or(0, |worker| worker.as_str().len())
             }
             _ => 0,
         };
-        let progress = |rare: &Rare| rare.progress.as_ref().map_or(0, |(_, result)| result.as_str().len());
-        let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier) + progress(rare));
+        let progress = |extras: &JobExtras| extras.progress.as_ref().map_or(0, |(_, result)| result.as_str().len());
+        let extras = self
+            .extras
+            .as_ref()
+            .map_or(0, |extras| size_of::<JobExtras>() + text(&extras.earlier_failure) + progress(extras));
         let row = self.options().and_then(|options| options.row.as_ref()).map_or(0, |row| row.as_str().len());
         let key = self.key.as_ref().map_or(0, |key| key.len());
         let params = self.params.as_ref().map_or("null", Json::as_str).len();
         let after = self.after().map_or(0, After::size);
-        cost_of(self.names, params, key) + (text(&self.why) + state + rare + row + after) as u64
+        cost_of(self.name_bytes, params, key) + (text(&self.failure_reason) + state + extras + row + after) as u64
     }
 
     pub(super) fn params(&self) -> Json {
@@ -300,54 +305,58 @@ impl Job {
 
     #[inline]
     pub(super) fn options(&self) -> Option<&JobOptions> {
-        self.rare.as_ref().map(|rare| &rare.stored.options)
+        self.extras.as_ref().map(|extras| &extras.stored.options)
     }
 
     pub(super) fn owner(&self) -> Option<&str> {
         self.options()?.owner.as_deref()
     }
 
-    /// Which rule keeps it after its end.
-    pub(super) fn shelf(&self) -> Shelf {
-        let is_fetched = self.rare.as_ref().is_some_and(|rare| rare.stored.is_fetched);
+    /// The retention class of the job once it has finished.
+    pub(super) fn retention_class(&self) -> RetentionClass {
+        let is_fetched = self.extras.as_ref().is_some_and(|extras| extras.stored.is_fetched);
         match self.status() {
-            Some(JobStatus::Buried) => Shelf::Buried,
-            _ if self.displaced_from().is_some() => Shelf::Displaced,
-            _ if self.batch().is_some() && is_fetched => Shelf::FetchedBatch,
-            _ if self.batch().is_some() => Shelf::Batch,
-            _ if is_fetched => Shelf::Fetched,
-            _ => Shelf::Ended,
+            Some(JobStatus::Buried) => RetentionClass::Buried,
+            _ if self.displaced_from().is_some() => RetentionClass::Displaced,
+            _ if self.batch().is_some() && is_fetched => RetentionClass::FetchedBatch,
+            _ if self.batch().is_some() => RetentionClass::Batch,
+            _ if is_fetched => RetentionClass::Fetched,
+            _ => RetentionClass::Ended,
         }
     }
 
-    /// How long the attempt took in which it ended.
+    /// The duration of the job's final attempt.
     pub(super) fn took_ms(&self) -> Option<u64> {
         match &self.state {
-            State::Ended(end) if end.took_ms != UNTIMED => {
+            JobState::Ended(end) if end.took_ms != UNKNOWN_DURATION => {
                 Some(end.took_ms.iter().rfold(0, |ms, byte| ms << 8 | u64::from(*byte)))
             }
             _ => None,
         }
     }
 
-    /// When the attempt began that runs or has ended the job, and how long it has taken.
-    pub(super) fn last_run(&self, now: Moment) -> Option<(Moment, Duration)> {
-        if let State::Running(run) = &self.state {
-            return (!self.is_unsent()).then(|| (run.begun, now.since(run.begun)));
+    /// The start time and duration of the running or final attempt.
+    pub(super) fn last_run(&self, now: SignedTime) -> Option<(SignedTime, Duration)> {
+        if let JobState::Running(run) = &self.state {
+            return (!self.is_unsent()).then(|| (run.started, now.since(run.started)));
         }
         let took = Duration::from_millis(self.took_ms()?);
         Some((self.since.before(took), took))
     }
 
-    /// What the command has used in the attempt in which the job ended.
+    /// The resource usage of the job's final attempt.
     pub(super) fn usage(&self) -> Option<Usage> {
-        let State::Ended(end) = &self.state else { return None };
+        let JobState::Ended(end) = &self.state else { return None };
         Usage::of(end.result.as_ref()?)
     }
 
-    /// Why the attempt before that one failed.
+    /// Why the attempt before the running or final one failed.
     pub(super) fn earlier_failure(&self) -> Option<&str> {
-        if self.running().is_some() { self.why.as_deref() } else { self.rare.as_ref()?.earlier.as_deref() }
+        if self.running().is_some() {
+            self.failure_reason.as_deref()
+        } else {
+            self.extras.as_ref()?.earlier_failure.as_deref()
+        }
     }
 
     /// The timeout of an attempt.
@@ -355,121 +364,121 @@ impl Job {
         Duration::from_micros(self.timeout)
     }
 
-    /// The number of the last attempt in this round. That is the next multiple of `attempts` above the attempts before
-    /// this round, plus those that do not count. It only depends on stored counts, so it is the same after a restart.
-    pub(super) fn limit(&self) -> u32 {
-        let begun = match self.state {
-            // The running attempt belongs to this round.
-            State::Running(_) => self.attempt.saturating_sub(1),
+    /// The highest attempt number allowed before the job is buried: the next multiple of `attempts`, plus the uncounted
+    /// attempts. It depends only on persisted counts, so it survives a restart.
+    pub(super) fn attempt_limit(&self) -> u32 {
+        let started = match self.state {
+            // Exclude the running attempt, which is part of the current round of attempts.
+            JobState::Running(_) => self.attempt.saturating_sub(1),
             _ => self.attempt,
         };
-        let spared = u32::from(self.spared);
-        let rounds = begun.saturating_sub(spared) / self.attempts;
-        rounds.saturating_add(1).saturating_mul(self.attempts).saturating_add(spared)
+        let uncounted = u32::from(self.uncounted);
+        let rounds = started.saturating_sub(uncounted) / self.attempts;
+        rounds.saturating_add(1).saturating_mul(self.attempts).saturating_add(uncounted)
     }
 
-    /// How many of the first `nth` attempts count.
-    pub(super) fn counted(&self, nth: u32) -> u32 {
-        nth.saturating_sub(self.spared.into())
+    /// How many of the first `nth` attempts count towards the attempt limit.
+    pub(super) fn counted_attempts(&self, nth: u32) -> u32 {
+        nth.saturating_sub(self.uncounted.into())
     }
 
-    /// Records that attempt `nth` does not count.
-    pub(super) fn spare(&mut self, nth: u32) {
+    /// Exempts attempt `nth` from the attempt limit.
+    pub(super) fn mark_uncounted(&mut self, nth: u32) {
         self.attempt = nth;
-        self.spared = self.spared.saturating_add(1);
-        self.forget_start();
+        self.uncounted = self.uncounted.saturating_add(1);
+        self.reset_start_state();
     }
 
-    /// Passes over whole rounds of attempts, until at least `nth` numbers are used.
+    /// Skips whole rounds of attempts, until at least `nth` numbers are used.
     pub(super) fn begin_round_after(&mut self, nth: u32) {
-        self.attempt = nth.next_multiple_of(self.attempts).saturating_add(self.spared.into());
-        self.forget_start();
+        self.attempt = nth.next_multiple_of(self.attempts).saturating_add(self.uncounted.into());
+        self.reset_start_state();
     }
 
-    /// Forgets what was known about the start of an attempt, because the job has gone past it.
-    pub(super) fn forget_start(&mut self) {
-        self.record = Record::Missing;
-        self.order = Order::Sent;
-        self.doubtful = false;
-        self.begun_elsewhere = false;
+    /// Resets the bookkeeping for the start of an attempt, once the job has moved on from it.
+    pub(super) fn reset_start_state(&mut self) {
+        self.start_record = StartRecord::Missing;
+        self.assignment = AssignmentState::Sent;
+        self.is_unconfirmed = false;
+        self.started_remotely = false;
     }
 
-    /// Whether a restart would know of the running attempt, and so would a master that takes the job over.
+    /// Whether the start of the running attempt is durable, both locally and on a master that could take the job over.
     pub(super) fn is_start_stored(&self) -> bool {
-        self.record == Record::Stored && self.is_settled()
+        self.start_record == StartRecord::Stored && self.is_settled()
     }
 
-    /// Whether the running attempt must have its worker for itself, to show whether this job takes workers down. One
-    /// lost worker is no reason for that while further attempts are left, because it would leave many slots idle.
-    /// A job may also need all the memory after an OOM kill.
+    /// Whether the running attempt needs exclusive use of its worker, to determine whether this job crashes workers. A
+    /// single lost worker is not enough while attempts remain, because exclusive use leaves many slots idle. A job may
+    /// also need all the memory after an OOM kill.
     #[inline]
-    pub(super) fn runs_alone(&self) -> bool {
-        self.losses > 1
-            || self.losses == 1 && self.attempt >= self.limit()
-            || self.more_room().is_some_and(|room| room.is_alone)
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.worker_losses > 1
+            || self.worker_losses == 1 && self.attempt >= self.attempt_limit()
+            || self.oom_retry().is_some_and(|retry| retry.is_exclusive)
     }
 
     /// The running attempt, if any, and its worker.
     pub(super) fn running(&self) -> Option<(u32, &ServerId)> {
         match &self.state {
-            State::Running(run) => Some((self.attempt, &run.worker)),
+            JobState::Running(run) => Some((self.attempt, &run.worker)),
             _ => None,
         }
     }
 
     /// Whether attempt `nth` is running on this worker.
     pub(super) fn is_run_by(&self, nth: u32, worker: &ServerId) -> bool {
-        matches!(&self.state, State::Running(run) if run.worker == *worker) && self.attempt == nth
+        matches!(&self.state, JobState::Running(run) if run.worker == *worker) && self.attempt == nth
     }
 
-    /// Whether attempt `nth` may have been begun.
-    pub(super) fn may_have_begun(&self, nth: u32) -> bool {
-        nth >= self.first_attempt().max(1) && (nth <= self.attempt || self.restored && nth <= self.limit())
+    /// Whether attempt `nth` may have started.
+    pub(super) fn may_have_started(&self, nth: u32) -> bool {
+        nth >= self.first_attempt().max(1) && (nth <= self.attempt || self.restored && nth <= self.attempt_limit())
     }
 
     /// Whether attempt `nth`, which a worker claims to run, may continue. Only valid if no other attempt is running.
     pub(super) fn may_resume(&self, nth: u32) -> bool {
         let known = nth == self.attempt && self.resumable;
-        let forgotten = nth > self.attempt && self.restored && nth <= self.limit();
+        let forgotten = nth > self.attempt && self.restored && nth <= self.attempt_limit();
         nth >= self.first_attempt().max(1) && (known || forgotten)
     }
 
-    /// Starts attempt `nth` on `worker`. Returns when it is overdue.
+    /// Starts attempt `nth` on `worker`, and returns its deadline.
     #[inline]
-    pub(super) fn run(&mut self, nth: u32, worker: &ServerId, now: Moment) -> Moment {
-        if std::mem::take(&mut self.doubtful) && nth == self.attempt {
-            self.spared = self.spared.saturating_sub(1);
+    pub(super) fn start_attempt(&mut self, nth: u32, worker: &ServerId, now: SignedTime) -> SignedTime {
+        if std::mem::take(&mut self.is_unconfirmed) && nth == self.attempt {
+            self.uncounted = self.uncounted.saturating_sub(1);
         }
         self.attempt = nth;
         self.resumable = false;
-        self.noted = false;
-        self.state = State::Running(Run { worker: worker.clone(), begun: now, due: now });
-        self.set_clock(now, Duration::ZERO)
+        self.is_worker_stored = false;
+        self.state = JobState::Running(ActiveAttempt { worker: worker.clone(), started: now, due: now });
+        self.restart_timer(now, Duration::ZERO)
     }
 
-    /// Lets the running attempt begin now, with this much time on top of its limit. Returns when it is overdue.
+    /// Restarts the running attempt's timer, with `extra` added to its time limit. Returns the new deadline.
     #[inline]
-    pub(super) fn set_clock(&mut self, now: Moment, extra: Duration) -> Moment {
+    pub(super) fn restart_timer(&mut self, now: SignedTime, extra: Duration) -> SignedTime {
         let due = now.after(self.time_allowed() + extra);
-        if let State::Running(run) = &mut self.state {
-            run.begun = now;
+        if let JobState::Running(run) = &mut self.state {
+            run.started = now;
             run.due = due;
         }
         due
     }
 
-    /// How long an attempt may take, apart from the transfers that its worker reports.
+    /// The total time allowed for an attempt, excluding file transfers that its worker reports.
     #[inline]
     pub(super) fn time_allowed(&self) -> Duration {
         let has_directory = self.options().is_some_and(|options| {
             let set = options.files.as_ref();
             set.is_some_and(|set| options.after.is_some() || !mutirao_wire::files::is_optional(set.as_str()))
         });
-        let margin = if has_directory { MARGIN_WITH_FILES } else { MARGIN };
+        let margin = if has_directory { MARGIN_WITH_FILES } else { TIMEOUT_MARGIN };
         self.timeout() + margin + self.time_to_stop() + self.time_for_setup()
     }
 
-    /// The time that its worker allows for a setup.
+    /// The time that the worker allows for the job's setup, if it has one.
     #[inline]
     fn time_for_setup(&self) -> Duration {
         let needs = |name| self.options().is_some_and(|options| options.needs.has_name(name));
@@ -477,113 +486,119 @@ impl Job {
         if has_setup { mutirao_wire::setup::time_limit(self.timeout()) } else { Duration::ZERO }
     }
 
-    /// The pause after attempt `nth` failed. It doubles with each attempt of a round.
-    pub(super) fn pause(&self, first: Duration, nth: u32) -> Duration {
-        let doublings = self.counted(nth).saturating_sub(1) % self.attempts;
-        Backoff::new(first, MAX_PAUSE).pause(doublings.min(20))
+    /// The retry delay after attempt `nth` failed. It doubles with each attempt of a round.
+    pub(super) fn retry_delay(&self, first: Duration, nth: u32) -> Duration {
+        let doublings = self.counted_attempts(nth).saturating_sub(1) % self.attempts;
+        Backoff::new(first, MAX_RETRY_DELAY).pause(doublings.min(20))
     }
 
-    /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
+    /// Moves the job to a final state. `attempt` is the number of attempts started, and `why` is the reason if it did
+    /// not succeed.
     #[inline]
-    pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<(Cause, Box<str>)>, now: Moment) {
+    pub(super) fn end(&mut self, mut end: FinalState, attempt: u32, why: Option<(Cause, Box<str>)>, now: SignedTime) {
         let (cause, why) = why.unzip();
         let cause = cause.unwrap_or_default();
         if cause != self.end_cause() {
-            self.rare.get_or_insert_default().cause = cause;
+            self.extras.get_or_insert_default().cause = cause;
         }
         if end.status == JobStatus::Ok {
-            // Restoring and reproducing a command with files need its parameters.
+            // A command with files keeps its parameters, which are needed to restore or reproduce it.
             let has_files = || end.result.as_ref().is_some_and(|result| result.member(ATTACHED_FIELD).is_some());
             self.params
-                .take_if(|params| params.as_str().len() > KEPT_PARAMS && (may_be_resident(params) || !has_files()));
+                .take_if(|params| params.as_str().len() > MAX_KEPT_PARAMS && (may_be_resident(params) || !has_files()));
         }
-        let progress = self.rare.as_mut().and_then(|rare| rare.progress.take()).map(|(_, result)| result);
-        let setbacks = self.rare.as_mut().and_then(|rare| rare.setbacks.take());
-        if progress.is_some() || setbacks.is_some() {
-            self.rare.take_if(|rare| **rare == Rare::default());
+        let progress = self.extras.as_mut().and_then(|extras| extras.progress.take()).map(|(_, result)| result);
+        let retry_history = self.extras.as_mut().and_then(|extras| extras.retry_history.take());
+        if progress.is_some() || retry_history.is_some() {
+            self.extras.take_if(|extras| **extras == JobExtras::default());
         }
         if matches!(end.status, JobStatus::Cancelled | JobStatus::Buried) {
             end.result = end.result.or(progress);
         }
-        if let State::Running(run) = &self.state {
-            end.set_took(micros(now.since(run.begun)) / 1000);
-            if let Some(why) = &self.why {
-                self.rare.get_or_insert_default().earlier = Some(abridge(why, 2 * MAX_QUOTE).into());
+        if let JobState::Running(run) = &self.state {
+            end.set_duration(micros(now.since(run.started)) / 1000);
+            if let Some(why) = &self.failure_reason {
+                self.extras.get_or_insert_default().earlier_failure = Some(abridge(why, 2 * MAX_QUOTE).into());
             }
         }
-        self.why = why;
+        self.failure_reason = why;
         self.attempt = attempt;
         self.since = now;
-        self.untold = true;
+        self.is_unreported = true;
         self.resumable = false;
-        self.forget_start();
-        self.state = State::Ended(end);
+        self.reset_start_state();
+        self.state = JobState::Ended(end);
     }
 
-    /// Ends the job as it was stored, here or at another master. `shown`: what clients see until the job is settled.
-    pub(super) fn restore_end(&mut self, stored: JobEnd, shown: JobStatus, at: Moment) {
+    /// Applies a final state read from disk or received from another master. Clients see the status `shown` until that
+    /// state is durable.
+    pub(super) fn restore_end(&mut self, stored: JobEnd, shown: JobStatus, at: SignedTime) {
         let JobEnd { status, attempt, worker, result, reason } = stored;
         let mut lines = worker.as_deref().unwrap_or_default().lines();
-        let mut end = End::new(status, lines.next().and_then(ServerId::new), result);
+        let mut end = FinalState::new(status, lines.next().and_then(ServerId::new), result);
         end.shown = shown;
         if let Some(ms) = lines.next().and_then(|ms| ms.parse().ok()) {
-            end.set_took(ms);
+            end.set_duration(ms);
         }
-        self.wait =
-            lines.next().and_then(|code| Wait::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
+        self.wait_reason =
+            lines.next().and_then(|code| WaitReason::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
         if let Some(earlier) = lines.next().filter(|line| !line.is_empty()) {
-            self.rare.get_or_insert_default().earlier = Some(earlier.into());
+            self.extras.get_or_insert_default().earlier_failure = Some(earlier.into());
         }
-        self.state = State::Queued;
+        self.state = JobState::Queued;
         let stated = lines.next().map(|code| Cause::parse(code).unwrap_or_default());
         let why = reason.map(|reason| (stated.unwrap_or_else(|| sentences::of_end(status, &reason)), reason));
         self.end(end, attempt, why, at);
     }
 
-    /// The code for the reason of its last end.
+    /// The cause code with which the job last finished.
     pub(super) fn end_cause(&self) -> Cause {
-        self.rare.as_ref().map_or(Cause::Other, |rare| rare.cause)
+        self.extras.as_ref().map_or(Cause::Other, |extras| extras.cause)
     }
 
-    /// The text of [`JobEnd::worker`].
-    fn stored_run(&self, end: &End) -> Option<Box<str>> {
+    /// Encodes the final attempt's worker, duration and other details as the lines of [`JobEnd::worker`].
+    fn encode_last_run(&self, end: &FinalState) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
-        // Earlier releases take an empty line before the code for a failure. So the code is left out if the reason
+        // Earlier releases misread an empty line before the code as a failure, so the code is omitted if the reason
         // implies it.
         let cause = self.end_cause();
-        let is_implied = self.why.as_ref().is_none_or(|why| sentences::of_end(end.status, why) == cause);
+        let is_implied = self.failure_reason.as_ref().is_none_or(|why| sentences::of_end(end.status, why) == cause);
         let code = if is_implied { String::new() } else { format!("\n{}", cause.as_str()) };
         let earlier = self.earlier_failure().unwrap_or_default();
         match (self.took_ms(), worker.unwrap_or_default()) {
-            (Some(took), worker) => Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.wait as u8).into()),
+            (Some(took), worker) => {
+                Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.wait_reason as u8).into())
+            }
             (None, _) if is_implied => worker.map(Box::from),
             (None, worker) => Some(format!("{worker}\n\n\n{code}").into()),
         }
     }
 
     /// The state to write to the disk.
-    pub(super) fn stored(&self) -> StoredState {
+    pub(super) fn stored_state(&self) -> StoredState {
         match &self.state {
-            State::Ended(end) => StoredState::Ended(Box::new(JobEnd {
+            JobState::Ended(end) => StoredState::Ended(Box::new(JobEnd {
                 status: end.status,
                 attempt: self.attempt,
-                worker: self.stored_run(end),
+                worker: self.encode_last_run(end),
                 result: end.result.clone(),
-                reason: self.why.clone(),
+                reason: self.failure_reason.clone(),
             })),
-            State::Running(run) => {
-                let worker = if self.noted { run.worker.as_str() } else { "" };
-                StoredState::Begun { attempt: self.attempt, spared: self.spared, worker: worker.into() }
+            JobState::Running(run) => {
+                let worker = if self.is_worker_stored { run.worker.as_str() } else { "" };
+                StoredState::Begun { attempt: self.attempt, spared: self.uncounted, worker: worker.into() }
             }
-            _ if self.record != Record::Missing || self.begun_elsewhere => {
-                StoredState::Begun { attempt: self.attempt.saturating_add(1), spared: self.spared, worker: "".into() }
-            }
-            _ => StoredState::Open { attempt: self.attempt, spared: self.spared },
+            _ if self.start_record != StartRecord::Missing || self.started_remotely => StoredState::Begun {
+                attempt: self.attempt.saturating_add(1),
+                spared: self.uncounted,
+                worker: "".into(),
+            },
+            _ => StoredState::Open { attempt: self.attempt, spared: self.uncounted },
         }
     }
 
-    /// The state of the job, whether it may be shown or not. `None`: it is not accepted yet. `names`: its service and
-    /// method, if these and the age are to be included.
+    /// A view of the job's actual state, even if clients may not see that yet. `None` if it is not accepted yet.
+    /// Passing `names` (service and method) includes them and the job's age.
     #[inline]
     pub(super) fn view(
         &self,
@@ -593,10 +608,10 @@ impl Job {
     ) -> Option<JobView> {
         let status = self.status()?;
         let (worker, result, reason) = match &self.state {
-            State::Running(run) => (Some(run.worker.clone()), None, Some(self.reason(now))),
-            State::Ended(end) => {
+            JobState::Running(run) => (Some(run.worker.clone()), None, Some(self.reason(now))),
+            JobState::Ended(end) => {
                 let result = end.result.as_ref().map(Usage::removed_from);
-                (end.worker.clone(), result, self.why.as_deref().map(str::to_owned))
+                (end.worker.clone(), result, self.failure_reason.as_deref().map(str::to_owned))
             }
             _ => (None, None, Some(self.reason(now))),
         };
@@ -606,34 +621,34 @@ impl Job {
             service: names.map(|(service, _)| service.clone()),
             method: names.map(|(_, method)| method.clone()),
             attempt: self.attempt,
-            age: names.map(|_| Moment::at(now).since(self.accepted)),
+            age: names.map(|_| SignedTime::at(now).since(self.accepted)),
             worker,
             result,
             reason,
         })
     }
 
-    /// Why it has not ended.
+    /// Describes what an unfinished job is doing or waiting for.
     fn reason(&self, now: Time) -> String {
-        let now = Moment::at(now);
+        let now = SignedTime::at(now);
         match &self.state {
-            State::Running(run) if self.is_unsent() && self.order.is_unstored() => {
+            JobState::Running(run) if self.is_unsent() && self.assignment.is_unstored() => {
                 format!("waits until its start is stored, and then goes to worker {}", run.worker)
             }
-            State::Running(run) if self.runs_alone() => format!(
+            JobState::Running(run) if self.is_exclusive() => format!(
                 "has worker {} for itself once the other jobs there have ended, because {}",
                 run.worker,
-                if self.more_room().is_some() { "memory ran out" } else { "a worker went down with it" }
+                if self.oom_retry().is_some() { "memory ran out" } else { "a worker went down with it" }
             ),
-            State::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.begun))),
-            State::Delayed if self.attempt == 0 => {
+            JobState::Running(run) => format!("on worker {} for {} s", run.worker, Seconds(now.since(run.started))),
+            JobState::Delayed if self.attempt == 0 => {
                 format!("not before {} s from now, as its DELAY_MS says", Seconds(self.since.since(now)))
             }
-            State::Delayed => {
+            JobState::Delayed => {
                 let next = self.attempt + 1;
-                let limit = self.limit();
+                let limit = self.attempt_limit();
                 let mut text = format!("attempt {next} of {limit} in {} s", Seconds(self.since.since(now)));
-                if let Some(last) = &self.why {
+                if let Some(last) = &self.failure_reason {
                     text.push_str(": ");
                     text.push_str(last);
                 }
@@ -644,21 +659,20 @@ impl Job {
     }
 }
 
-/// The length of a service and a method together, in bytes. Each has at most 64.
-pub(super) fn names_of(service: &ServiceName, method: &ServiceName) -> u8 {
+/// The combined length of a service name and a method name, which are at most 64 bytes each.
+pub(super) fn name_bytes_of(service: &ServiceName, method: &ServiceName) -> u8 {
     const { assert!(2 * mutirao_wire::MAX_NAME_BYTES <= u8::MAX as usize) };
     (service.as_str().len() + method.as_str().len()) as u8
 }
 
-/// The size of a submitted job whose texts have these lengths, in bytes.
+/// The size in bytes charged for a new job, given the lengths of its strings.
 pub(super) fn cost_of(names: u8, params: usize, key: usize) -> u64 {
     JOB_BYTES + (usize::from(names) + params + key) as u64
 }
 
-/// Shortens a long reason.
-pub(super) fn clipped(mut reason: String) -> Box<str> {
-    if reason.len() > MAX_REASON {
-        let end = (0..=MAX_REASON).rev().find(|at| reason.is_char_boundary(*at)).unwrap_or(0);
+pub(super) fn truncate_reason(mut reason: String) -> Box<str> {
+    if reason.len() > MAX_REASON_BYTES {
+        let end = (0..=MAX_REASON_BYTES).rev().find(|at| reason.is_char_boundary(*at)).unwrap_or(0);
         reason.truncate(end);
         reason.push('…');
     }
@@ -670,10 +684,10 @@ mod tests {
     use super::*;
 
     fn job(attempts: u32) -> Box<Job> {
-        let start = Moment::at(Time::ZERO);
-        Job::new(Making {
-            pair: Pair::new(0),
-            names: 8,
+        let start = SignedTime::at(Time::ZERO);
+        Job::new(NewJob {
+            class: JobClassId::new(0),
+            name_bytes: 8,
             params: Json::null(),
             key: None,
             priority: 4,
@@ -681,93 +695,93 @@ mod tests {
             attempts,
             accepted: start,
             since: start,
-            state: State::Queued,
+            state: JobState::Queued,
         })
     }
 
     #[test]
-    fn a_million_of_them_fit_in_what_the_manual_says() {
-        // The allocator gives 144 bytes for this, of which it uses 8 itself.
+    fn a_million_jobs_fit_in_the_documented_memory() {
+        // The allocator adds 8 bytes of overhead to each job.
         assert!(size_of::<Job>() <= 152, "{}", size_of::<Job>());
     }
 
     #[test]
-    fn rounds_of_attempts_follow_from_the_count() {
+    fn the_attempt_limit_is_derived_from_the_attempt_count() {
         let mut job = job(3);
         let worker = ServerId::new("W1").unwrap();
         for (nth, limit) in [(1, 3), (2, 3), (3, 3), (4, 6), (6, 6), (7, 9)] {
-            job.run(nth, &worker, Moment::at(Time::ZERO));
-            assert_eq!(job.limit(), limit, "while attempt {nth} runs");
-            assert_eq!(job.stored(), StoredState::Begun { attempt: nth, spared: 0, worker: "".into() });
+            job.start_attempt(nth, &worker, SignedTime::at(Time::ZERO));
+            assert_eq!(job.attempt_limit(), limit, "while attempt {nth} runs");
+            assert_eq!(job.stored_state(), StoredState::Begun { attempt: nth, spared: 0, worker: "".into() });
         }
-        job.state = State::Queued;
+        job.state = JobState::Queued;
         job.attempt = 3;
-        assert_eq!(job.limit(), 6, "all of the first round were begun");
+        assert_eq!(job.attempt_limit(), 6, "all of the first round were begun");
         job.attempt = u32::MAX;
-        assert_eq!(job.limit(), u32::MAX);
+        assert_eq!(job.attempt_limit(), u32::MAX);
     }
 
     #[test]
-    fn attempts_that_were_taken_away_do_not_count() {
+    fn preempted_attempts_do_not_count() {
         let mut job = job(2);
         let worker = ServerId::new("W1").unwrap();
         let run = |job: &mut Job, nth| {
-            job.run(nth, &worker, Moment::at(Time::ZERO));
+            job.start_attempt(nth, &worker, SignedTime::at(Time::ZERO));
         };
         for nth in 1..=7 {
             run(&mut job, nth);
-            assert_eq!(job.limit(), nth + 1, "both are left");
-            job.spare(nth);
-            job.state = State::Queued;
+            assert_eq!(job.attempt_limit(), nth + 1, "both are left");
+            job.mark_uncounted(nth);
+            job.state = JobState::Queued;
         }
-        assert_eq!(job.stored(), StoredState::Open { attempt: 7, spared: 7 }, "it is the same after a restart");
+        assert_eq!(job.stored_state(), StoredState::Open { attempt: 7, spared: 7 }, "it is the same after a restart");
         run(&mut job, 8);
-        assert_eq!((job.limit(), job.counted(8)), (9, 1));
-        job.state = State::Queued;
+        assert_eq!((job.attempt_limit(), job.counted_attempts(8)), (9, 1));
+        job.state = JobState::Queued;
         run(&mut job, 9);
-        assert_eq!((job.limit(), job.counted(9)), (9, 2), "the last one");
-        assert_eq!(job.pause(Duration::from_secs(1), 9).as_secs(), 2, "the second failure");
+        assert_eq!((job.attempt_limit(), job.counted_attempts(9)), (9, 2), "the last one");
+        assert_eq!(job.retry_delay(Duration::from_secs(1), 9).as_secs(), 2, "the second failure");
     }
 
     #[test]
-    fn pauses_double_up_to_five_minutes_and_begin_anew_with_a_round() {
+    fn retry_delays_double_up_to_five_minutes_and_reset_each_round() {
         let job = job(20);
         let second = Duration::from_secs(1);
-        let pauses: Vec<_> = [1, 2, 3, 9, 10, 20, 21].map(|nth| job.pause(second, nth).as_secs()).into();
+        let pauses: Vec<_> = [1, 2, 3, 9, 10, 20, 21].map(|nth| job.retry_delay(second, nth).as_secs()).into();
         assert_eq!(pauses, [1, 2, 4, 256, 300, 300, 1]);
-        assert_eq!(job.pause(Duration::ZERO, 5), Duration::ZERO);
+        assert_eq!(job.retry_delay(Duration::ZERO, 5), Duration::ZERO);
     }
 
     #[test]
-    fn only_attempts_that_can_have_been_begun_count() {
+    fn only_attempts_that_may_have_started_count() {
         let mut job = job(3);
         job.attempt = 1;
-        assert!(job.may_have_begun(1) && !job.may_have_begun(2) && !job.may_have_begun(0));
+        assert!(job.may_have_started(1) && !job.may_have_started(2) && !job.may_have_started(0));
         assert!(!job.may_resume(1), "it failed");
         job.resumable = true;
         assert!(job.may_resume(1) && !job.may_resume(2));
         job.restored = true;
-        assert!(job.may_resume(3) && !job.may_resume(4) && job.may_have_begun(3) && !job.may_have_begun(4));
+        assert!(job.may_resume(3) && !job.may_resume(4) && job.may_have_started(3) && !job.may_have_started(4));
     }
 
     #[test]
-    fn long_reasons_are_cut_at_characters() {
-        let reason = clipped("ç".repeat(MAX_REASON));
-        assert!(reason.len() <= MAX_REASON + '…'.len_utf8() && reason.ends_with("ç…"));
-        assert_eq!(&*clipped("short".to_owned()), "short");
+    fn long_reasons_are_truncated_at_a_character_boundary() {
+        let reason = truncate_reason("ç".repeat(MAX_REASON_BYTES));
+        assert!(reason.len() <= MAX_REASON_BYTES + '…'.len_utf8() && reason.ends_with("ç…"));
+        assert_eq!(&*truncate_reason("short".to_owned()), "short");
     }
 
     #[test]
     fn an_attempt_of_a_year_is_not_overdue_and_its_duration_is_stored() {
         let year = mutirao_wire::MAX_JOB_TIME;
-        let begun = Moment::at(Time::ZERO);
+        let started = SignedTime::at(Time::ZERO);
         let mut long = job(1);
         long.timeout = micros(year);
         let mut restored = long.clone();
-        assert_eq!(long.run(1, &ServerId::new("W1").unwrap(), begun), begun.after(year + MARGIN));
-        long.end(End::new(JobStatus::Ok, None, None), 1, None, begun.after(year));
-        let StoredState::Ended(stored) = long.stored() else { panic!("the job has ended") };
-        restored.restore_end(*stored, JobStatus::Ok, begun.after(year));
-        assert_eq!(restored.last_run(begun.after(year)), Some((begun, year)));
+        assert_eq!(long.start_attempt(1, &ServerId::new("W1").unwrap(), started), started.after(year + TIMEOUT_MARGIN));
+        long.end(FinalState::new(JobStatus::Ok, None, None), 1, None, started.after(year));
+        let StoredState::Ended(stored) = long.stored_state() else { panic!("the job has ended") };
+        restored.restore_end(*stored, JobStatus::Ok, started.after(year));
+        assert_eq!(restored.last_run(started.after(year)), Some((started, year)));
     }
 }

@@ -1,66 +1,65 @@
-//! The job queue of a master. No accepted job is lost, no result is recorded twice, attempts are limited, and
-//! priorities let no job starve.
+//! A master's job queue. It guarantees that no accepted job is lost, no result is recorded twice, attempts are bounded,
+//! and low-priority jobs do not starve.
 //!
 //! The queue is a pure state machine. After each input the node takes the effects with `poll_effect` until
 //! it returns `None`. `deadline` says when the next `tick` is due.
 //!
 //! ```text
 //!   submit ─> New ─> Write(Put) ─ written ─> Accepted ─> DELAYED or QUEUED
-//!                        └─────── failed ──> Refused, and the job was never there
+//!                        └─────── failed ──> Refused, and the job is removed
 //!
 //!   QUEUED ── start ──> RUNNING ── finish(Ok), finish(Failed, no retry) ──> OK, NOK
-//!      ^                   │ finish(Failed, retry), time is up: DELAYED, then QUEUED
-//!      └───────────────────┤ lost: at once
-//!        kick <── BURIED <─┘ no attempts left; kick also takes NOK
+//!      ^                   │ finish(Failed, retry) or timeout: DELAYED, then QUEUED
+//!      └───────────────────┤ lost: requeued immediately
+//!        kick <── BURIED <─┘ no attempts left; kick also retries NOK jobs
 //!
 //!   every change after the Put:  Write(State) ─ written ─> Settled
-//!                                     └──────── failed ──> written again later, until it is
+//!                                     └──────── failed ──> retried until it succeeds
 //! ```
 //!
-//! The start of an attempt is stored before its order is sent, and usually ahead of time: see `starts`.
+//! The start of an attempt is persisted before its assignment is sent, usually ahead of time: see `starts`.
 //!
-//! Clients see a job by its *shown* status, which may lag behind its state. It is shown as RUNNING only once its order
-//! may go to its worker, and as ended only once that end is stored. Until then it keeps the status that it had.
+//! Clients see a job's *shown* status, which may lag behind its internal state. A job is shown as RUNNING only once its
+//! assignment may be sent to the worker, and as finished only once that is durable. Until then it shows its previous
+//! status.
 
-mod absences;
-mod after;
+mod batch_owners;
 mod batches;
 mod checkpoints;
-mod copies;
+mod completions;
 mod counts;
 mod datasets;
+mod dependencies;
 mod disk;
 mod displaced;
-mod ends;
+mod expiry;
+mod failure_attribution;
+mod fair_share;
 mod fetched;
 mod footprint;
-mod forget;
 mod holds;
 mod ids;
 mod intake;
 mod invariants;
 mod job;
-mod lanes;
+mod job_classes;
 mod list;
-mod lost;
+mod lost_outputs;
 #[cfg(test)]
 mod model;
-mod moment;
-mod names;
 mod outdated;
-mod passed_on;
-mod past;
-mod people;
-mod places;
+mod output_digests;
+mod placement_stats;
 mod progress;
+mod ready_queues;
+mod replicas;
 mod reschedule;
 mod retention;
 mod retry;
-mod setbacks;
 mod shares;
+mod signed_time;
 mod slow_links;
 mod software;
-mod spans;
 mod speculation;
 mod starts;
 mod state_machine;
@@ -70,70 +69,74 @@ mod takeovers;
 #[cfg(test)]
 mod tests;
 mod time_left;
-mod traffic;
-mod turns;
+mod timeline;
+mod transfer_reports;
+mod unreachable_attempts;
 mod versions;
 mod views;
+mod wait_reasons;
 mod writes;
 
-pub use after::Predecessor;
-pub(super) use copies::{Merged, Numbers};
 pub use counts::ServiceCounts;
-pub use lanes::Urgency;
+pub use dependencies::DependencyJob;
+pub use failure_attribution::AlternativeWorkers;
+pub use fair_share::FairSharePick;
+pub use job_classes::JobClassId;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
-pub use names::Pair;
-pub use past::Wait;
-pub use places::Site;
-pub use setbacks::Others;
+pub use placement_stats::FailureSite;
+pub use ready_queues::SchedulingKey;
+pub(super) use replicas::{AttemptParity, MergeResult};
 pub use state_machine::Queue;
-pub use time_left::AFTER_OUTLASTING;
-pub use turns::Turn;
+pub use time_left::OUTLASTED_REASON;
+pub use wait_reasons::WaitReason;
 
-/// The result of a submission that was not refused at once.
+/// The result of a submission that passed the initial checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Submitted {
-    /// It is a new job. Without a disk it is accepted at once. Otherwise [`Notice::Accepted`] or [`Notice::Refused`]
-    /// follows, and until then nothing is reported about it.
+pub enum SubmitResult {
+    /// A new job was created. Without a disk it is accepted immediately. Otherwise [`QueueNotice::Accepted`] or
+    /// [`QueueNotice::Refused`] follows, and until then nothing is reported about it.
     New(JobNumber),
-    /// This job already has the key. If it is not accepted yet, the answer must wait for that.
+    /// An existing job has the same idempotency key. If that job is not accepted yet, the answer must wait until it is.
     Known(JobNumber),
 }
 
-/// The result of a worker's report.
+/// How the queue handled a result reported by a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Finish {
-    /// It counts. The worker gets its ACK when the job is settled: at once if [`Queue::is_settled`], otherwise at
-    /// [`Notice::Settled`].
+pub enum FinishResult {
+    /// The result was recorded. The worker gets its ACK once the job is durable: immediately if [`Queue::is_settled`],
+    /// otherwise at [`QueueNotice::Settled`].
     Recorded(JobNumber),
-    /// It changes nothing: the job has ended or is unknown, or the attempt already counts as failed. The worker gets
-    /// its ACK at once, so that it can forget the result.
+    /// The report was ignored: the job has finished or is unknown, or the attempt already counts as failed. The worker
+    /// gets its ACK immediately, so that it can discard the result.
     Late,
 }
 
-/// What [`Queue`] tells the rest of the node.
+/// Notifications from [`Queue`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
+pub enum QueueNotice {
     /// A job has ended. The node adds what it knows about the worker to `detail`, and publishes the event.
     Ended { job: mutirao_wire::JobId, kind: EventKind, detail: String, worker: Option<ServerId> },
-    /// A new job is accepted. The node answers the client that submitted it, and all that have used its key since.
+    /// A new job was accepted. The node answers the submitter, and any clients that have since used the same
+    /// idempotency key.
     Accepted(JobNumber),
-    /// A new job is refused and removed. The node answers the same clients.
+    /// A new job was refused and removed. The node answers the submitter, and any clients that have since used the same
+    /// idempotency key.
     Refused { number: JobNumber, error: ErrorAnswer },
-    /// Everything about this job is durable: its end, a failed attempt, or that it was buried or kicked. The node
-    /// answers the clients that wait for it, and lets the farm send the ACK to the worker.
+    /// All changes to this job are durable, such as its result, a failed attempt, or being buried or retried. The node
+    /// answers the waiting clients, and lets the farm send the ACK to the worker.
     Settled(JobNumber),
-    /// The number of this attempt is stored, so its order need not wait for that any more.
+    /// The attempt's number is durable, so it no longer delays the assignment to the worker.
     Stored { attempt: Attempt, worker: ServerId },
-    /// The job with this set of files is removed.
+    /// The job that used this file set has been removed.
     FilesUnused(ServiceName),
-    /// Stop this speculative attempt. That is no failure of its worker.
-    Outrun { attempt: Attempt, worker: ServerId },
-    /// Stop this attempt, because nobody needs it any more.
+    /// Stop this speculative attempt. This does not count as a failure of its worker.
+    SpeculationLost { attempt: Attempt, worker: ServerId },
+    /// Stop this attempt, because its result is no longer needed.
     Unwanted {
         attempt: Attempt,
         worker: ServerId,
-        /// One sentence without a full stop.
+        /// The reason for stopping, as one sentence without a full stop.
         reason: String,
     },
 }

@@ -1,6 +1,6 @@
-//! Random tests of the queue's guarantees. No accepted job is lost, not even by a crash. No job has two results.
-//! Attempts are limited. Clients see no attempt before its order is sent, and no end before it is stored.
-//! If the disk and the workers behave, every job ends.
+//! Property tests of the queue's guarantees. No accepted job is lost, even in a crash. No job has two results. Attempts
+//! are limited. Clients see no attempt before its assignment is sent, and no result before it is durable. With a
+//! healthy disk and workers, every job finishes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use proptest::prelude::*;
 
 use super::subtotals::counts_by;
 use super::tests::job;
-use super::{Finish, Notice, Queue, Submitted};
+use super::{FinishResult, Queue, QueueNotice, SubmitResult};
 
 #[derive(Clone, Debug)]
-enum Op {
+enum QueueOp {
     Submit {
         service: u8,
         priority: u8,
@@ -32,13 +32,13 @@ enum Op {
         nth: usize,
         worker: u8,
     },
-    /// Report the result of an attempt that some worker has or had.
+    /// Report the result of a current or past attempt.
     Finish {
         nth: usize,
         how: u8,
         other: bool,
     },
-    TakenAway {
+    Preempted {
         nth: usize,
     },
     Lost {
@@ -60,9 +60,9 @@ enum Op {
     /// The disk reports the result of this many writes.
     Disk {
         writes: usize,
-        well: bool,
+        succeeds: bool,
     },
-    Pass {
+    Advance {
         ms: u64,
     },
     /// The process crashes. This many writes have reached the disk without being reported.
@@ -71,61 +71,61 @@ enum Op {
     },
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn op() -> impl Strategy<Value = QueueOp> {
     let nth = 0..64usize;
     let key = prop::option::weighted(0.3, 0..4u8);
     prop_oneof![
         6 => (0..3u8, 0..10u8, prop_oneof![3 => Just(0), 1 => 0..5000u64], 1..4u32, key)
-            .prop_map(|(service, priority, delay, attempts, key)| Op::Submit { service, priority, delay, attempts, key }),
-        8 => (0..3usize, 0..3u8).prop_map(|(nth, worker)| Op::Start { nth, worker }),
+            .prop_map(|(service, priority, delay, attempts, key)| QueueOp::Submit { service, priority, delay, attempts, key }),
+        8 => (0..3usize, 0..3u8).prop_map(|(nth, worker)| QueueOp::Start { nth, worker }),
         6 => (nth.clone(), 0..4u8, prop::bool::weighted(0.1))
-            .prop_map(|(nth, how, other)| Op::Finish { nth, how, other }),
-        2 => nth.clone().prop_map(|nth| Op::Lost { nth }),
-        2 => nth.clone().prop_map(|nth| Op::TakenAway { nth }),
-        2 => (nth.clone(), any::<bool>()).prop_map(|(nth, other)| Op::Claim { nth, other }),
-        1 => nth.clone().prop_map(|nth| Op::Cancel { nth }),
-        1 => nth.clone().prop_map(|nth| Op::Bury { nth }),
-        2 => nth.prop_map(|nth| Op::Kick { nth }),
-        9 => (1..9usize, prop::bool::weighted(0.8)).prop_map(|(writes, well)| Op::Disk { writes, well }),
-        4 => prop_oneof![0..2000u64, 5000..30_000u64].prop_map(|ms| Op::Pass { ms }),
-        1 => (0..9usize).prop_map(|writes| Op::Crash { writes }),
+            .prop_map(|(nth, how, other)| QueueOp::Finish { nth, how, other }),
+        2 => nth.clone().prop_map(|nth| QueueOp::Lost { nth }),
+        2 => nth.clone().prop_map(|nth| QueueOp::Preempted { nth }),
+        2 => (nth.clone(), any::<bool>()).prop_map(|(nth, other)| QueueOp::Claim { nth, other }),
+        1 => nth.clone().prop_map(|nth| QueueOp::Cancel { nth }),
+        1 => nth.clone().prop_map(|nth| QueueOp::Bury { nth }),
+        2 => nth.prop_map(|nth| QueueOp::Kick { nth }),
+        9 => (1..9usize, prop::bool::weighted(0.8)).prop_map(|(writes, succeeds)| QueueOp::Disk { writes, succeeds }),
+        4 => prop_oneof![0..2000u64, 5000..30_000u64].prop_map(|ms| QueueOp::Advance { ms }),
+        1 => (0..9usize).prop_map(|writes| QueueOp::Crash { writes }),
     ]
 }
 
-/// What the queue has promised about a job.
+/// The guarantees that the queue has given about a job.
 #[derive(Clone, Debug, Default)]
-struct Promise {
+struct JobGuarantees {
     attempts: u32,
-    /// How often the job was kicked.
+    /// How often the job was retried with KICK.
     kicks: u32,
-    /// Attempts that do not count.
-    spared: u32,
-    /// Attempts that were begun since the last crash.
+    /// The number of attempts exempt from the attempt limit.
+    uncounted: u32,
+    /// The number of attempts started since the last crash.
     starts: u32,
     /// The first result that this process has recorded.
     result: Option<Json>,
-    /// The end that was reported as durable.
+    /// The final status and result that were reported as durable.
     settled: Option<(JobStatus, Option<Json>)>,
 }
 
-struct World {
+struct QueueModel {
     config: QueueConfig,
     queue: Queue,
     boot: u32,
     now: Time,
-    last: Ticket,
-    /// Writes whose result is not known yet.
+    last_ticket: Ticket,
+    /// The writes in flight.
     writes: VecDeque<(Ticket, JobWrite)>,
     /// The content of the disk.
     disk: SortedMap<JobNumber, (JobSpec, StoredState)>,
     submitted: SortedMap<JobNumber, u32>,
-    promises: SortedMap<JobNumber, Promise>,
+    guarantees: SortedMap<JobNumber, JobGuarantees>,
     refused: SortedSet<JobNumber>,
-    /// All attempts that were ever begun, each with its worker.
-    begun: Vec<(Attempt, ServerId)>,
-    /// The attempts whose orders were allowed to go to a worker.
+    /// Every attempt ever started, with its worker.
+    started: Vec<(Attempt, ServerId)>,
+    /// The attempts whose assignments were released to a worker.
     sent: SortedSet<Attempt>,
-    /// The attempts that a worker has said it runs.
+    /// The attempts that a worker has successfully claimed.
     claimed: SortedSet<Attempt>,
     failing: bool,
     slow: bool,
@@ -140,26 +140,26 @@ fn worker(n: u8) -> ServerId {
     ServerId::new(format!("W{n}")).unwrap()
 }
 
-impl World {
-    fn new(durable: bool) -> World {
+impl QueueModel {
+    fn new(durable: bool) -> QueueModel {
         let config = QueueConfig {
             durability: if durable { Durability::Fsync } else { Durability::Memory },
             job_timeout: Duration::from_secs(5),
             max_jobs: 30,
             ..QueueConfig::default()
         };
-        World {
+        QueueModel {
             queue: Queue::new(config.clone(), &master(), 1),
             config,
             boot: 1,
             now: Time::ZERO,
-            last: Ticket(0),
+            last_ticket: Ticket(0),
             writes: VecDeque::new(),
             disk: SortedMap::new(),
             submitted: SortedMap::new(),
-            promises: SortedMap::new(),
+            guarantees: SortedMap::new(),
             refused: SortedSet::new(),
-            begun: Vec::new(),
+            started: Vec::new(),
             sent: SortedSet::new(),
             claimed: SortedSet::new(),
             failing: false,
@@ -192,20 +192,20 @@ impl World {
         while let Some(effect) = self.queue.poll_effect() {
             match effect {
                 Effect::Output(Output::Write { ticket, write }) => {
-                    assert!(self.is_durable() && ticket.0 == self.last.0 + 1);
-                    self.last = ticket;
+                    assert!(self.is_durable() && ticket.0 == self.last_ticket.0 + 1);
+                    self.last_ticket = ticket;
                     self.writes.push_back((ticket, *write));
                 }
-                Effect::Notice(Notice::Accepted(number)) => {
+                Effect::Notice(QueueNotice::Accepted(number)) => {
                     assert!(self.disk.contains_key(&number), "accepted means durable");
-                    let promise = Promise { attempts: self.submitted[&number], ..Promise::default() };
-                    assert!(self.promises.insert(number, promise).is_none(), "accepted once");
+                    let guarantee = JobGuarantees { attempts: self.submitted[&number], ..JobGuarantees::default() };
+                    assert!(self.guarantees.insert(number, guarantee).is_none(), "accepted once");
                 }
-                Effect::Notice(Notice::Refused { number, .. }) => {
-                    assert!(!self.disk.contains_key(&number) && !self.promises.contains_key(&number));
+                Effect::Notice(QueueNotice::Refused { number, .. }) => {
+                    assert!(!self.disk.contains_key(&number) && !self.guarantees.contains_key(&number));
                     assert!(self.refused.insert(number), "refused once");
                 }
-                Effect::Notice(Notice::Settled(number)) => self.settled(number),
+                Effect::Notice(QueueNotice::Settled(number)) => self.settled(number),
                 Effect::Event { kind: EventKind::StoreFailed, .. } => {
                     assert!(!std::mem::replace(&mut self.failing, true), "reported only once");
                 }
@@ -220,10 +220,10 @@ impl World {
                         assert!(!self.failing && was_slow, "it was slow");
                     }
                 }
-                Effect::Notice(Notice::Stored { attempt, .. }) => self.send(attempt),
-                Effect::Notice(Notice::Unwanted { .. } | Notice::Outrun { .. })
+                Effect::Notice(QueueNotice::Stored { attempt, .. }) => self.send(attempt),
+                Effect::Notice(QueueNotice::Unwanted { .. } | QueueNotice::SpeculationLost { .. })
                 | Effect::Event { .. }
-                | Effect::Notice(Notice::Ended { .. })
+                | Effect::Notice(QueueNotice::Ended { .. })
                 | Effect::Output(Output::Log { .. }) => {}
                 other => panic!("{other:?}"),
             }
@@ -232,7 +232,7 @@ impl World {
     }
 
     fn send(&mut self, attempt: Attempt) {
-        self.queue.ordered(&attempt, self.now);
+        self.queue.on_assignment_sent(&attempt, self.now);
         assert!(self.sent.insert(attempt), "no two starts of a job have the same attempt number");
     }
 
@@ -246,7 +246,7 @@ impl World {
             }
         }
         if view.status.is_ended() {
-            self.promises.get_mut(&number).unwrap().settled = Some((view.status, view.result));
+            self.guarantees.get_mut(&number).unwrap().settled = Some((view.status, view.result));
         }
     }
 
@@ -256,29 +256,29 @@ impl World {
         for number in &self.refused {
             assert!(self.queue.view(*number, self.now, false).is_none(), "refused jobs are removed");
         }
-        for (number, promise) in &self.promises {
+        for (number, guarantee) in &self.guarantees {
             let view = self.queue.view(*number, self.now, true).expect("nothing accepted is lost");
-            let most = promise.attempts * (1 + promise.kicks) + promise.spared;
-            assert!(view.attempt <= most, "{view:?} {promise:?}");
-            assert!(promise.starts <= most, "{view:?} {promise:?}");
-            if let Some(result) = &promise.result {
+            let limit = guarantee.attempts * (1 + guarantee.kicks) + guarantee.uncounted;
+            assert!(view.attempt <= limit, "{view:?} {guarantee:?}");
+            assert!(guarantee.starts <= limit, "{view:?} {guarantee:?}");
+            if let Some(result) = &guarantee.result {
                 assert_eq!(
                     (view.status, view.result.as_ref()),
                     (JobStatus::Ok, Some(result)),
                     "the first result stays"
                 );
             }
-            if let Some((status, result)) = &promise.settled {
+            if let Some((status, result)) = &guarantee.settled {
                 assert_eq!(
                     (view.status, &view.result),
                     (*status, result),
-                    "a reported end does not change: {promise:?}"
+                    "a reported end does not change: {guarantee:?}"
                 );
             }
         }
     }
 
-    /// Checks what clients see against the disk and the orders, and that lists and counts agree.
+    /// Checks the client-visible state against the disk and the sent assignments, and that lists and counts agree.
     fn check_shown(&self) {
         let (jobs, more) = self.queue.list(&JobsQuery::default(), self.now);
         for view in jobs.iter() {
@@ -294,8 +294,8 @@ impl World {
             let attempt = Attempt { job_id: view.job_id.clone(), attempt: view.attempt };
             assert!(self.sent.contains(&attempt) || self.claimed.contains(&attempt), "no worker has {view:?}");
         }
-        // While BURY or CANCEL is being stored, the disk may be ahead of the shown end.
-        if view.status.is_ended() && self.is_durable() && !self.queue.lags(number) {
+        // While BURY or CANCEL is being persisted, the disk may be ahead of the shown status.
+        if view.status.is_ended() && self.is_durable() && !self.queue.is_status_lagging(number) {
             assert_eq!(self.stored_end(number), Some((view.status, view.result.clone())), "a crash would undo it");
         }
     }
@@ -305,9 +305,9 @@ impl World {
         (!numbers.is_empty()).then(|| *numbers[nth % numbers.len()])
     }
 
-    fn step(&mut self, op: Op) {
+    fn step(&mut self, op: QueueOp) {
         match op {
-            Op::Submit { service, priority, delay, attempts, key } => {
+            QueueOp::Submit { service, priority, delay, attempts, key } => {
                 let submit = Submit {
                     priority,
                     delay: Duration::from_millis(delay),
@@ -318,55 +318,55 @@ impl World {
                 let reference = key.map(|key| JobRef::Key(key.to_string()));
                 let known = reference.as_ref().and_then(|key| self.queue.find(key));
                 match self.queue.submit(submit, self.now) {
-                    Ok(Submitted::New(number)) => {
+                    Ok(SubmitResult::New(number)) => {
                         assert_eq!(known, None);
                         assert!(self.submitted.insert(number, attempts).is_none(), "numbers are never reused");
                         if !self.is_durable() {
-                            self.promises.insert(number, Promise { attempts, ..Promise::default() });
+                            self.guarantees.insert(number, JobGuarantees { attempts, ..JobGuarantees::default() });
                         }
                     }
-                    Ok(Submitted::Known(number)) => assert_eq!(known, Some(number)),
+                    Ok(SubmitResult::Known(number)) => assert_eq!(known, Some(number)),
                     Err(error) => assert!(error.retry && known.is_none(), "{error:?}"),
                 }
             }
-            Op::Start { nth, worker: by } => {
+            QueueOp::Start { nth, worker: by } => {
                 let waiting: Vec<_> = self.queue.waiting().map(|(_, _, number)| number).collect();
                 if let Some(number) = waiting.get(nth % waiting.len().max(1)) {
-                    let order = self.queue.start(*number, &worker(by), self.now).expect("it waits");
-                    self.promises.get_mut(number).expect("only what is accepted begins").starts += 1;
-                    if !self.queue.gate(*number).is_unstored {
-                        self.send(order.attempt.clone());
+                    let assignment = self.queue.start(*number, &worker(by), self.now).expect("it waits");
+                    self.guarantees.get_mut(number).expect("only what is accepted begins").starts += 1;
+                    if !self.queue.start_gate(*number).is_unstored {
+                        self.send(assignment.attempt.clone());
                     }
-                    self.begun.push((order.attempt, worker(by)));
+                    self.started.push((assignment.attempt, worker(by)));
                 }
             }
-            Op::Finish { nth, how, other } => {
+            QueueOp::Finish { nth, how, other } => {
                 if let Some((attempt, by)) = self.attempt(nth, other) {
                     self.finish(&attempt, &by, how);
                 }
             }
-            Op::TakenAway { nth } => {
+            QueueOp::Preempted { nth } => {
                 if let Some((attempt, _)) = self.attempt(nth, false) {
                     let number = self.queue.number(&attempt.job_id);
                     let view = number.and_then(|number| self.queue.view(number, self.now, false));
                     let runs = view.filter(|it| it.status == JobStatus::Running && it.attempt == attempt.attempt);
                     if let Some(view) = runs {
-                        self.queue.lost(&attempt, Loss::TakenAway, "wanted elsewhere", self.now);
+                        self.queue.on_attempt_lost(&attempt, Loss::TakenAway, "wanted elsewhere", self.now);
                         let number = number.expect("it was looked at");
                         let after = self.queue.view(number, self.now, false).expect("it is not lost");
                         assert!(!after.status.is_ended(), "no fault of the job: {view:?} {after:?}");
-                        if let Some(promise) = self.promises.get_mut(&number) {
-                            promise.spared += 1;
+                        if let Some(guarantee) = self.guarantees.get_mut(&number) {
+                            guarantee.uncounted += 1;
                         }
                     }
                 }
             }
-            Op::Lost { nth } => {
+            QueueOp::Lost { nth } => {
                 if let Some((attempt, _)) = self.attempt(nth, false) {
-                    self.queue.lost(&attempt, Loss::Alone, "gone", self.now);
+                    self.queue.on_attempt_lost(&attempt, Loss::Alone, "gone", self.now);
                 }
             }
-            Op::Claim { nth, other } => {
+            QueueOp::Claim { nth, other } => {
                 if let Some((attempt, by)) = self.attempt(nth, other) {
                     let runs = self.queue.claim(&attempt, &by, self.now);
                     let number = self.queue.number(&attempt.job_id);
@@ -382,22 +382,24 @@ impl World {
                     }
                 }
             }
-            Op::Cancel { nth } => self.operate(nth, |queue, number, now| queue.cancel(number, now).is_ok()),
-            Op::Bury { nth } => self.operate(nth, |queue, number, now| queue.bury(number, now).is_ok()),
-            Op::Kick { nth } => self.operate(nth, |queue, number, now| queue.kick(number, now).is_ok()),
-            Op::Disk { writes, well } => self.fate(writes, well),
-            Op::Pass { ms } => {
+            QueueOp::Cancel { nth } => {
+                self.apply_user_action(nth, |queue, number, now| queue.cancel(number, now).is_ok())
+            }
+            QueueOp::Bury { nth } => self.apply_user_action(nth, |queue, number, now| queue.bury(number, now).is_ok()),
+            QueueOp::Kick { nth } => self.apply_user_action(nth, |queue, number, now| queue.kick(number, now).is_ok()),
+            QueueOp::Disk { writes, succeeds } => self.complete_writes(writes, succeeds),
+            QueueOp::Advance { ms } => {
                 self.now = self.now + Duration::from_millis(ms);
                 self.queue.tick(self.now);
             }
-            Op::Crash { writes } if self.is_durable() => self.crash(writes),
-            Op::Crash { .. } => {}
+            QueueOp::Crash { writes } if self.is_durable() => self.crash(writes),
+            QueueOp::Crash { .. } => {}
         }
         self.after_input();
     }
 
     fn attempt(&self, nth: usize, other: bool) -> Option<(Attempt, ServerId)> {
-        let (attempt, by) = self.begun.iter().rev().nth(nth % self.begun.len().max(1))?.clone();
+        let (attempt, by) = self.started.iter().rev().nth(nth % self.started.len().max(1))?.clone();
         Some((attempt, if other { worker(9) } else { by }))
     }
 
@@ -410,62 +412,63 @@ impl World {
         };
         let number = self.queue.number(&attempt.job_id);
         let view = number.and_then(|number| self.queue.view(number, self.now, false));
-        // A crash may forget a start whose order was never sent.
+        // A crash may lose the start of an attempt whose assignment was never sent.
         let forgotten = !self.sent.contains(attempt) && number.is_some_and(|number| number.boot() < self.boot);
         let open = view.is_some_and(|view| !view.status.is_ended());
         let finish = self.queue.finish(attempt, by, outcome, self.now);
         match finish {
-            Finish::Recorded(number) => {
+            FinishResult::Recorded(number) => {
                 assert!(open, "an ended job accepts no report");
                 if how <= 1 {
-                    let promise = self.promises.get_mut(&number).expect("it was accepted");
-                    assert_eq!(promise.result.replace(result), None, "no second result");
+                    let guarantee = self.guarantees.get_mut(&number).expect("it was accepted");
+                    assert_eq!(guarantee.result.replace(result), None, "no second result");
                 }
             }
-            Finish::Late if how != 2 => assert!(!open || forgotten, "the first result of any attempt wins"),
-            Finish::Late => {}
+            FinishResult::Late if how != 2 => assert!(!open || forgotten, "the first result of any attempt wins"),
+            FinishResult::Late => {}
         }
     }
 
-    /// Cancels, buries or kicks a job. If that succeeds, earlier promises about it end.
-    fn operate(&mut self, nth: usize, act: impl FnOnce(&mut Queue, JobNumber, Time) -> bool) {
+    /// Cancels, buries or retries a job. If its status changes, the previously reported final state is no longer
+    /// guaranteed.
+    fn apply_user_action(&mut self, nth: usize, act: impl FnOnce(&mut Queue, JobNumber, Time) -> bool) {
         let Some(number) = self.pick(nth) else { return };
         let before = self.queue.view(number, self.now, false).map(|view| view.status);
         if !act(&mut self.queue, number, self.now) {
             return;
         }
         let after = self.queue.view(number, self.now, false).map(|view| view.status);
-        let promise = self.promises.get_mut(&number).expect("only what is accepted can be changed");
+        let guarantee = self.guarantees.get_mut(&number).expect("only what is accepted can be changed");
         if before != after {
             assert!(!matches!(before, Some(JobStatus::Ok | JobStatus::Cancelled)), "{before:?} is final");
-            promise.settled = None;
-            promise.kicks += u32::from(after == Some(JobStatus::Queued));
+            guarantee.settled = None;
+            guarantee.kicks += u32::from(after == Some(JobStatus::Queued));
         }
     }
 
-    fn fate(&mut self, writes: usize, well: bool) {
+    fn complete_writes(&mut self, writes: usize, succeeds: bool) {
         let batch: Vec<_> = self.writes.drain(..writes.min(self.writes.len())).collect();
         let (Some((from, _)), Some((through, _))) = (batch.first().cloned(), batch.last().cloned()) else { return };
-        if well {
+        if succeeds {
             for (_, write) in batch {
                 self.store(write);
             }
-            self.queue.written(through, self.now);
+            self.queue.on_written(through, self.now);
         } else {
-            self.queue.write_failed(from, through, "full", self.now);
+            self.queue.on_write_failed(from, through, "full", self.now);
         }
     }
 
     fn crash(&mut self, writes: usize) {
         for _ in 0..writes {
-            // A failed write is missing on the disk, so later writes must not depend on it.
+            // A failed write never reaches the disk, so later writes must not depend on it.
             let Some((_, write)) = self.writes.pop_front() else { break };
             self.store(write);
         }
         self.writes.clear();
         self.boot += 1;
         self.now = Time::ZERO;
-        self.last = Ticket(0);
+        self.last_ticket = Ticket(0);
         self.failing = false;
         self.slow = false;
         self.queue = Queue::new(self.config.clone(), &master(), self.boot);
@@ -475,41 +478,42 @@ impl World {
             let state = state.clone();
             let age = Duration::from_secs(3600);
             self.queue.restore(StoredJob { number: *number, spec, state, age, state_age: age }, self.now);
-            // Its Put may have become durable without a report. Then the job counts as accepted.
+            // The job's Put may have become durable without being reported, in which case the job counts as accepted.
             let attempts = self.submitted[number];
-            let promise = self.promises.entry(*number).or_insert(Promise { attempts, ..Promise::default() });
-            promise.starts = 0;
-            promise.result = None;
-            promise.spared += u32::from(is_begun);
+            let guarantee =
+                self.guarantees.entry(*number).or_insert(JobGuarantees { attempts, ..JobGuarantees::default() });
+            guarantee.starts = 0;
+            guarantee.result = None;
+            guarantee.uncounted += u32::from(is_begun);
         }
         self.submitted.retain(|number, _| self.disk.contains_key(number));
-        for (number, promise) in &mut self.promises {
+        for (number, guarantee) in &mut self.guarantees {
             let stored = &self.disk.get(number).expect("nothing accepted is lost by a crash").1;
             match stored {
-                StoredState::Ended(end) if end.status == JobStatus::Ok => promise.result = end.result.clone(),
+                StoredState::Ended(end) if end.status == JobStatus::Ok => guarantee.result = end.result.clone(),
                 _ => {}
             }
         }
     }
 
-    /// From now on the disk and the workers behave, and every job must end.
-    fn heal(&mut self) {
+    /// Runs with a healthy disk and healthy workers, and checks that every job finishes.
+    fn run_to_completion(&mut self) {
         for _ in 0..10_000 {
             while !self.writes.is_empty() {
-                self.fate(usize::MAX, true);
+                self.complete_writes(usize::MAX, true);
                 self.after_input();
             }
             let waiting: Vec<_> = self.queue.waiting().map(|(_, _, number)| number).collect();
             for number in waiting {
-                let order = self.queue.start(number, &worker(0), self.now).expect("it waits");
-                self.promises.get_mut(&number).unwrap().starts += 1;
-                self.begun.push((order.attempt.clone(), worker(0)));
-                self.finish(&order.attempt, &worker(0), 0);
+                let assignment = self.queue.start(number, &worker(0), self.now).expect("it waits");
+                self.guarantees.get_mut(&number).unwrap().starts += 1;
+                self.started.push((assignment.attempt.clone(), worker(0)));
+                self.finish(&assignment.attempt, &worker(0), 0);
                 self.after_input();
             }
             let counts = self.queue.counts();
             let open = counts.delayed + counts.queued + counts.running;
-            if open == 0 && self.writes.is_empty() && self.promises.keys().all(|job| self.queue.is_settled(*job)) {
+            if open == 0 && self.writes.is_empty() && self.guarantees.keys().all(|job| self.queue.is_settled(*job)) {
                 return self.check_end();
             }
             if self.writes.is_empty() && self.queue.pending() == 0 {
@@ -523,12 +527,12 @@ impl World {
     }
 
     fn check_end(&self) {
-        for (number, promise) in &self.promises {
-            let (status, result) = promise.settled.as_ref().or(self.stored_end(*number).as_ref()).unwrap().clone();
+        for (number, guarantee) in &self.guarantees {
+            let (status, result) = guarantee.settled.as_ref().or(self.stored_end(*number).as_ref()).unwrap().clone();
             let view = self.queue.view(*number, self.now, false).unwrap();
             assert_eq!((view.status, view.result), (status, result));
         }
-        assert!(self.queue.check_room_for_all(), "no job is open");
+        assert!(self.queue.has_no_open_jobs(), "no job is open");
     }
 
     fn stored_end(&self, number: JobNumber) -> Option<(JobStatus, Option<Json>)> {
@@ -540,9 +544,9 @@ impl World {
 }
 
 impl Queue {
-    /// Whether no job is open, according to all counts.
-    fn check_room_for_all(&self) -> bool {
-        self.table.open() == 0 && self.pending() == 0 && self.running() == 0
+    /// Whether all counters agree that no job is unfinished.
+    fn has_no_open_jobs(&self) -> bool {
+        self.table.unfinished() == 0 && self.pending() == 0 && self.running() == 0
     }
 }
 
@@ -555,10 +559,10 @@ proptest! {
         durable in prop::bool::weighted(0.8),
         ops in prop::collection::vec(op(), 1..150),
     ) {
-        let mut world = World::new(durable);
+        let mut model = QueueModel::new(durable);
         for op in ops {
-            world.step(op);
+            model.step(op);
         }
-        world.heal();
+        model.run_to_completion();
     }
 }

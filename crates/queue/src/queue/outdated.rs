@@ -1,8 +1,8 @@
-//! Tells whether a job has run with the outputs that its predecessors have now.
+//! Detects outdated jobs: those that did not run with their dependencies' current outputs.
 //!
-//! At each start, a job with `AFTER` in a batch stores `AFTER_SEEN`: the id of a [`Version`], and the two digests of
-//! [`Version::seen_with`], with `-` between them. Version 0.3.0 has stored only the first. If the outputs change before the
-//! job has fetched them, it may get either, and counts as having a version of its own.
+//! Each time a batch job with `AFTER` starts, it stores `AFTER_SEEN`: the id of a [`OutputVersion`] and the two digests
+//! of [`OutputVersion::visible_digests`], separated by `-`. Release 0.3.0 stored only the id. If the outputs change
+//! before the job has fetched them, it may get either version, so it is given a unique version id.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::batch::digest;
@@ -10,72 +10,73 @@ use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobId, ServiceName};
 
-use super::after::{Condition, key_of};
-use super::job::{Job, State};
-use super::moment::Moment;
-use super::passed_on::Version;
+use super::dependencies::{DependencyCondition, gate_key};
+use super::job::{Job, JobState};
+use super::output_digests::OutputVersion;
+use super::signed_time::SignedTime;
 use super::state_machine::Queue;
 
 impl Job {
-    fn seen(&self, part: usize) -> Option<u64> {
+    fn seen_digest(&self, part: usize) -> Option<u64> {
         u64::from_str_radix(self.after()?.seen.as_ref()?.as_str().split('-').nth(part)?, 16).ok()
     }
 
-    /// The id of the [`Version`] that it has run with.
+    /// The id of the [`OutputVersion`] that the job ran with.
     pub(super) fn version(&self) -> Option<u64> {
-        self.seen(0)
+        self.seen_digest(0)
     }
 
-    /// Whether its worker has seen that it opened no file in `after`.
-    fn has_used_only_top(&self) -> bool {
-        let State::Ended(end) = &self.state else { return false };
+    /// Whether the worker reported that the job opened no file in its `after` directory.
+    fn left_after_dir_unread(&self) -> bool {
+        let JobState::Ended(end) = &self.state else { return false };
         let is_resumed = self.has_checkpoint() && self.attempt > 1;
         !is_resumed && end.result.as_ref().is_some_and(|result| result.value()[ATTACHED_FIELD]["AFTER_UNREAD"] == true)
     }
 }
 
 impl Queue {
-    /// Notes what a job that starts is going to get.
+    /// Records which version of its dependencies' outputs a starting job will receive.
     #[inline]
-    pub(super) fn note_outputs(&mut self, number: JobNumber, now: Time) {
-        if self.after.is_in_use() && self.table.get(number).and_then(Job::batch).is_some() {
-            self.after.supplied.remove(&number);
+    pub(super) fn record_input_version(&mut self, number: JobNumber, now: Time) {
+        if self.gates.is_in_use() && self.table.get(number).and_then(Job::batch).is_some() {
+            self.gates.inputs_fetched.remove(&number);
             let may_resume = self.table.get(number).is_some_and(|job| job.has_checkpoint() && job.version().is_some());
             if may_resume && self.has_current_outputs(number) == Some(false) {
-                // Its checkpoint may come from the earlier outputs.
-                return self.doubt_outputs(number, now);
+                // The job's checkpoint may have been computed from the earlier outputs.
+                return self.mark_version_unknown(number, now);
             }
-            self.see_current_outputs(number, now);
+            self.record_current_version(number, now);
         }
     }
 
-    /// Notes that a worker asks which inputs a job has. Later changes of its predecessors do not reach that attempt.
-    pub fn note_supply(&mut self, job: &JobId, now: Time) {
+    /// Records that a worker has requested a job's inputs. Later changes to its dependencies no longer affect that
+    /// attempt.
+    pub fn on_inputs_requested(&mut self, job: &JobId, now: Time) {
         let Some(number) = self.number(job) else { return };
         let Some(seen) = self.table.get(number).and_then(Job::version) else { return };
         if self.version_for(number).is_some_and(|version| version.id == seen) {
-            self.after.supplied.insert(number);
+            self.gates.inputs_fetched.insert(number);
         } else {
-            self.doubt_outputs(number, now);
+            self.mark_version_unknown(number, now);
         }
     }
 
-    /// Notes that nobody knows which outputs a running job has got.
-    pub(super) fn doubt_outputs(&mut self, number: JobNumber, now: Time) {
+    /// Records that it is unknown which version of its dependencies' outputs a running job received.
+    pub(super) fn mark_version_unknown(&mut self, number: JobNumber, now: Time) {
         if self.table.get(number).and_then(Job::version).is_some() {
-            self.set_seen(number, ServiceName::new(format!("{:016x}", digest([self.id(number).as_str()]))), now);
+            self.set_after_seen(number, ServiceName::new(format!("{:016x}", digest([self.id(number).as_str()]))), now);
         }
     }
 
-    pub(super) fn see_current_outputs(&mut self, number: JobNumber, now: Time) {
+    pub(super) fn record_current_version(&mut self, number: JobNumber, now: Time) {
         let seen = self.version_for(number).and_then(|version| {
-            let [visible, at_top] = self.seen_by(number, &version)?;
-            ServiceName::new(format!("{:016x}-{visible:x}-{at_top:x}", version.id))
+            let [visible, top_level] = self.visible_digests(number, &version)?;
+            ServiceName::new(format!("{:016x}-{visible:x}-{top_level:x}", version.id))
         });
-        self.set_seen(number, seen, now);
+        self.set_after_seen(number, seen, now);
     }
 
-    pub(super) fn set_seen(&mut self, number: JobNumber, seen: Option<ServiceName>, now: Time) {
+    pub(super) fn set_after_seen(&mut self, number: JobNumber, seen: Option<ServiceName>, now: Time) {
         if self.table.get(number).and_then(Job::after).is_some_and(|after| after.seen != seen) {
             self.change_options(number, now, |options| {
                 if let Some(after) = &mut options.after {
@@ -85,7 +86,8 @@ impl Queue {
         }
     }
 
-    /// True for a job that has no predecessors or has not started. `None` while its predecessors are not done.
+    /// Whether a job ran with its dependencies' current outputs. True if it has no dependencies or has not started;
+    /// `None` while they are unfinished.
     pub(super) fn has_current_outputs(&mut self, number: JobNumber) -> Option<bool> {
         let Some(job) = self.table.get(number).filter(|job| job.attempt > 0 && job.after().is_some()) else {
             return Some(true);
@@ -95,42 +97,45 @@ impl Queue {
         if version.id == seen {
             return Some(true);
         }
-        let [visible, at_top] = self.seen_by(number, &version)?;
+        let [visible, top_level] = self.visible_digests(number, &version)?;
         let job = self.table.get(number)?;
-        Some(job.seen(1) == Some(visible) || job.seen(2) == Some(at_top) && job.has_used_only_top())
+        Some(
+            job.seen_digest(1) == Some(visible) || job.seen_digest(2) == Some(top_level) && job.left_after_dir_unread(),
+        )
     }
 
-    /// The id of the outputs that the predecessors of a job have now, and whether it ran with those. `None` unless its
-    /// predecessors are done.
+    /// The current version id of the outputs of a job's dependencies, and whether the job ran with that version. `None`
+    /// unless the dependencies are done.
     pub fn compare_outputs(&mut self, job: &JobId, now: Time) -> Option<(u64, bool)> {
         let number = self.number(job)?;
         let id = self.version_for(number)?.id;
         let job = self.table.get(number)?;
-        let (None, Some((begun, _))) = (job.version(), job.last_run(Moment::at(now))) else {
+        let (None, Some((started, _))) = (job.version(), job.last_run(SignedTime::at(now))) else {
             return Some((id, self.has_current_outputs(number)?));
         };
         // A job outside a batch stores no version. The margin covers the rounding of stored times.
         let after = job.after()?;
-        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.members(name)));
-        let are_older = members.iter().all(|(_, member)| member.since.since(begun).as_millis() < 20);
+        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.dependency_jobs(name)));
+        let are_older = members.iter().all(|(_, member)| member.since.since(started).as_millis() < 20);
         Some((id, are_older && members.len() as u64 >= after.jobs))
     }
 
-    /// The last answer is kept, because thousands of jobs may take the same thousands of files.
-    fn seen_by(&mut self, number: JobNumber, version: &Version) -> Option<[u64; 2]> {
+    /// The digests of the outputs in `version` that a job can see. The last result is cached, because thousands of jobs
+    /// may select the same thousands of files.
+    fn visible_digests(&mut self, number: JobNumber, version: &OutputVersion) -> Option<[u64; 2]> {
         let take = &self.table.get(number)?.after()?.take;
-        let question = version.id ^ digest(take);
-        let last = &mut self.batches.last_seen;
-        last.take_if(|(asked, _)| *asked != question);
-        Some(last.get_or_insert_with(|| (question, version.seen_with(take))).1)
+        let cache_key = version.id ^ digest(take);
+        let last = &mut self.batches.digest_cache;
+        last.take_if(|(cached_key, _)| *cached_key != cache_key);
+        Some(last.get_or_insert_with(|| (cache_key, version.visible_digests(take))).1)
     }
 
-    /// What a job would get now. `None` unless it has predecessors, and they are done.
-    pub(super) fn version_for(&mut self, number: JobNumber) -> Option<Version> {
-        self.finished_version(&key_of(self.table.get(number)?.after()?))
+    /// The version of the outputs that a job would receive now. `None` unless it has dependencies and they are done.
+    pub(super) fn version_for(&mut self, number: JobNumber) -> Option<OutputVersion> {
+        self.finished_version(&gate_key(self.table.get(number)?.after()?))
     }
 
-    pub(super) fn finished_version(&mut self, key: &[Condition]) -> Option<Version> {
-        self.standing(key).is_done().then(|| self.version_of(key))
+    pub(super) fn finished_version(&mut self, key: &[DependencyCondition]) -> Option<OutputVersion> {
+        self.dependency_progress(key).is_done().then(|| self.version_of(key))
     }
 }

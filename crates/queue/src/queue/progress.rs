@@ -1,48 +1,48 @@
-//! Keeps what a job has printed before it was cut short. That becomes its result if it is cancelled or buried.
+//! Keeps the partial output of a running job, which becomes its result if it is cancelled or buried.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
 
-use super::job::{Job, State};
+use super::job::{Job, JobState};
 use super::state_machine::Queue;
 
 impl Job {
-    /// What the running attempt has printed so far.
-    pub(super) fn printed(&self) -> Option<&Json> {
-        let (attempt, result) = self.rare.as_ref()?.progress.as_ref()?;
+    /// The running attempt's output so far.
+    pub(super) fn partial_output(&self) -> Option<&Json> {
+        let (attempt, result) = self.extras.as_ref()?.progress.as_ref()?;
         (self.running()?.0 == *attempt).then_some(result)
     }
 }
 
 impl Queue {
-    /// Takes what the latest attempt has printed. The last report of a stopped attempt arrives after the job has ended,
-    /// and replaces its result.
-    pub fn progress(&mut self, Progress { attempt, result }: Progress, now: Time) {
+    /// Records the latest attempt's output so far. The final report of a stopped attempt arrives after the job has
+    /// finished, and replaces its result.
+    pub fn on_progress(&mut self, Progress { attempt, result }: Progress, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
-        let is_meant = |job: &&Job| job.attempt == attempt.attempt && job.attempt > 0;
-        let Some(job) = self.table.get(number).filter(is_meant) else { return };
+        let is_match = |job: &&Job| job.attempt == attempt.attempt && job.attempt > 0;
+        let Some(job) = self.table.get(number).filter(is_match) else { return };
         match &job.state {
             _ if result.as_str().len() > MAX_JSON_BYTES => {}
-            State::Ended(end) => {
-                let is_cut_short = matches!(end.status, JobStatus::Cancelled | JobStatus::Buried);
-                if is_cut_short && end.result.as_ref() != Some(&result) {
+            JobState::Ended(end) => {
+                let was_aborted = matches!(end.status, JobStatus::Cancelled | JobStatus::Buried);
+                if was_aborted && end.result.as_ref() != Some(&result) {
                     self.table.change(number, |job| {
-                        if let State::Ended(end) = &mut job.state {
+                        if let JobState::Ended(end) = &mut job.state {
                             end.result = Some(result);
                         }
                     });
                     self.save(number, now);
                 }
             }
-            _ => self.keep_progress(number, Some(result)),
+            _ => self.set_partial_output(number, Some(result)),
         }
     }
 
-    /// Remembers the result, if any, of an attempt that has not ended the job.
-    pub(super) fn keep_progress(&mut self, number: JobNumber, result: Option<Json>) {
+    /// Keeps the output of an attempt that did not finish the job, if there is any.
+    pub(super) fn set_partial_output(&mut self, number: JobNumber, result: Option<Json>) {
         if let Some(result) = result {
-            self.table.change(number, |job| job.rare.get_or_insert_default().progress = Some((job.attempt, result)));
+            self.table.change(number, |job| job.extras.get_or_insert_default().progress = Some((job.attempt, result)));
         }
     }
 }
@@ -65,14 +65,15 @@ mod tests {
         queue.submit(submit, now).unwrap();
         let (_, _, number) = queue.waiting().next().unwrap();
         let attempt = queue.start(number, &worker, now).unwrap().attempt;
-        let printed = |attempt: &Attempt, text| Progress { attempt: attempt.clone(), result: Json::string(text) };
+        let partial_output =
+            |attempt: &Attempt, text| Progress { attempt: attempt.clone(), result: Json::string(text) };
         let result = |queue: &Queue| queue.view(number, now, false).unwrap().result;
-        queue.progress(printed(&attempt, "first"), now);
-        queue.progress(printed(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
+        queue.on_progress(partial_output(&attempt, "first"), now);
+        queue.on_progress(partial_output(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
         assert_eq!(result(&queue), None, "a running job has no result");
-        queue.lost(&attempt, mutirao_state_machine::attempts::Loss::Alone, "its worker is gone", now);
+        queue.on_attempt_lost(&attempt, mutirao_state_machine::attempts::Loss::Alone, "its worker is gone", now);
         assert_eq!(result(&queue), Some(Json::string("first")));
-        queue.progress(printed(&attempt, "first and last"), now);
+        queue.on_progress(partial_output(&attempt, "first and last"), now);
         assert_eq!(result(&queue), Some(Json::string("first and last")));
         queue.check_invariants();
     }

@@ -1,15 +1,15 @@
-//! Decides which ended jobs are kept, and for how long.
+//! The retention policy: which finished jobs are kept, and for how long.
 //!
-//! - Ended jobs: at most `keep_results`, for at most `keep_for`.
-//! - Buried jobs, which somebody may want to kick: as many as may wait or run, or `keep_results` if that is more, for
-//!   ten times `keep_for`.
-//! - Ended jobs of batches: likewise, so that a batch is still complete when its last job ends.
-//! - The predecessors of a job that may still run are *pinned* when their time has come, and stay until that job is
-//!   done.
-//! - All together: at most half of `max_bytes`, so that old results never block new jobs.
+//! - Ordinary finished jobs: at most `keep_results`, for at most `keep_for`.
+//! - Buried jobs, which a user may want to retry: at most the larger of `max_jobs` and `keep_results`, for ten times
+//!   `keep_for`.
+//! - Finished jobs of batches: the same limits as for buried jobs, so that a batch is still complete when its last job
+//!   finishes.
+//! - The dependencies of a job that may still run are *pinned* instead of expiring, and stay until that job is done.
+//! - In total: at most half of `max_bytes`, so that old results never block new jobs.
 //!
-//! At a limit, displaced results go first, then fetched ones, then the oldest, and buried jobs last. Each job is kept
-//! for at least [`GRACE`] after its end, so that clients that wait for it get the result.
+//! When a limit is reached, displaced results are evicted first, then fetched ones, then the oldest, and buried jobs
+//! last. Every job is kept for at least [`MIN_RETENTION`] after it finishes, so that waiting clients get its result.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,36 +18,37 @@ use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, QueueConfig};
 use mutirao_wire::time::Time;
 
-use super::moment::Moment;
+use super::signed_time::SignedTime;
 use super::state_machine::TICK_BATCH;
 
-/// How long an ended job is kept even if there are too many.
-const GRACE: Duration = Duration::from_millis(100);
+/// The minimum time for which a finished job is kept, even when a count or size limit is exceeded.
+const MIN_RETENTION: Duration = Duration::from_millis(100);
 
-/// How much later surplus jobs are removed than they could be, so that several are removed at once.
-const SWEEP: Duration = Duration::from_millis(2);
+/// How long the removal of surplus jobs is deferred, so that several are removed together.
+const SWEEP_DELAY: Duration = Duration::from_millis(2);
 
 /// How many times longer buried jobs are kept than others.
-const BURIED_TIMES: u32 = 10;
+const BURIED_AGE_FACTOR: u32 = 10;
 
-/// Fetched results go first only while they are more than one in this many. Otherwise, once forgotten results have
-/// filled the limit, each new one would vanish before a repeated request or the next step of a pipeline could use it.
+/// Fetched results expire first only while they make up more than one in this many. Otherwise, once unfetched results
+/// have filled the limit, each new result would expire before a repeated request or the next pipeline step could use
+/// it.
 const FETCHED_RESERVE: u64 = 100;
 
-/// How long the notes that jobs were fetched are collected before they are stored together.
-const STORED_AFTER: Duration = Duration::from_secs(1);
+/// How long fetched marks are buffered before they are persisted together.
+const FETCHED_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a job is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum ExpiryReason {
     Age,
     Count,
     Bytes,
 }
 
-/// The rule by which an ended job is kept. The jobs of batches are on the shelves from `Batch` on.
+/// The retention rule that applies to a finished job. Jobs of batches use `Batch` and the variants after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shelf {
+pub(super) enum RetentionClass {
     Ended,
     Fetched,
     Displaced,
@@ -56,120 +57,124 @@ pub(super) enum Shelf {
     Buried,
 }
 
-/// The ended jobs, sorted by the time of their end.
+/// The finished jobs of each retention class, ordered by completion time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Retention {
-    shelves: [RingSet<(Moment, JobNumber)>; 6],
+pub(super) struct RetentionIndex {
+    classes: [RingSet<(SignedTime, JobNumber)>; 6],
     pinned: BTreeSet<JobNumber>,
     /// No job is removed before this time, because the disk must recover first.
-    rests: Time,
-    /// The fetched jobs of which the disk does not say so yet, and when they are written.
+    paused_until: Time,
+    /// The jobs whose fetched mark is not persisted yet, and when to write it.
     unstored: Vec<JobNumber>,
     store_at: Option<Time>,
 }
 
-impl Retention {
+impl RetentionIndex {
     /// Adds a job that ended at `since`.
-    pub(super) fn insert(&mut self, shelf: Shelf, since: Moment, number: JobNumber) {
-        self.shelves[shelf as usize].insert((since, number));
+    pub(super) fn insert(&mut self, class: RetentionClass, since: SignedTime, number: JobNumber) {
+        self.classes[class as usize].insert((since, number));
     }
 
-    /// Removes a job that was kicked or is forgotten.
-    pub(super) fn remove(&mut self, shelf: Shelf, since: Moment, number: JobNumber) {
-        // A job without options has no room for a flag, so only its shelf shows that it was fetched.
-        if !self.shelves[shelf as usize].remove(&(since, number)) {
-            self.shelves[Shelf::Fetched as usize].remove(&(since, number));
+    /// Removes a job that is being retried or deleted.
+    pub(super) fn remove(&mut self, class: RetentionClass, since: SignedTime, number: JobNumber) {
+        // A job without options has nowhere to store a flag, so only this index knows that it was fetched.
+        if !self.classes[class as usize].remove(&(since, number)) {
+            self.classes[RetentionClass::Fetched as usize].remove(&(since, number));
         }
         self.pinned.remove(&number);
     }
 
-    /// Moves a job to its shelf for fetched jobs. Returns whether it has moved.
-    pub(super) fn fetch(&mut self, shelf: Shelf, since: Moment, number: JobNumber) -> bool {
-        let to = match shelf {
-            Shelf::Ended => Shelf::Fetched,
-            Shelf::Batch => Shelf::FetchedBatch,
+    /// Moves a job to the corresponding retention class for fetched jobs. Returns whether it moved.
+    pub(super) fn mark_fetched(&mut self, class: RetentionClass, since: SignedTime, number: JobNumber) -> bool {
+        let to = match class {
+            RetentionClass::Ended => RetentionClass::Fetched,
+            RetentionClass::Batch => RetentionClass::FetchedBatch,
             _ => return false,
         };
-        self.shelves[shelf as usize].remove(&(since, number)) && self.shelves[to as usize].insert((since, number))
+        self.classes[class as usize].remove(&(since, number)) && self.classes[to as usize].insert((since, number))
     }
 
-    /// Has [`Retention::take_unstored`] return a job soon.
+    /// Schedules a job to be returned by [`RetentionIndex::take_unstored`] soon.
     pub(super) fn store_later(&mut self, number: JobNumber, now: Time) {
         self.unstored.push(number);
-        let at = if self.unstored.len() < TICK_BATCH { now + STORED_AFTER } else { now + SWEEP };
+        let at = if self.unstored.len() < TICK_BATCH { now + FETCHED_FLUSH_DELAY } else { now + SWEEP_DELAY };
         self.store_at = earlier(self.store_at, Some(at));
     }
 
-    /// The jobs that are to be written now.
+    /// Takes the jobs whose fetched marks are due to be persisted.
     pub(super) fn take_unstored(&mut self, now: Time) -> Vec<JobNumber> {
         if self.store_at.take_if(|at| *at <= now).is_some() { std::mem::take(&mut self.unstored) } else { Vec::new() }
     }
 
-    /// The displaced jobs that are not pinned.
+    /// The results displaced from their batches, except those pinned by a dependent job.
     pub(super) fn displaced(&self) -> impl Iterator<Item = JobNumber> {
-        self.shelves[Shelf::Displaced as usize].iter().map(|(_, number)| *number)
+        self.classes[RetentionClass::Displaced as usize].iter().map(|(_, number)| *number)
     }
 
-    /// Keeps a job that is on no shelf, without a limit.
+    /// Retains a job indefinitely. It must already have been removed from its retention class.
     pub(super) fn pin(&mut self, number: JobNumber) {
         self.pinned.insert(number);
     }
 
-    /// Returns whether the job was pinned. The caller then puts it on its shelf again.
+    /// Unpins a job, and returns whether it was pinned. If so, the caller reinserts it.
     pub(super) fn unpin(&mut self, number: JobNumber) -> bool {
         self.pinned.remove(&number)
     }
 
-    /// The number of kept jobs.
+    /// The number of retained jobs, including pinned ones.
     pub(super) fn len(&self) -> u64 {
-        self.shelves.iter().map(|shelf| shelf.len() as u64).sum::<u64>() + self.pinned.len() as u64
+        self.classes.iter().map(|class| class.len() as u64).sum::<u64>() + self.pinned.len() as u64
     }
 
-    /// Whether this job is kept.
-    pub(super) fn contains(&self, shelf: Shelf, since: Moment, number: JobNumber) -> bool {
-        [shelf, Shelf::Fetched].iter().any(|shelf| self.shelves[*shelf as usize].contains(&(since, number)))
+    pub(super) fn contains(&self, class: RetentionClass, since: SignedTime, number: JobNumber) -> bool {
+        [class, RetentionClass::Fetched].iter().any(|class| self.classes[*class as usize].contains(&(since, number)))
             || self.pinned.contains(&number)
     }
 
-    /// The first `most` jobs from this end and number on, in order. Pinned jobs are left out. `of_batches`: so may be
-    /// those that belong to no batch.
+    /// Up to `limit` unpinned jobs in order of completion, starting at `from`. With `of_batches`, jobs without a batch
+    /// may be omitted.
     pub(super) fn ended_from(
         &self,
-        from: (Moment, JobNumber),
-        most: usize,
+        from: (SignedTime, JobNumber),
+        limit: usize,
         of_batches: bool,
-    ) -> Vec<(Moment, JobNumber)> {
-        let first = if of_batches { Shelf::Batch } else { Shelf::Ended };
-        let shelves = self.shelves[first as usize..].iter();
-        let mut ended: Vec<_> = shelves.flat_map(|shelf| shelf.starting_at(from, most)).copied().collect();
+    ) -> Vec<(SignedTime, JobNumber)> {
+        let first = if of_batches { RetentionClass::Batch } else { RetentionClass::Ended };
+        let classes = self.classes[first as usize..].iter();
+        let mut ended: Vec<_> = classes.flat_map(|class| class.starting_at(from, limit)).copied().collect();
         ended.sort();
-        ended.truncate(most);
+        ended.truncate(limit);
         ended
     }
 
-    /// The end and number from which on no shelf has much more than `count` jobs. `None` if all have fewer.
-    pub(super) fn start_of_last(&self, count: usize) -> Option<(Moment, JobNumber)> {
-        self.shelves.iter().filter_map(|shelf| shelf.start_of_last(count)).max().copied()
+    /// The position after which no retention class has much more than `count` jobs. `None` if all have fewer.
+    pub(super) fn start_of_last(&self, count: usize) -> Option<(SignedTime, JobNumber)> {
+        self.classes.iter().filter_map(|class| class.start_of_last(count)).max().copied()
     }
 
     /// Stops removals until `until`.
-    pub(super) fn rest(&mut self, until: Time) {
-        self.rests = until;
+    pub(super) fn pause_until(&mut self, until: Time) {
+        self.paused_until = until;
     }
 
-    fn count(&self, shelves: &[Shelf]) -> u64 {
-        shelves.iter().map(|shelf| self.shelves[*shelf as usize].len() as u64).sum()
+    fn count(&self, classes: &[RetentionClass]) -> u64 {
+        classes.iter().map(|class| self.classes[*class as usize].len() as u64).sum()
     }
 
     #[inline]
-    fn oldest(&self, shelves: &[Shelf]) -> Option<(Moment, JobNumber)> {
-        shelves.iter().filter_map(|shelf| self.shelves[*shelf as usize].first()).min().copied()
+    fn oldest(&self, classes: &[RetentionClass]) -> Option<(SignedTime, JobNumber)> {
+        classes.iter().filter_map(|class| self.classes[*class as usize].first()).min().copied()
     }
 
-    /// The job among `all` that expires first at a limit. `fetched`: those of these shelves that have fetched jobs.
-    fn least_valuable(&self, all: &[Shelf], fetched: &[Shelf]) -> Option<(Moment, JobNumber)> {
-        if all.contains(&Shelf::Displaced) && self.count(&[Shelf::Displaced]) > 0 {
-            self.oldest(&[Shelf::Displaced])
+    /// The job in the classes `all` that expires first when a limit is reached. `fetched` is the subset of classes that
+    /// hold fetched jobs.
+    fn eviction_candidate(
+        &self,
+        all: &[RetentionClass],
+        fetched: &[RetentionClass],
+    ) -> Option<(SignedTime, JobNumber)> {
+        if all.contains(&RetentionClass::Displaced) && self.count(&[RetentionClass::Displaced]) > 0 {
+            self.oldest(&[RetentionClass::Displaced])
         } else if self.count(fetched) > self.count(all) / FETCHED_RESERVE {
             self.oldest(fetched)
         } else {
@@ -177,58 +182,62 @@ impl Retention {
         }
     }
 
-    /// The next job to remove, when, and why. `bytes`: the size of all kept jobs.
-    fn next(&self, config: &QueueConfig, bytes: u64) -> Option<(Moment, JobNumber, Why)> {
-        use Shelf::{Batch, Buried, Displaced, Ended, Fetched, FetchedBatch};
+    /// The next job to expire, with its expiry time and reason. `bytes` is the total size of the retained jobs.
+    fn next_expiry(&self, config: &QueueConfig, bytes: u64) -> Option<(SignedTime, JobNumber, ExpiryReason)> {
+        use RetentionClass::{Batch, Buried, Displaced, Ended, Fetched, FetchedBatch};
         if bytes > config.max_bytes / 2 {
             let result =
-                self.least_valuable(&[Ended, Fetched, Displaced, Batch, FetchedBatch], &[Fetched, FetchedBatch]);
-            // Somebody may still want to run the buried jobs.
+                self.eviction_candidate(&[Ended, Fetched, Displaced, Batch, FetchedBatch], &[Fetched, FetchedBatch]);
+            // Buried jobs are evicted last, because a user may still want to retry them.
             let (since, number) = result.or_else(|| self.oldest(&[Buried]))?;
-            return Some((since.after(GRACE), number, Why::Bytes));
+            return Some((since.after(MIN_RETENTION), number, ExpiryReason::Bytes));
         }
-        let of = |all: &[Shelf], fetched: &[Shelf], most: u64, times: u32| {
-            if self.count(all) > most {
+        let next_in = |all: &[RetentionClass], fetched: &[RetentionClass], limit: u64, age_factor: u32| {
+            if self.count(all) > limit {
                 return self
-                    .least_valuable(all, fetched)
-                    .map(|(since, number)| (since.after(GRACE), number, Why::Count));
+                    .eviction_candidate(all, fetched)
+                    .map(|(since, number)| (since.after(MIN_RETENTION), number, ExpiryReason::Count));
             }
             let (since, number) = self.oldest(all)?;
-            Some((since.after(config.keep_for.saturating_mul(times)), number, Why::Age))
+            Some((since.after(config.keep_for.saturating_mul(age_factor)), number, ExpiryReason::Age))
         };
-        let ended = of(&[Ended, Fetched], &[Fetched], config.keep_results, 1);
-        let batch = of(&[Displaced, Batch, FetchedBatch], &[FetchedBatch], most_in_batches(config), BURIED_TIMES);
-        let buried = of(&[Buried], &[], most_in_batches(config), BURIED_TIMES);
+        let ended = next_in(&[Ended, Fetched], &[Fetched], config.keep_results, 1);
+        let batch =
+            next_in(&[Displaced, Batch, FetchedBatch], &[FetchedBatch], max_batch_results(config), BURIED_AGE_FACTOR);
+        let buried = next_in(&[Buried], &[], max_batch_results(config), BURIED_AGE_FACTOR);
         [ended, batch, buried].into_iter().flatten().min_by_key(|(due, number, _)| (*due, *number))
     }
 
-    /// These `bytes` and the number of jobs, each in percent of its limit. Fetched single jobs are not counted, because
-    /// any busy master has as many as it may keep.
+    /// `bytes` and the job count, each as a percentage of its limit. Fetched jobs without a batch are not counted,
+    /// because any busy master is at the limit for those.
     pub(super) fn usage(&self, config: &QueueConfig, bytes: u64) -> (u64, u64) {
         let percent = |used: u64, limit: u64| used.saturating_mul(100).checked_div(limit).unwrap_or(0);
-        let single = percent(self.count(&[Shelf::Ended]), config.keep_results);
-        let others = self.count(&[Shelf::Batch, Shelf::FetchedBatch]).max(self.count(&[Shelf::Buried]));
-        (percent(bytes, config.max_bytes / 2), single.max(percent(others, most_in_batches(config))))
+        let single = percent(self.count(&[RetentionClass::Ended]), config.keep_results);
+        let others = self
+            .count(&[RetentionClass::Batch, RetentionClass::FetchedBatch])
+            .max(self.count(&[RetentionClass::Buried]));
+        (percent(bytes, config.max_bytes / 2), single.max(percent(others, max_batch_results(config))))
     }
 
     /// A job that must be removed now, and why.
-    pub(super) fn due(&self, config: &QueueConfig, bytes: u64, now: Time) -> Option<(JobNumber, Why)> {
-        let (due, number, why) = self.next(config, bytes)?;
-        (now >= self.rests && Moment::at(now) >= due).then_some((number, why))
+    pub(super) fn due(&self, config: &QueueConfig, bytes: u64, now: Time) -> Option<(JobNumber, ExpiryReason)> {
+        let (due, number, why) = self.next_expiry(config, bytes)?;
+        (now >= self.paused_until && SignedTime::at(now) >= due).then_some((number, why))
     }
 
-    /// When [`Retention::due`] will have a job.
+    /// When the next job expires (see [`RetentionIndex::due`]) or fetched marks must be persisted, whichever comes
+    /// first.
     pub(super) fn deadline(&self, config: &QueueConfig, bytes: u64) -> Option<Time> {
-        let removal = self.next(config, bytes).map(|(due, _, why)| {
-            let at = if why == Why::Age { due.time() } else { due.time() + SWEEP };
-            at.max(self.rests)
+        let removal = self.next_expiry(config, bytes).map(|(due, _, why)| {
+            let at = if why == ExpiryReason::Age { due.time() } else { due.time() + SWEEP_DELAY };
+            at.max(self.paused_until)
         });
         earlier(removal, self.store_at)
     }
 }
 
-/// The most ended jobs of batches, and the most buried jobs.
-fn most_in_batches(config: &QueueConfig) -> u64 {
+/// The limit on finished batch jobs, which also applies separately to buried jobs.
+fn max_batch_results(config: &QueueConfig) -> u64 {
     config.max_jobs.max(config.keep_results)
 }
 
@@ -245,63 +254,66 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many_but_not_at_once() {
-        let mut kept = Retention::default();
-        (1..=3).for_each(|n| kept.insert(Shelf::Ended, Moment::at(at(n)), JobNumber(n)));
+    fn the_oldest_surplus_jobs_expire_after_the_minimum_retention() {
+        let mut kept = RetentionIndex::default();
+        (1..=3).for_each(|n| kept.insert(RetentionClass::Ended, SignedTime::at(at(n)), JobNumber(n)));
         assert_eq!(kept.deadline(&config(), 0), Some(at(103)), "with those of the two milliseconds after it");
         assert_eq!(kept.due(&config(), 0, at(100)), None);
-        assert_eq!(kept.due(&config(), 0, at(101)), Some((JobNumber(1), Why::Count)));
-        kept.remove(Shelf::Ended, Moment::at(at(1)), JobNumber(1));
+        assert_eq!(kept.due(&config(), 0, at(101)), Some((JobNumber(1), ExpiryReason::Count)));
+        kept.remove(RetentionClass::Ended, SignedTime::at(at(1)), JobNumber(1));
         assert_eq!(kept.deadline(&config(), 0), Some(at(10_002)), "then by age");
-        assert_eq!(kept.due(&config(), 0, at(10_002)), Some((JobNumber(2), Why::Age)));
+        assert_eq!(kept.due(&config(), 0, at(10_002)), Some((JobNumber(2), ExpiryReason::Age)));
     }
 
     #[test]
     fn buried_jobs_are_kept_ten_times_as_long() {
-        let mut kept = Retention::default();
-        kept.insert(Shelf::Buried, Moment::at(at(0)), JobNumber(1));
+        let mut kept = RetentionIndex::default();
+        kept.insert(RetentionClass::Buried, SignedTime::at(at(0)), JobNumber(1));
         assert_eq!(kept.deadline(&config(), 0), Some(at(100_000)));
-        kept.insert(Shelf::Buried, Moment::at(at(50)), JobNumber(2));
+        kept.insert(RetentionClass::Buried, SignedTime::at(at(50)), JobNumber(2));
         assert_eq!(kept.deadline(&config(), 0), Some(at(100_000)));
-        kept.insert(Shelf::Buried, Moment::at(at(60)), JobNumber(3));
+        kept.insert(RetentionClass::Buried, SignedTime::at(at(60)), JobNumber(3));
         assert_eq!(kept.deadline(&config(), 0), Some(at(102)), "one too many");
     }
 
     #[test]
-    fn results_make_room_before_buried_jobs_when_half_of_the_bytes_are_used() {
-        let mut kept = Retention::default();
+    fn results_are_evicted_before_buried_jobs_at_the_size_limit() {
+        let mut kept = RetentionIndex::default();
         let config = config();
-        kept.insert(Shelf::Buried, Moment::at(at(0)), JobNumber(1));
-        kept.insert(Shelf::Ended, Moment::at(at(5)), JobNumber(2));
+        kept.insert(RetentionClass::Buried, SignedTime::at(at(0)), JobNumber(1));
+        kept.insert(RetentionClass::Ended, SignedTime::at(at(5)), JobNumber(2));
         let bytes = config.max_bytes / 2 + 1;
-        assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(2), Why::Bytes)));
-        kept.remove(Shelf::Ended, Moment::at(at(5)), JobNumber(2));
-        assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(1), Why::Bytes)));
-        kept.rest(at(3000));
+        assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(2), ExpiryReason::Bytes)));
+        kept.remove(RetentionClass::Ended, SignedTime::at(at(5)), JobNumber(2));
+        assert_eq!(kept.due(&config, bytes, at(1000)), Some((JobNumber(1), ExpiryReason::Bytes)));
+        kept.pause_until(at(3000));
         assert_eq!(kept.due(&config, bytes, at(1000)), None);
         assert_eq!(kept.deadline(&config, bytes), Some(at(3000)));
     }
 
-    /// Puts one job on each of these shelves, and returns their indexes in the order in which they expire.
-    fn expired(shelves: &[Shelf], bytes: u64) -> Vec<u64> {
-        let mut kept = Retention::default();
-        shelves.iter().zip(0..).for_each(|(shelf, n)| kept.insert(*shelf, Moment::at(at(n)), JobNumber(n)));
+    /// Inserts one job per listed retention class, and returns their indexes in order of expiry.
+    fn expired(classes: &[RetentionClass], bytes: u64) -> Vec<u64> {
+        let mut kept = RetentionIndex::default();
+        classes.iter().zip(0..).for_each(|(class, n)| kept.insert(*class, SignedTime::at(at(n)), JobNumber(n)));
         Vec::from_iter(std::iter::from_fn(|| {
             let (number, _) = kept.due(&config(), bytes, at(1000))?;
-            kept.remove(shelves[number.0 as usize], Moment::at(at(number.0)), number);
+            kept.remove(classes[number.0 as usize], SignedTime::at(at(number.0)), number);
             Some(number.0)
         }))
     }
 
     #[test]
     fn displaced_results_expire_first_then_fetched_ones_then_the_oldest() {
-        use Shelf::*;
+        use RetentionClass::*;
         assert_eq!(expired(&[Batch, Ended, Batch, FetchedBatch, Fetched, Displaced], u64::MAX), [5, 3, 4, 0, 1, 2]);
         assert_eq!(expired(&[Batch, Batch, Batch, FetchedBatch, Displaced, Fetched], 0), [4, 3, 0]);
     }
 
     #[test]
-    fn forgotten_results_leave_some_room_for_new_fetched_ones() {
-        assert_eq!(expired(&[&[Shelf::Ended; 100][..], &[Shelf::Fetched; 2]].concat(), 0)[..2], [100, 0]);
+    fn unfetched_results_leave_some_space_for_new_fetched_ones() {
+        assert_eq!(
+            expired(&[&[RetentionClass::Ended; 100][..], &[RetentionClass::Fetched; 2]].concat(), 0)[..2],
+            [100, 0]
+        );
     }
 }

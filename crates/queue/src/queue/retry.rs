@@ -1,7 +1,7 @@
-//! Queues an ended job again with other limits or inputs. It keeps its id, its key and its place in its batch.
+//! Retries a finished job with different limits or inputs. The job keeps its id, its key and its position in its batch.
 //!
-//! The change is a [`Revision`]. It is written to the disk before the state that follows from it, and travels with
-//! each state to the master that has the copy. Whatever an attempt from before it reports is ignored.
+//! The change is a [`Revision`]. It is persisted before the resulting state, and is replicated along with every state.
+//! Reports from attempts that predate it are ignored.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use super::job::Job;
 use super::state_machine::{Queue, refusal, wrong_state};
 
 impl Job {
-    /// The lowest number of an attempt that has run it as it is now. 0 if it was never changed.
+    /// The number of the first attempt of the job's current revision, or 0 if it was never revised.
     #[inline]
     pub(super) fn first_attempt(&self) -> u32 {
-        self.rare.as_ref().map_or(0, |rare| rare.stored.first_attempt)
+        self.extras.as_ref().map_or(0, |extras| extras.stored.first_attempt)
     }
 
     pub(super) fn revision(&self) -> Option<Revision> {
@@ -34,9 +34,10 @@ fn revision(first_attempt: u32, timeout: Duration, options: &JobOptions) -> Revi
 }
 
 impl Queue {
-    /// Like [`Queue::kick`], with changes, and also for a cancelled job. After an error, nothing has changed.
+    /// Like [`Queue::kick`], but can change the job's options and retry cancelled jobs. On error, the queue is
+    /// unchanged.
     pub fn retry(&mut self, number: JobNumber, retry: &Retry, now: Time) -> Result<(), ErrorAnswer> {
-        let job = self.reach(number, JobTask::Kick)?;
+        let job = self.accepted_job(number, JobTask::Kick)?;
         let is_cancelled = match job.status() {
             Some(JobStatus::Buried | JobStatus::Nok) => false,
             Some(JobStatus::Cancelled) if retry.options.cancelled => true,
@@ -52,74 +53,76 @@ impl Queue {
             check_files(set.as_str(), &submit)?;
         }
         if is_cancelled {
-            // Its predecessors may be cancelled too, or forgotten.
-            let checked = self.prepare_after(&submit, &mut options.clone());
+            // The job's dependencies may have been cancelled too, or have expired.
+            let checked = self.prepare_dependencies(&submit, &mut options.clone());
             checked.map_err(|error| ErrorAnswer { code: ErrorCode::BadField, ..error })?;
         }
         let needs = Needs::of_job(&submit, Some(&options));
         let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(&options));
-        self.check_room_to_requeue(self.names.find(&submit.service, &submit.method, Some(&options), &needs, time))?;
+        self.check_requeue_capacity(self.classes.find(&submit.service, &submit.method, Some(&options), &needs, time))?;
         let first_attempt = job.attempt.saturating_add(1);
         if !is_cancelled {
-            self.note_span(number, AttemptState::Failed, now);
+            self.record_span(number, AttemptState::Failed, now);
         }
-        self.withdraw(number);
+        self.remove_from_index(number);
         self.revise(number, revision(first_attempt, timeout, &options), false);
         self.requeue(number, now);
         Ok(())
     }
 
     pub(super) fn as_submitted(&self, job: &Job, timeout: Duration) -> Submit {
-        let service = self.names.service(job.pair).clone();
-        let method = self.names.method(job.pair).clone();
-        // The master's default keeps a job from no worker, however long it is.
+        let service = self.classes.service(job.class).clone();
+        let method = self.classes.method(job.class).clone();
+        // The master's default timeout, however long, does not restrict which workers a job may use.
         let timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         Submit { timeout, ..Submit::new(service, method, job.params()) }
     }
 
-    /// Changes a job that is in no index. The caller gives it its next state, and stores that. `has_lane`: it
-    /// counts as open in its lane.
-    pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, has_lane: bool) {
+    /// Applies a revision to a job that is in no index. The caller then sets and persists its next state.
+    /// `has_unfinished_jobs`: the job counts as unfinished in its ready queue.
+    pub(super) fn revise(&mut self, number: JobNumber, revision: Revision, is_open: bool) {
         let Some(job) = self.table.get(number) else { return };
-        let before = job.pair;
-        let time = self.time_need(revision.timeout, &job.params(), job.rare.as_ref().map(|rare| &rare.stored));
+        let before = job.class;
+        let time =
+            self.time_requirement(revision.timeout, &job.params(), job.extras.as_ref().map(|extras| &extras.stored));
         let was_final = matches!(job.status(), Some(JobStatus::Ok | JobStatus::Cancelled));
         let submit = self.as_submitted(job, revision.timeout);
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
         options.tree = revision.tree;
-        // The identity stands for the old inputs too.
+        // The identity covers the old inputs, so drop it if they change.
         options.identity.take_if(|_| options.files != revision.files);
         if options.files != revision.files
             && let Some(replaced) = std::mem::replace(&mut options.files, revision.files)
         {
-            self.table.change(number, |job| job.rare.get_or_insert_default().replaced = Some(Box::new(replaced)));
+            self.table
+                .change(number, |job| job.extras.get_or_insert_default().replaced_files = Some(Box::new(replaced)));
         }
         let needs = Needs::of_job(&submit, Some(&options));
-        let pair = self.take_pair(submit.service, submit.method, Some(&options), needs, time.after(None));
-        if has_lane {
-            self.open_lane(pair);
-            self.close_lane(before);
+        let class = self.acquire_class(submit.service, submit.method, Some(&options), needs, time.after(None));
+        if is_open {
+            self.count_open_job(class);
+            self.count_closed_job(before);
         }
         let is_durable = self.is_durable();
         self.table.change(number, |job| {
             let schedule = job.schedule();
-            job.pair = pair;
+            job.class = class;
             job.timeout = micros(revision.timeout);
-            let rare = job.rare.get_or_insert_default();
+            let extras = job.extras.get_or_insert_default();
             if options.identity.is_some() {
-                rare.stored.submitted.get_or_insert(Box::new(schedule));
+                extras.stored.submitted.get_or_insert(Box::new(schedule));
             }
-            rare.stored.options = options;
-            rare.stored.first_attempt = revision.first_attempt;
-            rare.is_revision_unstored = is_durable;
-            rare.setbacks = None;
-            rare.stored.cut_short = None;
+            extras.stored.options = options;
+            extras.stored.first_attempt = revision.first_attempt;
+            extras.is_revision_unstored = is_durable;
+            extras.retry_history = None;
+            extras.stored.cut_short = None;
         });
-        self.names.give_back(before);
+        self.classes.release(before);
         if was_final {
-            // If the end of the job was never settled, its gate still lists it.
-            self.tell_gates(number, false);
+            // If the job's final state never became durable, its dependency gate still lists it.
+            self.notify_gates(number, false);
             self.join_gate(number);
         }
     }
@@ -129,7 +132,7 @@ impl Queue {
     }
 }
 
-/// Fails if the job would run without the inputs in this set.
+/// Checks that the job would actually receive the inputs in this file set.
 fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
     let has_dir = Summary::of(&submit.params).states_dir;
     let detail = if is_optional(set) {

@@ -1,33 +1,34 @@
-//! Remembers what the node has learned about the software for one kind of work, until its next run. Nothing is stored.
+//! Caches what the node has learned about the software available for a workload, until its next run. Nothing is
+//! persisted.
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::JobNumber;
 
-use super::names::Pair;
+use super::job_classes::JobClassId;
 use super::state_machine::Queue;
 
-/// What is remembered.
+/// The known software constraints of one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Software {
-    /// The versions of `python3` that were last seen at home.
-    pub home_pythons: SortedSet<String>,
-    /// Which lenders cannot help. They say so only while jobs wait, and the user may ask later.
+pub struct SoftwareInfo {
+    /// The versions of `python3` last seen on this master's own workers.
+    pub local_pythons: SortedSet<String>,
+    /// Messages about lenders that cannot run the jobs. Lenders report this only while jobs are waiting, but the user
+    /// may ask later.
     pub notes: SortedSet<String>,
 }
 
 impl Queue {
-    /// What is remembered for the jobs of a pair that is in use.
-    pub fn software(&self, pair: Pair) -> &Software {
-        &self.names.places(pair).software
+    /// The software information of a job class that is in use.
+    pub fn software(&self, class: JobClassId) -> &SoftwareInfo {
+        &self.classes.placement(class).software
     }
 
-    /// The same, to change it.
-    pub fn software_mut(&mut self, pair: Pair) -> &mut Software {
-        &mut self.names.places_mut(pair).software
+    pub fn software_mut(&mut self, class: JobClassId) -> &mut SoftwareInfo {
+        &mut self.classes.placement_mut(class).software
     }
 
-    /// The most urgent waiting job of each lane.
-    pub fn heads(&self) -> impl Iterator<Item = (Pair, JobNumber)> {
-        self.lanes.heads()
+    /// The most urgent waiting job of each job class.
+    pub fn heads(&self) -> impl Iterator<Item = (JobClassId, JobNumber)> {
+        self.ready_queues.heads()
     }
 }

@@ -1,15 +1,17 @@
-//! Speculative attempts: an idle own worker races a guest that may be slow or silent, and the first success counts.
+//! Speculative execution: an idle local worker duplicates a job whose guest attempt on a borrowed slot may be slow or
+//! unresponsive. The first success wins.
 //!
-//! Both are *isolated*: confined and without a network, so neither changes anything outside its directory.
+//! Both attempts are *isolated*: sandboxed and without network access, so neither changes anything outside its
+//! directory.
 //!
 //! ```text
 //!   the guest succeeds, or the job is cancelled ──> the speculative attempt is stopped
-//!   the speculative attempt fails or gives way ───> the guest goes on
+//!   the speculative one fails or is preempted ────> the guest continues
 //!   it succeeds, or the guest fails or is lost ───> it is *promoted*: the job's attempt is now on its worker
 //! ```
 //!
-//! A speculative attempt is not stored. Its number is far above those of its job, so the rest of the queue ignores
-//! what its worker says about it, also after a restart.
+//! Speculative attempts are not persisted. Their numbers are far above the job's regular attempt numbers, so the rest
+//! of the queue ignores reports about them, even after a restart.
 
 use std::time::Duration;
 
@@ -20,79 +22,85 @@ use mutirao_wire::slots::{SPECULATIVE_STEP, isolated_method};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, ServerId, Watch, is_shell};
 
-use super::Notice;
-use super::job::State;
-use super::moment::Moment;
-use super::state_machine::{Failure, Queue};
+use super::QueueNotice;
+use super::job::JobState;
+use super::signed_time::SignedTime;
+use super::state_machine::{AttemptFailure, Queue};
 
-/// How long a guest runs before it is raced, and by how much it may be later than expected.
-const GRACE: Duration = Duration::from_secs(1);
+/// How long a guest must run before a speculative attempt may start. Also the margin by which it may exceed its
+/// expected duration.
+const SPECULATION_DELAY: Duration = Duration::from_secs(1);
 
-/// The time between two searches for guests to race.
-const SEARCH_EVERY: Duration = Duration::from_millis(100);
+/// The interval between searches for guests to duplicate speculatively.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Speculative {
+struct SpeculativeAttempt {
     attempt: u32,
     worker: ServerId,
-    begun: Moment,
+    started_at: SignedTime,
     is_promoted: bool,
 }
 
-/// The jobs that may be raced, and those that are. All of them are running.
+/// The running jobs that are eligible for speculative execution, and their speculative attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Speculation {
-    /// Each with the last attempt number that was given to a worker.
+pub(super) struct SpeculationState {
+    /// The isolated guests, each with the last attempt number that was assigned.
     guests: SortedMap<JobNumber, u32>,
-    running: SortedMap<JobNumber, Speculative>,
-    /// When to search next. `None`: as soon as there are guests.
+    running: SortedMap<JobNumber, SpeculativeAttempt>,
+    /// When to next search for candidates. `None` means as soon as there is a guest.
     pub(super) due: Option<Time>,
 }
 
 impl Queue {
-    /// Reports that a job has just been started on a borrowed slot on which commands are isolated.
-    pub fn runs_isolated(&mut self, number: JobNumber) {
+    /// Records that a job has started on a borrowed slot that isolates commands, which may make it eligible for
+    /// speculation.
+    pub fn on_isolated_guest_started(&mut self, number: JobNumber) {
         let Some(job) = self.table.get(number) else { return };
-        let (service, method) = self.method_of(job.pair);
-        if is_shell(service, method) && job.attempt < job.limit() && !job.runs_alone() {
+        let (service, method) = self.method_of(job.class);
+        if is_shell(service, method) && job.attempt < job.attempt_limit() && !job.is_exclusive() {
             self.speculation.guests.insert(number, job.attempt);
         }
     }
 
-    /// The isolated guests without a speculative attempt, the oldest job first. Empty until the next search is due.
+    /// The isolated guests that have no speculative attempt yet, oldest first. Empty until the next search is due.
     #[inline]
-    pub fn guests_to_race(&mut self, now: Time) -> Vec<JobNumber> {
-        let Speculation { guests, running, due } = &mut self.speculation;
+    pub fn speculation_candidates(&mut self, now: Time) -> Vec<JobNumber> {
+        let SpeculationState { guests, running, due } = &mut self.speculation;
         if guests.is_empty() || due.is_some() {
             return Vec::new();
         }
-        *due = Some(now + SEARCH_EVERY);
+        *due = Some(now + SEARCH_INTERVAL);
         guests.keys().copied().filter(|number| !running.contains_key(number)).collect()
     }
 
-    /// Whether an idle `worker` should race such a guest. `own_slots`: the slots of this master that suit the job.
-    pub fn is_worth_racing(&self, number: JobNumber, worker: &ServerId, own_slots: u64, now: Time) -> bool {
+    /// Whether the idle `worker` should run a speculative attempt of this guest. `local_slots` is the number of local
+    /// slots that suit the job.
+    pub fn should_speculate(&self, number: JobNumber, worker: &ServerId, local_slots: u64, now: Time) -> bool {
         let Some(job) = self.table.get(number) else { return false };
-        let State::Running(run) = &job.state else { return false };
-        let age = Moment::at(now).since(run.begun);
-        if age < GRACE || job.is_unsent() || self.is_fetching(number) {
+        let JobState::Running(run) = &job.state else { return false };
+        let age = SignedTime::at(now).since(run.started);
+        if age < SPECULATION_DELAY || job.is_unsent() || self.is_fetching(number) {
             return false;
         }
-        let places = self.names.places(job.pair);
-        let Some(usual) = places.proof(&run.worker) else { return true };
-        let will_be_first = age < usual + GRACE && places.proof(worker).is_none_or(|at_home| usual < age + at_home);
-        // Even a proved helper may vanish at the last moment, and the batch must then still end in time.
-        let has_saved_a_round = places.done_by_guests * u64::from(self.needs_of(job.pair).slots()) >= own_slots;
-        let can_wait = has_saved_a_round || age < GRACE + Moment::at(now).since(job.accepted) / 10;
+        let placement = self.classes.placement(job.class);
+        let Some(expected) = placement.proven_duration(&run.worker) else { return true };
+        let will_be_first = age < expected + SPECULATION_DELAY
+            && placement.proven_duration(worker).is_none_or(|local| expected < age + local);
+        // Even a proven borrowed worker may be lost at the last moment, and the batch must then still finish in time.
+        let has_saved_a_round = placement.done_by_guests * u64::from(self.needs_of(job.class).slots()) >= local_slots;
+        let can_wait = has_saved_a_round || age < SPECULATION_DELAY + SignedTime::at(now).since(job.accepted) / 10;
         !(will_be_first && can_wait)
     }
 
-    /// Starts a speculative attempt at one of [`Queue::guests_to_race`]. Its order can be sent at once.
+    /// Starts a speculative attempt for one of [`Queue::speculation_candidates`]. Its assignment can be sent
+    /// immediately.
     pub fn speculate(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
         let job = self.table.get(number)?;
         let attempt = self.speculation.guests.get(&number)?.checked_add(SPECULATIVE_STEP)?;
         self.speculation.guests.insert(number, attempt);
-        let speculative = Speculative { attempt, worker: worker.clone(), begun: Moment::at(now), is_promoted: false };
+        let speculative =
+            SpeculativeAttempt { attempt, worker: worker.clone(), started_at: SignedTime::at(now), is_promoted: false };
         self.speculation.running.insert(number, speculative);
         let job_id = self.id(number);
         let text = format!("runs a speculative attempt at job {job_id}, which a lender has not finished yet");
@@ -101,7 +109,7 @@ impl Queue {
         Some(JobOrder {
             attempt: Attempt { job_id, attempt },
             call: false,
-            service: self.names.service(job.pair).clone(),
+            service: self.classes.service(job.class).clone(),
             method: isolated_method(),
             params: self.with_defaults(number).unwrap_or_else(|| job.params()),
             timeout: job.timeout(),
@@ -109,7 +117,7 @@ impl Queue {
         })
     }
 
-    /// The job and the worker of an attempt, if it is speculative and still wanted.
+    /// The job and worker of an attempt, if it is an active speculative attempt.
     #[inline]
     pub fn speculative(&self, attempt: &Attempt) -> Option<(JobNumber, &ServerId)> {
         if self.speculation.running.is_empty() {
@@ -120,20 +128,24 @@ impl Queue {
         (speculative.attempt == attempt.attempt).then_some((number, &speculative.worker))
     }
 
-    /// Gives up the youngest speculative attempt on a worker that `is_wanted`. The caller must stop it.
+    /// Abandons the most recently started speculative attempt on a worker that `is_wanted` accepts. The caller must
+    /// stop the returned attempt.
     #[inline]
-    pub fn give_way(&mut self, is_wanted: impl Fn(&Queue, &ServerId) -> bool) -> Option<(Attempt, ServerId)> {
+    pub fn preempt_speculative(
+        &mut self,
+        is_wanted: impl Fn(&Queue, &ServerId) -> bool,
+    ) -> Option<(Attempt, ServerId)> {
         let running = self.speculation.running.iter();
-        let in_the_way = running.filter(|(_, run)| !run.is_promoted && is_wanted(self, &run.worker));
-        let (&number, _) = in_the_way.max_by_key(|(_, run)| run.begun)?;
-        let Speculative { attempt, worker, .. } = self.speculation.running.remove(&number)?;
+        let candidates = running.filter(|(_, run)| !run.is_promoted && is_wanted(self, &run.worker));
+        let (&number, _) = candidates.max_by_key(|(_, run)| run.started_at)?;
+        let SpeculativeAttempt { attempt, worker, .. } = self.speculation.running.remove(&number)?;
         Some((Attempt { job_id: self.id(number), attempt }, worker))
     }
 
-    /// Reports the end or loss of any attempt on an own worker. If it was speculative and `is_ok`, returns the attempt
-    /// that the caller must finish with its result.
+    /// Handles the completion or loss of an attempt on a local worker. If it was speculative and succeeded, returns the
+    /// regular attempt to which the caller must apply the result.
     #[inline]
-    pub fn speculation_ended(
+    pub fn on_speculation_ended(
         &mut self,
         attempt: &Attempt,
         worker: &ServerId,
@@ -141,7 +153,7 @@ impl Queue {
         now: Time,
     ) -> Option<Attempt> {
         let (number, _) = self.speculative(attempt).filter(|(_, runner)| *runner == worker)?;
-        let (nth, _) = self.running_at(number)?;
+        let (nth, _) = self.running_attempt(number)?;
         if is_ok {
             self.promote(number, now);
         }
@@ -149,81 +161,88 @@ impl Queue {
         self.speculation.guests.remove(&number);
         self.speculation.due = None;
         if speculative.is_promoted && !is_ok {
-            // The confinement may be the cause.
+            // The sandbox may have caused the failure.
             let why = "neither a lender nor a speculative attempt has finished it, which does not count";
-            self.fail(number, nth, Failure::TakenAway, why.to_owned(), now);
-            self.set_reach(number, Reach::Home);
+            self.fail(number, nth, AttemptFailure::Preempted, why.to_owned(), now);
+            self.set_scope(number, Reach::Home);
         }
         is_ok.then(|| Attempt { job_id: attempt.job_id.clone(), attempt: nth })
     }
 
-    /// Lets the speculative attempt of a job go on in place of its guest, which will bring no result in time. Returns
-    /// false if there is none.
+    /// Replaces a guest that will not finish in time with the job's speculative attempt. Returns false if there is
+    /// none.
     pub(super) fn replace_guest(&mut self, number: JobNumber, now: Time) -> bool {
-        // A speculative attempt saves no checkpoints, so such a job is safer with an ordinary one.
+        // Speculative attempts save no checkpoints, so a checkpointing job is safer with a regular retry.
         !self.has_checkpoint(number) && self.promote(number, now)
     }
 
-    /// The same for an attempt that has failed or is lost, if it is the one that its job runs.
+    /// Replaces a failed or lost attempt with the job's speculative attempt, if it was the job's current attempt.
     pub(super) fn replace_attempt(&mut self, attempt: &Attempt, now: Time) -> bool {
         let Some(number) = self.number(&attempt.job_id) else { return false };
-        self.running_at(number).is_some_and(|(nth, _)| nth == attempt.attempt) && self.replace_guest(number, now)
+        self.running_attempt(number).is_some_and(|(nth, _)| nth == attempt.attempt) && self.replace_guest(number, now)
     }
 
-    /// Stops the guest, and moves the job to the worker of its speculative attempt. Returns whether it has moved.
+    /// Stops the guest, and makes the speculative attempt the job's current one. Returns whether it did.
     fn promote(&mut self, number: JobNumber, now: Time) -> bool {
         let Some(speculative) = self.speculation.running.get_mut(&number) else { return false };
         if std::mem::replace(&mut speculative.is_promoted, true) {
             return false;
         }
-        let Speculative { worker, begun, .. } = speculative.clone();
-        let Some((nth, helper)) = self.running_at(number) else { return false };
+        let SpeculativeAttempt { worker, started_at, .. } = speculative.clone();
+        let Some((nth, guest_worker)) = self.running_attempt(number) else { return false };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let reason = "a worker of its own master has taken the job over".to_owned();
-        self.out.notice(Notice::Unwanted { attempt, worker: helper.clone(), reason });
+        self.out.notice(QueueNotice::Unwanted { attempt, worker: guest_worker.clone(), reason });
         self.fetching.remove(&number);
-        self.withdraw(number);
-        if let Some(due) = self.table.change(number, |job| job.run(nth, &worker, begun)) {
-            self.agenda.insert((due, number));
+        self.remove_from_index(number);
+        if let Some(due) = self.table.change(number, |job| job.start_attempt(nth, &worker, started_at)) {
+            self.deadlines.insert((due, number));
         }
-        self.holds.begins(now);
+        self.holds.schedule_check(now);
         true
     }
 
-    /// Notes that the attempt that a job has just resumed is a promoted one, which its worker knows by this number.
-    pub(super) fn resume_promoted(&mut self, number: JobNumber, attempt: u32, worker: &ServerId, begun: Moment) {
+    /// Records that a job's resumed attempt was originally speculative, so its worker refers to it by the number
+    /// `attempt`.
+    pub(super) fn resume_promoted(
+        &mut self,
+        number: JobNumber,
+        attempt: u32,
+        worker: &ServerId,
+        started_at: SignedTime,
+    ) {
         self.speculation.guests.insert(number, attempt);
         self.speculation
             .running
-            .insert(number, Speculative { attempt, worker: worker.clone(), begun, is_promoted: true });
+            .insert(number, SpeculativeAttempt { attempt, worker: worker.clone(), started_at, is_promoted: true });
     }
 
-    /// The number by which its worker knows the running attempt of a job, if that began as a speculative one.
+    /// If a job's running attempt started as a speculative one, the attempt number that its worker uses for it.
     pub(super) fn promoted_attempt(&self, number: JobNumber) -> Option<u32> {
         self.speculation.running.get(&number).filter(|it| it.is_promoted).map(|it| it.attempt)
     }
 
-    /// Whether a job has a speculative attempt.
-    pub(super) fn is_raced(&self, number: JobNumber) -> bool {
+    pub(super) fn has_speculative_attempt(&self, number: JobNumber) -> bool {
         self.speculation.running.contains_key(&number)
     }
 
-    /// Call it whenever a job stops running. Returns whether it was an isolated guest.
+    /// Ends speculation for a job; call it whenever a job stops running. Returns whether the job was an isolated guest.
     #[inline]
     pub(super) fn end_speculation(&mut self, number: JobNumber) -> bool {
         if self.speculation.guests.remove(&number).is_none() {
             return false;
         }
-        if let Some(Speculative { attempt, worker, .. }) = self.speculation.running.remove(&number) {
-            self.out.notice(Notice::Outrun { attempt: Attempt { job_id: self.id(number), attempt }, worker });
+        if let Some(SpeculativeAttempt { attempt, worker, .. }) = self.speculation.running.remove(&number) {
+            self.out
+                .notice(QueueNotice::SpeculationLost { attempt: Attempt { job_id: self.id(number), attempt }, worker });
             self.speculation.due = None;
         }
         true
     }
 
     pub(super) fn check_speculation(&self) {
-        let Speculation { guests, running, .. } = &self.speculation;
-        assert!(guests.keys().all(|number| self.running_at(*number).is_some()), "{guests:?}");
+        let SpeculationState { guests, running, .. } = &self.speculation;
+        assert!(guests.keys().all(|number| self.running_attempt(*number).is_some()), "{guests:?}");
         assert!(running.keys().all(|number| guests.contains_key(number)), "{running:?}");
     }
 }
@@ -235,7 +254,7 @@ mod tests {
     use mutirao_wire::{Durability, Json, ServiceName, Submit};
 
     use super::*;
-    use crate::queue::{Finish, Others};
+    use crate::queue::{AlternativeWorkers, FinishResult};
 
     const NOW: Time = Time::ZERO;
 
@@ -250,35 +269,35 @@ mod tests {
         queue.submit(Submit { attempts: Some(attempts), ..submit }, NOW).unwrap();
         let (_, _, number) = queue.waiting().next().unwrap();
         let guest = queue.start(number, &id("helper"), NOW).unwrap().attempt;
-        queue.runs_isolated(number);
+        queue.on_isolated_guest_started(number);
         (queue, number, guest)
     }
 
     #[test]
-    fn only_a_job_that_may_start_again_is_raced() {
-        assert_eq!([1, 2].map(|attempts| with_guest(attempts).0.guests_to_race(NOW).len()), [0, 1]);
+    fn only_a_job_with_attempts_left_gets_a_speculative_attempt() {
+        assert_eq!([1, 2].map(|attempts| with_guest(attempts).0.speculation_candidates(NOW).len()), [0, 1]);
     }
 
     #[test]
     fn a_speculative_failure_leaves_the_guest_running_and_is_not_repeated() {
         let (mut queue, number, _) = with_guest(2);
         let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
-        assert_eq!(queue.speculation_ended(&attempt, &id("own"), false, NOW), None);
+        assert_eq!(queue.on_speculation_ended(&attempt, &id("own"), false, NOW), None);
         let failure = Outcome::Failed { detail: "denied".to_owned(), result: None, retry: false };
-        assert_eq!(queue.finish(&attempt, &id("own"), failure, NOW), Finish::Late);
-        assert_eq!(queue.running_at(number), Some((1, &id("helper"))));
-        assert_eq!(queue.guests_to_race(NOW), []);
+        assert_eq!(queue.finish(&attempt, &id("own"), failure, NOW), FinishResult::Late);
+        assert_eq!(queue.running_attempt(number), Some((1, &id("helper"))));
+        assert_eq!(queue.speculation_candidates(NOW), []);
     }
 
     #[test]
     fn a_speculative_attempt_outlives_a_lost_guest_and_its_failure_does_not_count() {
         let (mut queue, number, guest) = with_guest(2);
         let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
-        queue.lost_away(&guest, Loss::Vanished, "gone", &Others::default(), NOW);
-        assert_eq!(queue.running_at(number), Some((1, &id("own"))));
-        assert_eq!(queue.give_way(|_, _| true), None);
-        queue.speculation_ended(&attempt, &id("own"), false, NOW);
-        assert!(queue.is_queued(number) && queue.all_spared().eq([(guest.job_id, 1)]));
+        queue.on_guest_lost(&guest, Loss::Vanished, "gone", &AlternativeWorkers::default(), NOW);
+        assert_eq!(queue.running_attempt(number), Some((1, &id("own"))));
+        assert_eq!(queue.preempt_speculative(|_, _| true), None);
+        queue.on_speculation_ended(&attempt, &id("own"), false, NOW);
+        assert!(queue.is_queued(number) && queue.uncounted_attempts().eq([(guest.job_id, 1)]));
         queue.check_invariants();
     }
 }

@@ -1,16 +1,17 @@
-//! Gives every start of a job a new attempt number, without a wait for the disk before each start.
+//! Starts attempts. Each gets a number that is unique across restarts, usually without waiting for a disk write.
 //!
-//! An order goes to its worker only when the disk says that its attempt may have begun. After a restart, the next
-//! attempt then gets a higher number. While jobs start in quick succession, the first attempts of the next jobs are
-//! *reserved* ahead, along with writes that are made anyway:
+//! An assignment is sent only once the job log records that its attempt may have started, so that the next attempt
+//! after a restart gets a higher number. While jobs start in quick succession, the first attempts of the next jobs are
+//! *reserved* in advance, along with writes that are made anyway:
 //!
 //! ```text
-//!   waiting ── reserve ──> Writing ── written ──> Stored ── start: the order goes at once
-//!      ^  └── start: the order waits for its write    │
+//!   waiting ── reserve ──> Writing ── written ──> Stored ── start: sent immediately
+//!      ^  └── start: sent once its write completes    │
 //!      └────────── not started for a while ───────────┘
 //! ```
 //!
-//! So only a job that was about to start when its master went down can skip a number. That number does not count.
+//! As a result, only a job that was about to start when its master crashed can skip an attempt number. The skipped
+//! number does not count as an attempt.
 
 use std::time::Duration;
 
@@ -21,90 +22,92 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, ServerId, Watch, is_shell};
 
-use super::Notice;
-use super::disk::Kind;
-use super::holds::NOTE_AFTER;
-use super::job::{Job, Order, State};
-use super::moment::Moment;
-use super::names::Pair;
-use super::past::NO_WAIT;
-use super::state_machine::{Failure, Queue};
+use super::QueueNotice;
+use super::disk::WriteKind;
+use super::holds::PERSIST_AFTER;
+use super::job::{AssignmentState, Job, JobState};
+use super::job_classes::JobClassId;
+use super::signed_time::SignedTime;
+use super::state_machine::{AttemptFailure, Queue};
+use super::wait_reasons::NEGLIGIBLE_WAIT;
 
-/// The most waiting jobs of a lane that are reserved ahead.
-const MAX_AHEAD: usize = 2048;
+/// The maximum number of waiting jobs per class whose first attempt is persisted in advance.
+const MAX_RESERVED: usize = 2048;
 
-/// After this many starts, more jobs are reserved although those before them are not used up.
-const REFILL_EVERY: usize = MAX_AHEAD / 4;
+/// Reservations are topped up after this many job starts, even if some remain.
+const REFILL_INTERVAL: usize = MAX_RESERVED / 4;
 
-/// How long an order may wait at its gate. The time limit of the attempt begins after that wait.
-const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
+/// How long an assignment may be held back before it is sent. The attempt's time limit starts after that.
+const MAX_GATE_WAIT: Duration = Duration::from_secs(24 * 3600);
 
-/// How long an attempt may go on after the last sign that its files are on their way.
-const PROLONGED_BY: Duration = Duration::from_secs(40);
+/// How long an attempt may continue after the last sign that its files are being transferred.
+const TRANSFER_EXTENSION: Duration = Duration::from_secs(40);
 
-/// Only jobs that were queued at most this much later may overtake a job, so that it cannot starve.
-const OVERTAKEN_FOR: Duration = Duration::from_secs(60);
+/// A job can only be overtaken by jobs queued at most this much later, so that it cannot starve.
+const OVERTAKE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Whether the disk knows of the attempt that a job runs, or of the next one of a job that waits.
+/// Whether the start of a job's running attempt, or of a waiting job's next attempt, is persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Record {
+pub(super) enum StartRecord {
     Missing,
-    /// A write of the kind [`Kind::Start`] is on its way. Only first attempts are written in this way.
+    /// A [`WriteKind::Start`] write is in flight. This is used only for first attempts.
     Writing,
-    /// The disk knows of it as soon as the job is settled.
+    /// The start is durable once the job's pending writes and replication complete.
     Stored,
 }
 
-/// The rate of starts, and the jobs that were reserved lately.
+/// Tracks the rate at which jobs start, and the jobs whose first attempts were recently persisted in advance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Starts {
-    /// See [`Queue::set_locale`].
+pub(super) struct StartReservations {
+    /// The default time zone and locale of commands; see [`Queue::set_locale`].
     locale: Option<Json>,
-    /// When the current period ends. Each lasts [`NOTE_AFTER`].
+    /// The end of the current rate measurement period, which lasts [`PERSIST_AFTER`].
     period_ends: Time,
     current: usize,
     previous: usize,
-    /// The service and method of the job that was started last.
-    last: Option<Pair>,
-    /// The jobs that were reserved since the last call of [`Queue::end_reservations`].
-    young: Vec<JobNumber>,
-    /// Those that were reserved before it.
-    old: Vec<JobNumber>,
-    /// See [`Queue::raised_jobs`].
-    pub(super) raised: mutirao_sorted::SortedSet<JobNumber>,
+    /// The class of the most recently started job.
+    last_class: Option<JobClassId>,
+    /// The jobs that were reserved since the last call of [`Queue::expire_reservations`].
+    recent: Vec<JobNumber>,
+    /// The jobs that were reserved in the period before.
+    older: Vec<JobNumber>,
+    /// The jobs whose limits were raised while they were running; see [`Queue::jobs_with_raised_limits`].
+    pub(super) raised_limits: mutirao_sorted::SortedSet<JobNumber>,
 }
 
-impl Starts {
+impl StartReservations {
     /// How many jobs will probably start within the next period.
     fn expected(&mut self, now: Time) -> usize {
         if now >= self.period_ends {
-            self.previous = if now < self.period_ends + NOTE_AFTER { self.current } else { 0 };
+            self.previous = if now < self.period_ends + PERSIST_AFTER { self.current } else { 0 };
             self.current = 0;
-            self.period_ends = now + NOTE_AFTER;
+            self.period_ends = now + PERSIST_AFTER;
         }
-        self.current.max(self.previous).min(MAX_AHEAD)
+        self.current.max(self.previous).min(MAX_RESERVED)
     }
 
     pub(super) fn has_reservations(&self) -> bool {
-        !self.young.is_empty() || !self.old.is_empty()
+        !self.recent.is_empty() || !self.older.is_empty()
     }
 }
 
 impl Queue {
-    /// Gives all commands this time zone and locale, as an object of variables.
+    /// Sets the default time zone and locale for commands, as a JSON object of environment variables.
     pub fn set_locale(&mut self, locale: Option<Json>) {
         self.starts.locale = locale;
     }
 
-    /// The parameters for the order of a command, if this master adds anything to them.
+    /// The parameters to send to the worker for a command, with this master's defaults applied. `None` if there is
+    /// nothing to add.
     #[inline]
     pub(super) fn with_defaults(&self, number: JobNumber) -> Option<Json> {
         let job = self.table.get(number)?;
-        if !is_shell(self.names.service(job.pair), self.names.method(job.pair)) {
+        if !is_shell(self.classes.service(job.class), self.classes.method(job.class)) {
             return None;
         }
         let mut params = job.params.clone()?;
-        // The worker of such a job is told of no needs, because any worker will do.
+        // A job that asks for one slot is sent without needs, because any worker can run it. So the thread limit goes
+        // into its parameters.
         if job.options().is_some_and(|options| options.needs.states_one_slot()) {
             params = with_one_thread(&params).filter(|params| params.as_str().len() <= MAX_JSON_BYTES)?;
         }
@@ -112,270 +115,287 @@ impl Queue {
         with_locale.filter(has_room_for_files).or(Some(params))
     }
 
-    /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting. The order must not be sent
-    /// before [`Queue::gate`] allows it.
+    /// Starts the next attempt of this job on `worker`. `None` if the job is not waiting. The assignment must not be
+    /// sent until [`Queue::start_gate`] allows it.
     #[inline]
     pub fn start(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
-        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
-        self.lanes.remove(job.pair, job.priority, job.since, number);
+        let job = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?;
+        self.ready_queues.remove(job.class, job.priority, job.since, number);
         let is_durable = self.is_durable();
         let unused = self.first_unused_attempt(number, job);
-        let (due, pair, attempt, params, timeout, record) = self.table.change(number, |job| {
-            let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
-            if Moment::at(now).since(job.since) >= NO_WAIT || job.wait == super::past::Wait::Resumed {
-                job.wait = cause;
+        let (due, class, attempt, params, timeout, record) = self.table.change(number, |job| {
+            let cause = self.classes.stall(job.class).end(job.since, SignedTime::at(now));
+            if SignedTime::at(now).since(job.since) >= NEGLIGIBLE_WAIT
+                || job.wait_reason == super::wait_reasons::WaitReason::Resumed
+            {
+                job.wait_reason = cause;
             }
             if job.attempt < unused {
                 job.begin_round_after(unused);
             }
             job.skip_replacements();
-            job.skip_foreign_numbers();
-            let mut due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
-            job.order = match (is_durable && !job.is_start_stored(), job.runs_alone()) {
-                (false, false) => Order::Sent,
-                (true, false) => Order::AwaitsDisk,
-                (false, true) => Order::AwaitsWorker,
-                (true, true) => Order::AwaitsDiskAndWorker,
+            job.skip_remote_attempts();
+            let mut due = job.start_attempt(job.attempt.saturating_add(1), worker, SignedTime::at(now));
+            job.assignment = match (is_durable && !job.is_start_stored(), job.is_exclusive()) {
+                (false, false) => AssignmentState::Sent,
+                (true, false) => AssignmentState::AwaitsDisk,
+                (false, true) => AssignmentState::AwaitsWorker,
+                (true, true) => AssignmentState::AwaitsDiskAndWorker,
             };
             if job.is_unsent() {
-                due = job.set_clock(Moment::at(now), MAX_WAIT);
+                due = job.restart_timer(SignedTime::at(now), MAX_GATE_WAIT);
             }
-            (due, job.pair, job.attempt, job.params(), job.timeout(), job.record)
+            (due, job.class, job.attempt, job.params(), job.timeout(), job.start_record)
         })?;
-        self.note_outputs(number, now);
-        self.agenda.insert((due, number));
-        self.holds.begins(now);
+        self.record_input_version(number, now);
+        self.deadlines.insert((due, number));
+        self.holds.schedule_check(now);
         let params = self.with_defaults(number).unwrap_or(params);
         if is_durable {
-            if record == Record::Missing {
+            if record == StartRecord::Missing {
                 self.store_start(number, now);
             }
             let expected = self.starts.expected(now);
             self.starts.current += 1;
-            self.starts.last = Some(pair);
-            if attempt == 1 && record == Record::Missing || self.starts.current.is_multiple_of(REFILL_EVERY) {
-                let next = self.lanes.firsts(pair, expected);
+            self.starts.last_class = Some(class);
+            if attempt == 1 && record == StartRecord::Missing || self.starts.current.is_multiple_of(REFILL_INTERVAL) {
+                let next = self.ready_queues.most_urgent(class, expected);
                 for next in next {
                     self.reserve(next, now);
                 }
             }
         }
         Some(JobOrder {
-            attempt: Attempt { job_id: self.ids.starting(number), attempt },
+            attempt: Attempt { job_id: self.ids.id_for_start(number), attempt },
             call: false,
-            service: self.names.service(pair).clone(),
-            method: self.names.method(pair).clone(),
+            service: self.classes.service(class).clone(),
+            method: self.classes.method(class).clone(),
             params,
             timeout,
             output: Watch::No,
         })
     }
 
-    /// A number above the attempts that a restore may have erased; 0 if the job is newer than the last restore. The
-    /// number of the start that found the restored state is large enough, and differs for each restore.
+    /// An attempt number above any that restoring a backup may have erased, or 0 if the job is newer than the last
+    /// restore. The boot count at the restore is large enough, and differs for each restore.
     #[inline]
     pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
-        let restored = self.copied.lineage.restored;
+        let restored = self.replicas.restore_history.restored;
         if restored == 0 {
             return 0;
         }
-        // A job that was taken back from its backup has a new number, but its id shows its age.
-        let original = job.rare.as_ref().and_then(|rare| rare.stored.original.as_ref());
+        // A job recovered from its backup has a new number, but its id still shows the boot in which it was submitted.
+        let original = job.extras.as_ref().and_then(|extras| extras.stored.original.as_ref());
         let first = original.and_then(|original| self.ids.parse(&original.job_id)).unwrap_or(number);
         if first.boot() < restored { restored } else { 0 }
     }
 
-    /// Whether clients might not get the files of an attempt that is not running here. Its worker may then not go on
-    /// with it, and its result is ignored.
+    /// Whether clients might be unable to get the files of an attempt that is not running here. If so, its worker may
+    /// not continue it, and its result is ignored.
     pub(super) fn may_lack_outputs(&self, number: JobNumber, job: &Job, nth: u32) -> bool {
         let Some(set) = job.options().and_then(|options| options.files.as_ref()) else { return false };
-        // Clients get the files of the last attempt.
-        let is_overtaken = nth < job.attempt;
-        // A master that has lent a slot to the other master of a job sees attempts that it has not ordered.
-        let may_be_foreign = job.has_copies() && !(nth == job.attempt && job.resumable);
-        // The worker may have uploaded them after the backup was made. A long printed text is not worth a repetition.
+        // Clients are served only the files of the latest attempt.
+        let is_superseded = nth < job.attempt;
+        // A master that has lent a slot to the job's other master sees attempts that it did not assign.
+        let may_be_remote = job.is_replicated() && !(nth == job.attempt && job.resumable);
+        // The worker may have uploaded the files after the backup was made. Long console output alone does not justify
+        // a rerun.
         let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_optional(set.as_str());
-        is_overtaken || may_be_foreign || may_be_erased
+        is_superseded || may_be_remote || may_be_erased
     }
 
-    /// What the order of a job that has just been started waits for. If it is unstored, [`Notice::Stored`] follows.
+    /// The conditions that the assignment of a newly started job must wait for. If its start is not durable yet,
+    /// [`QueueNotice::Stored`] follows.
     #[inline]
-    pub fn gate(&self, number: JobNumber) -> Gate {
-        let gate = |job: &Job| Gate { is_unstored: job.order.is_unstored(), is_alone: job.runs_alone() };
+    pub fn start_gate(&self, number: JobNumber) -> Gate {
+        let gate = |job: &Job| Gate { is_unstored: job.assignment.is_unstored(), is_alone: job.is_exclusive() };
         self.table.get(number).map(gate).unwrap_or_default()
     }
 
-    /// Reports that an order has gone to its worker after a wait at its gate. The time limit begins now.
-    pub fn ordered(&mut self, attempt: &Attempt, now: Time) {
+    /// Records that a held-back assignment has been sent to its worker. The time limit starts now.
+    pub fn on_assignment_sent(&mut self, attempt: &Attempt, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         if self.table.get(number).and_then(Job::running).is_some_and(|(nth, _)| nth == attempt.attempt) {
-            self.withdraw(number);
+            self.remove_from_index(number);
             let due = self.table.change_shown(number, |job| {
-                job.order = if job.order.is_unstored() { Order::SentEarly } else { Order::Sent };
-                job.set_clock(Moment::at(now), Duration::ZERO)
+                job.assignment =
+                    if job.assignment.is_unstored() { AssignmentState::SentEarly } else { AssignmentState::Sent };
+                job.restart_timer(SignedTime::at(now), Duration::ZERO)
             });
-            due.map(|due| self.agenda.insert((due, number)));
+            due.map(|due| self.deadlines.insert((due, number)));
         }
     }
 
-    /// Gives an attempt more time, because its files are on their way or wait for room. That is no fault of the job.
-    pub fn prolong(&mut self, attempt: &Attempt, now: Time) {
+    /// Extends an attempt's deadline because its files are being transferred or are waiting for disk space, which is
+    /// not the job's fault.
+    pub fn extend_deadline(&mut self, attempt: &Attempt, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
-        let due = Moment::at(now).after(PROLONGED_BY);
+        let due = SignedTime::at(now).after(TRANSFER_EXTENSION);
         let is_short =
-            |job: &Job| matches!(&job.state, State::Running(run) if job.attempt == attempt.attempt && run.due < due);
+            |job: &Job| matches!(&job.state, JobState::Running(run) if job.attempt == attempt.attempt && run.due < due);
         if self.table.get(number).is_some_and(is_short) {
-            self.withdraw(number);
+            self.remove_from_index(number);
             self.table.change_shown(number, |job| {
-                if let State::Running(run) = &mut job.state {
+                if let JobState::Running(run) = &mut job.state {
                     run.due = due;
                 }
             });
-            self.agenda.insert((due, number));
+            self.deadlines.insert((due, number));
         }
     }
 
-    /// The most urgent jobs that wait together with this one, at most `most` of them.
-    pub fn waiting_beside(&self, number: JobNumber, most: usize) -> Vec<JobNumber> {
-        self.table.get(number).map(|job| self.lanes.firsts(job.pair, most)).unwrap_or_default()
+    /// Up to `limit` waiting jobs of this job's class, most urgent first.
+    pub fn waiting_in_same_class(&self, number: JobNumber, limit: usize) -> Vec<JobNumber> {
+        self.table.get(number).map(|job| self.ready_queues.most_urgent(job.class, limit)).unwrap_or_default()
     }
 
-    /// The waiting jobs after this one that may start in its place, at most `most`. They have the same batch, priority
-    /// and memory, and pass no job of a higher priority.
-    pub fn substitutes_for(&self, number: JobNumber, most: usize) -> Vec<JobNumber> {
+    /// Up to `limit` jobs queued behind this one that may start instead of it. They have the same batch, priority and
+    /// memory estimate, and do not overtake any higher-priority job.
+    pub fn substitutes_for(&self, number: JobNumber, limit: usize) -> Vec<JobNumber> {
         let Some(first) = self.table.get(number) else { return Vec::new() };
-        let urgency = |job: &Job| super::lanes::key(job.priority.into(), job.since);
-        let heads = self.lanes.heads().filter_map(|(_, head)| self.table.get(head));
+        let urgency = |job: &Job| super::ready_queues::key(job.priority.into(), job.since);
+        let heads = self.ready_queues.heads().filter_map(|(_, head)| self.table.get(head));
         let higher = heads.filter(|head| head.priority > first.priority).map(urgency).find(|it| *it >= urgency(first));
         let is_equal = |other: &JobNumber| {
             self.table.get(*other).is_some_and(|job| {
                 job.priority == first.priority
                     && job.options().map(|it| &it.batch) == first.options().map(|it| &it.batch)
-                    && job.since <= first.since.after(OVERTAKEN_FOR)
+                    && job.since <= first.since.after(OVERTAKE_WINDOW)
                     && higher.is_none_or(|higher| urgency(job) < higher)
                     && self.memory_estimate(*other) == self.memory_estimate(number)
             })
         };
-        let firsts = self.lanes.firsts(first.pair, 2 * most).into_iter();
-        firsts.skip_while(|other| *other != number).skip(1).take(most).take_while(is_equal).collect()
+        let candidates = self.ready_queues.most_urgent(first.class, 2 * limit).into_iter();
+        candidates.skip_while(|other| *other != number).skip(1).take(limit).take_while(is_equal).collect()
     }
 
-    /// Whether a job waits for a worker.
+    /// Whether a job is waiting for a worker.
     pub fn is_queued(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.state == State::Queued)
+        self.table.get(number).is_some_and(|job| job.state == JobState::Queued)
     }
 
-    /// The worker on which a job runs, and the number of that attempt.
-    pub fn running_at(&self, number: JobNumber) -> Option<(u32, &ServerId)> {
+    /// The number and worker of a job's running attempt.
+    pub fn running_attempt(&self, number: JobNumber) -> Option<(u32, &ServerId)> {
         self.table.get(number)?.running()
     }
 
-    /// Reports that a job has just been started on a borrowed slot. A lender does not say when an attempt that must
-    /// run alone begins, so it counts as running as soon as its order may go to the lender.
+    /// Records that a job was started on a borrowed slot. A lender does not report when an exclusive attempt begins, so
+    /// it counts as running as soon as its assignment may be sent to the lender.
     #[inline]
-    pub fn goes_to_lender(&mut self, number: JobNumber) {
+    pub fn on_assigned_to_lender(&mut self, number: JobNumber) {
         self.table.change_shown(number, |job| {
-            job.order = if job.order.is_unstored() { Order::AwaitsDisk } else { Order::Sent };
+            job.assignment =
+                if job.assignment.is_unstored() { AssignmentState::AwaitsDisk } else { AssignmentState::Sent };
         });
     }
 
-    /// Writes the attempt that a job has just begun without a reservation.
+    /// Persists the start of an attempt that was not reserved in advance.
     fn store_start(&mut self, number: JobNumber, now: Time) {
         let Some(job) = self.table.get(number) else { return };
         let is_first = job.attempt == 1;
         if is_first && job.writes == 0 && !job.postponed && self.disk.failure().is_none() {
             return self.send_start(number, now);
         }
-        // A repetition names its worker at once, so that it counts even if the job takes this machine down.
-        self.table.change_writes(number, |job| {
-            job.record = Record::Stored;
-            job.noted = !is_first;
+        // A retry is persisted with its worker immediately, so that it counts even if the job crashes this machine.
+        self.table.change_untracked(number, |job| {
+            job.start_record = StartRecord::Stored;
+            job.is_worker_stored = !is_first;
         });
-        // A master that takes a job over never uses the number 1, so it need not hear of the first attempt.
+        // A master that takes a job over never uses attempt number 1, so the first attempt need not be replicated.
         if is_first { self.store(number, now) } else { self.save(number, now) }
     }
 
-    /// Reserves the first attempt of a job that is being accepted, if it will probably start at once.
+    /// Persists a new job's first attempt in advance, if the job is likely to start immediately.
     #[inline]
-    pub(super) fn reserve_new(&mut self, number: JobNumber, pair: Pair, now: Time) {
-        // A job of another method may have no worker at all. A restart would hold it back for nothing.
-        if self.starts.last == Some(pair) && self.lanes.len() < self.starts.expected(now) as u64 {
+    pub(super) fn reserve_new(&mut self, number: JobNumber, class: JobClassId, now: Time) {
+        // A job of a different class may have no suitable worker, and a reservation would needlessly delay it after a
+        // restart.
+        if self.starts.last_class == Some(class) && self.ready_queues.len() < self.starts.expected(now) as u64 {
             self.reserve(number, now);
         }
     }
 
     fn reserve(&mut self, number: JobNumber, now: Time) {
-        let is_plain = |job: &Job| {
-            let is_quiet = job.state == State::Accepting || job.writes == 0 && !job.postponed;
-            job.record == Record::Missing && job.attempt == 0 && is_quiet && !job.is_copy() && !job.begun_elsewhere
+        let is_eligible = |job: &Job| {
+            let is_quiet = job.state == JobState::Accepting || job.writes == 0 && !job.postponed;
+            job.start_record == StartRecord::Missing
+                && job.attempt == 0
+                && is_quiet
+                && !job.is_replica()
+                && !job.started_remotely
         };
-        if self.disk.failure().is_none() && self.table.get(number).is_some_and(is_plain) {
+        if self.disk.failure().is_none() && self.table.get(number).is_some_and(is_eligible) {
             self.send_start(number, now);
-            self.starts.young.push(number);
-            self.holds.begins(now);
+            self.starts.recent.push(number);
+            self.holds.schedule_check(now);
         }
     }
 
     fn send_start(&mut self, number: JobNumber, now: Time) {
-        self.table.change_writes(number, |job| job.record = Record::Writing);
-        self.send_unawaited(number, Kind::Start, now);
+        self.table.change_untracked(number, |job| job.start_record = StartRecord::Writing);
+        self.send_unawaited(number, WriteKind::Start, now);
     }
 
-    /// Writes the state of a job, but lets no answer about the job wait for that.
-    pub(super) fn send_unawaited(&mut self, number: JobNumber, kind: Kind, now: Time) {
-        let Some(state) = self.table.get(number).map(Job::stored) else { return };
+    /// Writes a job's state without making any answer about the job wait for the write.
+    pub(super) fn send_unawaited(&mut self, number: JobNumber, kind: WriteKind, now: Time) {
+        let Some(state) = self.table.get(number).map(Job::stored_state) else { return };
         let ticket = self.disk.send(number, kind, now);
         self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
     }
 
-    /// Handles the end of a write of the kind [`Kind::Start`].
-    pub(super) fn start_written(&mut self, number: JobNumber, has_failed: bool, now: Time) {
-        let is_running = self.table.change_writes(number, |job| {
-            if job.record != Record::Writing {
+    /// Handles the completion or failure of a [`WriteKind::Start`] write.
+    pub(super) fn on_start_written(&mut self, number: JobNumber, has_failed: bool, now: Time) {
+        let is_running = self.table.change_untracked(number, |job| {
+            if job.start_record != StartRecord::Writing {
                 return false;
             }
             let is_running = job.running().is_some();
-            job.record = if has_failed && !is_running { Record::Missing } else { Record::Stored };
+            job.start_record = if has_failed && !is_running { StartRecord::Missing } else { StartRecord::Stored };
             is_running
         });
         match is_running {
             Some(true) if has_failed => self.store(number, now),
-            Some(true) => self.open_gate(number, now),
+            Some(true) => self.open_start_gate(number, now),
             _ => {}
         }
     }
 
-    /// Lets the order of a job go if it has waited for a write that is done now.
-    pub(super) fn open_gate(&mut self, number: JobNumber, now: Time) {
-        let Some(job) = self.table.get(number).filter(|job| job.order.is_unstored() && job.is_start_stored()) else {
+    /// Releases a job's assignment if the write that it was waiting for has completed.
+    pub(super) fn open_start_gate(&mut self, number: JobNumber, now: Time) {
+        let Some(job) = self.table.get(number).filter(|job| job.assignment.is_unstored() && job.is_start_stored())
+        else {
             return;
         };
         let Some((nth, worker)) = job.running() else { return };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let worker = worker.clone();
-        if !job.may_use(nth) {
+        if !job.may_use_attempt(nth) {
             let reason = "the master with its copy may use the same attempt number".to_owned();
-            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });
-            return self.fail(number, nth, Failure::TakenAway, reason, now);
+            self.out.notice(QueueNotice::Unwanted { attempt, worker, reason: reason.clone() });
+            return self.fail(number, nth, AttemptFailure::Preempted, reason, now);
         }
-        if !job.runs_alone() {
-            self.ordered(&attempt, now);
+        if !job.is_exclusive() {
+            self.on_assignment_sent(&attempt, now);
         }
         self.table.change_shown(number, |job| {
-            job.order = if job.order == Order::AwaitsDiskAndWorker { Order::AwaitsWorker } else { Order::Sent };
+            job.assignment = if job.assignment == AssignmentState::AwaitsDiskAndWorker {
+                AssignmentState::AwaitsWorker
+            } else {
+                AssignmentState::Sent
+            };
         });
-        self.out.notice(Notice::Stored { attempt, worker });
+        self.out.notice(QueueNotice::Stored { attempt, worker });
     }
 
-    /// Takes back the reservations that are older than the last call and still unused.
-    pub(super) fn end_reservations(&mut self, now: Time) {
-        let young = std::mem::take(&mut self.starts.young);
-        for number in std::mem::replace(&mut self.starts.old, young) {
-            match self.table.get(number).filter(|job| job.running().is_none()).map(|job| job.record) {
-                Some(Record::Writing) => self.starts.old.push(number),
-                Some(Record::Stored) if self.disk.failure().is_none() => {
-                    self.table.change_writes(number, |job| job.record = Record::Missing);
-                    self.send_unawaited(number, Kind::Note, now);
+    /// Cancels the unused reservations that were made before the previous call.
+    pub(super) fn expire_reservations(&mut self, now: Time) {
+        let recent = std::mem::take(&mut self.starts.recent);
+        for number in std::mem::replace(&mut self.starts.older, recent) {
+            match self.table.get(number).filter(|job| job.running().is_none()).map(|job| job.start_record) {
+                Some(StartRecord::Writing) => self.starts.older.push(number),
+                Some(StartRecord::Stored) if self.disk.failure().is_none() => {
+                    self.table.change_untracked(number, |job| job.start_record = StartRecord::Missing);
+                    self.send_unawaited(number, WriteKind::Hint, now);
                 }
                 _ => {}
             }

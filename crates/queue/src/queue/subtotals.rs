@@ -1,4 +1,4 @@
-//! Counts jobs by batch, by queue and by owner while they change, so that reading the counts visits no job.
+//! Job counts by batch, queue and owner. They are updated incrementally, so reading them needs no scan of the jobs.
 //!
 //! A row exists as long as one of its jobs is kept. Jobs without options have no row.
 
@@ -12,41 +12,41 @@ use mutirao_wire::{
     ServiceName, Submit, literal,
 };
 
+use super::fair_share::UserUsage;
 use super::job::Job;
-use super::lanes::MAX_LANES;
-use super::moment::Moment;
+use super::ready_queues::MAX_READY_QUEUES;
+use super::signed_time::SignedTime;
 use super::state_machine::Queue;
 use super::table::{STATUSES, column};
-use super::turns::Holdings;
-use super::versions::Versions;
+use super::versions::VersionCounts;
 
-/// The jobs of one batch, queue or owner.
+/// The job counts of one batch, queue or owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Row {
+pub(super) struct SubtotalRow {
     pub(super) jobs: [u64; STATUSES],
-    /// The same jobs by their shown status.
+    /// The job counts by client-visible status.
     pub(super) shown: [u64; STATUSES],
-    first: Moment,
-    /// The number of ended jobs whose duration is known, and the sum of these in milliseconds.
-    timed: (u64, u64),
-    /// The size of the jobs that have not ended.
+    first_accepted: SignedTime,
+    /// The count and total milliseconds of the known durations of finished jobs.
+    durations: (u64, u64),
+    /// The total size of the unfinished jobs.
     open_bytes: u64,
-    /// How many jobs of a batch are OK without all their outputs.
-    pub(super) cut: u64,
-    /// Only for a batch.
-    pub(super) versions: Versions,
+    /// How many jobs of a batch succeeded with incomplete outputs.
+    pub(super) truncated: u64,
+    /// The dependency versions that the jobs ran with. Used only for batches.
+    pub(super) versions: VersionCounts,
 }
 
-impl Row {
-    fn new(first: Moment) -> Row {
-        Row {
+impl SubtotalRow {
+    fn new(first_accepted: SignedTime) -> SubtotalRow {
+        SubtotalRow {
             jobs: [0; STATUSES],
             shown: [0; STATUSES],
-            first,
-            timed: (0, 0),
+            first_accepted,
+            durations: (0, 0),
             open_bytes: 0,
-            cut: 0,
-            versions: Versions::default(),
+            truncated: 0,
+            versions: VersionCounts::default(),
         }
     }
 
@@ -57,58 +57,58 @@ impl Row {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Subtotals {
-    pub(super) batches: SortedMap<BatchName, Row>,
-    pub(super) queues: SortedMap<QueueName, Row>,
-    /// Only owners with a name that a user can have.
-    owners: SortedMap<ServiceName, Row>,
-    /// The jobs of all queues but the default one.
+    pub(super) batches: SortedMap<BatchName, SubtotalRow>,
+    pub(super) queues: SortedMap<QueueName, SubtotalRow>,
+    /// The rows of the owners whose names are valid user names.
+    owners: SortedMap<ServiceName, SubtotalRow>,
+    /// The job counts of all named queues together, by status.
     pub(super) named: [u64; STATUSES],
-    /// The same jobs by their shown status.
+    /// Like `named`, but by client-visible status.
     pub(super) named_shown: [u64; STATUSES],
-    /// The size of the displaced jobs.
+    /// The total size of the results that updates have displaced from their batches.
     pub(super) displaced_bytes: u64,
-    /// `None` outside a lab.
-    pub(super) holdings: Option<Holdings>,
+    /// The slots that each user occupies. `None` outside a lab.
+    pub(super) user_usage: Option<UserUsage>,
 }
 
 impl Subtotals {
-    fn tables(&mut self) -> [&mut SortedMap<ServiceName, Row>; 3] {
+    fn tables(&mut self) -> [&mut SortedMap<ServiceName, SubtotalRow>; 3] {
         [&mut self.batches, &mut self.queues, &mut self.owners]
     }
 
     /// Adds a job (`step` 1) or subtracts it (-1).
     #[inline]
     pub(super) fn count(&mut self, job: &Job, step: i64) {
-        if let Some(holdings) = &mut self.holdings
+        if let Some(user_usage) = &mut self.user_usage
             && job.status() == Some(JobStatus::Running)
         {
-            holdings.count(job, step);
+            user_usage.count(job, step);
         }
         let Some(options) = job.options() else { return };
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
-        let shown = column(job.shown());
+        let shown = column(job.shown_status());
         let column = column(job.status());
         add(&mut self.named[column], options.named_queue().is_some().into());
         add(&mut self.named_shown[shown], options.named_queue().is_some().into());
         if job.displaced_from().is_some() {
             self.displaced_bytes = self.displaced_bytes.saturating_add_signed(step * job.cost().cast_signed());
         }
-        let is_cut = options.batch.is_some() && job.is_cut();
+        let is_truncated = options.batch.is_some() && job.has_truncated_outputs();
         let owner = job.owner().and_then(ServiceName::new);
         for (rows, name) in
             self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
         {
             let Some(name) = name else { continue };
-            let row = rows.entry(name.clone()).or_insert(Row::new(job.accepted));
-            add(&mut row.cut, is_cut.into());
+            let row = rows.entry(name.clone()).or_insert(SubtotalRow::new(job.accepted));
+            add(&mut row.truncated, is_truncated.into());
             add(&mut row.jobs[column], 1);
             add(&mut row.shown[shown], 1);
             if !job.status().is_some_and(JobStatus::is_ended) {
                 row.open_bytes = row.open_bytes.saturating_add_signed(step * job.cost().cast_signed());
             }
             if let Some(took) = job.took_ms() {
-                add(&mut row.timed.0, 1);
-                row.timed.1 = row.timed.1.saturating_add_signed(step * took.cast_signed());
+                add(&mut row.durations.0, 1);
+                row.durations.1 = row.durations.1.saturating_add_signed(step * took.cast_signed());
             }
             if row.jobs == [0; STATUSES] {
                 rows.remove(name);
@@ -121,7 +121,7 @@ impl Subtotals {
         }
     }
 
-    /// Notes that only the shown status of a job has changed, from one column to another.
+    /// Moves a job between columns of the client-visible counts, when its actual status has not changed.
     #[inline]
     pub(super) fn shift_shown(&mut self, job: &Job, from: usize, to: usize) {
         let Some(options) = job.options() else { return };
@@ -145,7 +145,7 @@ pub(super) fn shift(counts: &mut [u64; STATUSES], from: usize, to: usize) {
     counts[to] += 1;
 }
 
-/// The counts of all statuses.
+/// Builds job counts by calling `count` for each status.
 pub(super) fn counts_by(count: impl Fn(JobStatus) -> u64) -> JobCounts {
     JobCounts {
         delayed: count(JobStatus::Delayed),
@@ -159,42 +159,49 @@ pub(super) fn counts_by(count: impl Fn(JobStatus) -> u64) -> JobCounts {
 }
 
 /// Whether a query asks for this name.
-pub(super) fn is_asked(query: &NamesQuery, name: &ServiceName) -> bool {
+pub(super) fn matches_query(query: &NamesQuery, name: &ServiceName) -> bool {
     query.name.as_ref().is_none_or(|only| only == name) && Some(name) > query.after.as_ref()
 }
 
 impl Queue {
-    fn row_of(&self, user: &str) -> Option<&Row> {
+    fn user_row(&self, user: &str) -> Option<&SubtotalRow> {
         self.table.subtotals.owners.get(&ServiceName::new(user)?)
     }
 
-    /// The number of a user's jobs for each status, and the bytes of those that have not ended.
-    pub fn counts_of(&self, user: &str) -> (JobCounts, u64) {
-        self.row_of(user).map(|row| (row.listed(), row.open_bytes)).unwrap_or_default()
+    /// A user's job counts by status, and the total size in bytes of their unfinished jobs.
+    pub fn user_counts(&self, user: &str) -> (JobCounts, u64) {
+        self.user_row(user).map(|row| (row.listed(), row.open_bytes)).unwrap_or_default()
     }
 
-    /// Whether the open jobs of a user take as many places, bytes or lanes as are still free for this new job.
-    pub fn is_share_used(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
-        let Some(row) = self.row_of(user) else { return false };
+    /// Whether a user has reached their quota: their unfinished jobs take up at least as many job entries, bytes or
+    /// ready queues as remain free.
+    pub fn is_quota_reached(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
+        let Some(row) = self.user_row(user) else { return false };
         let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
-        // The lanes of a user are not counted, but they are no more than its open jobs and no more than all lanes.
+        // Ready queues are not counted per user, but a user has no more of them than unfinished jobs, and no more than
+        // exist in total.
         let needs = Needs::of_job(submit, Some(options));
         let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(options));
-        let free_lanes =
-            self.lanes.free_for(self.names.find(&submit.service, &submit.method, Some(options), &needs, time));
-        let has_lanes = free_lanes.is_some_and(|free| free <= MAX_LANES / 2 && open >= free as u64);
+        let free_queues = self.ready_queues.remaining_capacity(self.classes.find(
+            &submit.service,
+            &submit.method,
+            Some(options),
+            &needs,
+            time,
+        ));
+        let is_at_queue_quota = free_queues.is_some_and(|free| free <= MAX_READY_QUEUES / 2 && open >= free as u64);
         open > 0
-            && (has_lanes
-                || open + self.table.open() >= self.config.max_jobs
+            && (is_at_queue_quota
+                || open + self.table.unfinished() >= self.config.max_jobs
                 || row.open_bytes + self.bytes() >= self.config.max_bytes)
     }
 
-    /// For each batch with running jobs, how long the oldest of their attempts has taken so far.
+    /// The age of the oldest running attempt of each batch that has one.
     fn longest_runs(&self, now: Time) -> SortedMap<&BatchName, Duration> {
         let mut all = SortedMap::new();
         for (_, job) in self.table.listed_after(None, Some(JobStatus::Running)) {
-            if let Some((batch, (_, took))) = job.batch().zip(job.last_run(Moment::at(now))) {
+            if let Some((batch, (_, took))) = job.batch().zip(job.last_run(SignedTime::at(now))) {
                 let longest = all.entry(batch).or_insert(took);
                 *longest = took.max(*longest);
             }
@@ -202,7 +209,7 @@ impl Queue {
         all
     }
 
-    /// A page of the batches. One without any job here is listed only if it is asked for by its name.
+    /// Lists one page of batches. A batch with no jobs on this master is included only if it is requested by name.
     pub fn batches(&mut self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let mut page = self.count_batches(query, now);
         for view in &mut page.batches {
@@ -216,33 +223,36 @@ impl Queue {
     }
 
     fn count_batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
-        let asked = self.batches.all.iter().filter(|(name, _)| is_asked(query, name));
+        let asked = self.batches.all.iter().filter(|(name, _)| matches_query(query, name));
         let mut rows = asked.filter(|(_, batch)| {
-            !batch.jobs.is_empty() || query.name.is_some() && (batch.lacks_jobs() || !batch.displaced.is_empty())
+            !batch.jobs.is_empty() || query.name.is_some() && (batch.has_missing_jobs() || !batch.displaced.is_empty())
         });
         let running = self.longest_runs(now);
-        let empty = Row::new(Moment::at(now));
+        let empty = SubtotalRow::new(SignedTime::at(now));
         let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
             let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
             let counts = row.listed();
-            let (timed, work) = row.timed;
+            let (timed, work) = row.durations;
             // On average, a running job is half done.
             let halves = 2 * (counts.queued + counts.delayed) + counts.running;
             let remaining =
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
-            // The ended jobs say nothing about one that has run far longer than they did.
+            // Give no estimate if a running job has already taken far longer than the finished ones did.
             let usual = Duration::from_millis(work.checked_div(timed).unwrap_or(0)).saturating_mul(2);
             let longest = running.get(name).copied().unwrap_or_default();
             let remaining = remaining.filter(|remaining| longest <= usual.max(*remaining));
-            let age = Moment::at(now).since(row.first);
+            let age = SignedTime::at(now).since(row.first_accepted);
             let work = Duration::from_millis(work);
-            let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_held(name)).unzip();
-            let is_complete =
-                Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs() && !batch.jobs.is_empty());
+            let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_blocked(name)).unzip();
+            let is_complete = Some(
+                halves + row.jobs[column(None)] + row.truncated == 0
+                    && !batch.has_missing_jobs()
+                    && !batch.jobs.is_empty(),
+            );
             literal!(BatchView {
                 name: name.clone(),
                 owners: self.owners_of(name),
-                contributors: batch.people.contributors(),
+                contributors: batch.users.contributors(),
                 is_own: None,
                 namesakes: Vec::new(),
                 counts,
@@ -253,7 +263,7 @@ impl Queue {
                 sent_cause,
                 is_complete,
                 is_outdated: None,
-                traffic: self.traffic_of_batch(name, now),
+                traffic: self.batch_transfer_progress(name, now),
                 gaps: Default::default()
             })
         });

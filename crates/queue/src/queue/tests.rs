@@ -1,4 +1,4 @@
-//! The harness that the tests of the queue share.
+//! The shared harness for the queue's unit tests.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use mutirao_wire::{
     JobView, JobsQuery, Json, NamesQuery, ServerId, ServiceName, Submit, literal,
 };
 
-use super::{Finish, Notice, Queue, Submitted};
+use super::{FinishResult, Queue, QueueNotice, SubmitResult};
 
 mod acceptance;
-mod after;
 mod attempts;
 mod batches;
 mod changes;
 mod datasets;
+mod dependencies;
 mod disk;
 mod listing;
 mod order;
@@ -31,9 +31,9 @@ mod restart;
 mod retention;
 mod retry;
 mod shown;
-mod spans;
 mod starts;
 mod time_left;
+mod timeline;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -61,41 +61,41 @@ fn failed(detail: &str) -> Outcome {
     Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }
 }
 
-fn hopeless(detail: &str) -> Outcome {
+fn failed_permanently(detail: &str) -> Outcome {
     Outcome::Failed { detail: detail.to_owned(), result: Some(Json::new("\"why\"").unwrap()), retry: false }
 }
 
-type Effect = mutirao_state_machine::Effect<Notice>;
+type QueueEffect = mutirao_state_machine::Effect<QueueNotice>;
 
-/// A queue with a clock, and the effects since the last check.
-struct Harness {
+/// A queue under test, with a virtual clock and a buffer of its effects.
+struct QueueHarness {
     queue: Queue,
     now: Time,
-    effects: Vec<Effect>,
+    effects: Vec<QueueEffect>,
     /// The ticket of the last write.
-    last: Ticket,
+    last_ticket: Ticket,
 }
 
-impl Harness {
-    fn new(config: QueueConfig) -> Harness {
+impl QueueHarness {
+    fn new(config: QueueConfig) -> QueueHarness {
         let queue = Queue::new(config, &worker("3fa9c1d2-0000-4000-8000-000000000000"), 7);
-        Harness { queue, now: Time::ZERO + SECOND * 1000, effects: Vec::new(), last: Ticket(0) }
+        QueueHarness { queue, now: Time::ZERO + SECOND * 1000, effects: Vec::new(), last_ticket: Ticket(0) }
     }
 
-    fn memory() -> Harness {
-        Harness::new(QueueConfig { durability: Durability::Memory, ..QueueConfig::default() })
+    fn memory() -> QueueHarness {
+        QueueHarness::new(QueueConfig { durability: Durability::Memory, ..QueueConfig::default() })
     }
 
-    fn durable() -> Harness {
-        Harness::new(QueueConfig::default())
+    fn durable() -> QueueHarness {
+        QueueHarness::new(QueueConfig::default())
     }
 
-    /// Takes the effects of the last input, and checks the state.
+    /// Collects the queue's pending effects, and checks its invariants.
     fn collect(&mut self) {
         while let Some(effect) = self.queue.poll_effect() {
-            if let Effect::Output(Output::Write { ticket, .. }) = &effect {
-                assert_eq!(ticket.0, self.last.0 + 1, "tickets count 1, 2, 3");
-                self.last = *ticket;
+            if let QueueEffect::Output(Output::Write { ticket, .. }) = &effect {
+                assert_eq!(ticket.0, self.last_ticket.0 + 1, "tickets count 1, 2, 3");
+                self.last_ticket = *ticket;
             }
             self.effects.push(effect);
         }
@@ -103,14 +103,14 @@ impl Harness {
     }
 
     /// The effects since the last call.
-    fn effects(&mut self) -> Vec<Effect> {
+    fn effects(&mut self) -> Vec<QueueEffect> {
         self.collect();
         std::mem::take(&mut self.effects)
     }
 
     fn submit(&mut self, submit: Submit) -> JobNumber {
         match self.queue.submit(submit, self.now) {
-            Ok(Submitted::New(number)) => {
+            Ok(SubmitResult::New(number)) => {
                 self.collect();
                 number
             }
@@ -118,7 +118,7 @@ impl Harness {
         }
     }
 
-    fn refused(&mut self, submit: Submit) -> ErrorAnswer {
+    fn submit_refused(&mut self, submit: Submit) -> ErrorAnswer {
         let before = self.queue.clone();
         let error = self.queue.submit(submit, self.now).unwrap_err();
         self.collect();
@@ -127,37 +127,37 @@ impl Harness {
     }
 
     fn start(&mut self, number: JobNumber, by: &str) -> JobOrder {
-        let order = self.queue.start(number, &worker(by), self.now).expect("it waits");
+        let assignment = self.queue.start(number, &worker(by), self.now).expect("it waits");
         self.collect();
-        order
+        assignment
     }
 
-    /// Starts a job, lets the disk store that, and forgets the effects.
-    fn begin(&mut self, number: JobNumber, by: &str) -> JobOrder {
-        let order = self.start(number, by);
+    /// Starts a job, completes the resulting write, and discards the effects.
+    fn start_and_persist(&mut self, number: JobNumber, by: &str) -> JobOrder {
+        let assignment = self.start(number, by);
         self.written();
         self.effects();
-        order
+        assignment
     }
 
-    fn finish(&mut self, attempt: &Attempt, by: &str, outcome: Outcome) -> Finish {
+    fn finish(&mut self, attempt: &Attempt, by: &str, outcome: Outcome) -> FinishResult {
         let finish = self.queue.finish(attempt, &worker(by), outcome, self.now);
         self.collect();
         finish
     }
 
     fn written(&mut self) {
-        self.queue.written(self.last, self.now);
+        self.queue.on_written(self.last_ticket, self.now);
         self.collect();
     }
 
     fn write_failed(&mut self, from: u64, through: u64) {
-        self.queue.write_failed(Ticket(from), Ticket(through), "no space left", self.now);
+        self.queue.on_write_failed(Ticket(from), Ticket(through), "no space left", self.now);
         self.collect();
     }
 
     /// Advances the time, with a tick whenever one is due.
-    fn pass(&mut self, duration: Duration) {
+    fn advance(&mut self, duration: Duration) {
         let until = self.now + duration;
         while let Some(due) = self.queue.deadline().filter(|due| *due <= until) {
             self.now = self.now.max(due);
@@ -186,21 +186,21 @@ impl Harness {
     }
 }
 
-fn writes(effects: &[Effect]) -> Vec<&JobWrite> {
+fn writes(effects: &[QueueEffect]) -> Vec<&JobWrite> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Output(Output::Write { write, .. }) => Some(&**write),
+            QueueEffect::Output(Output::Write { write, .. }) => Some(&**write),
             _ => None,
         })
         .collect()
 }
 
-fn events(effects: &[Effect]) -> Vec<(EventKind, &str)> {
+fn events(effects: &[QueueEffect]) -> Vec<(EventKind, &str)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Event { kind, detail, .. } | Effect::Notice(Notice::Ended { kind, detail, .. }) => {
+            QueueEffect::Event { kind, detail, .. } | QueueEffect::Notice(QueueNotice::Ended { kind, detail, .. }) => {
                 Some((*kind, detail.as_str()))
             }
             _ => None,
@@ -208,11 +208,11 @@ fn events(effects: &[Effect]) -> Vec<(EventKind, &str)> {
         .collect()
 }
 
-fn unwanted(effects: &[Effect]) -> Vec<(u32, &str, &str)> {
+fn unwanted(effects: &[QueueEffect]) -> Vec<(u32, &str, &str)> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Notice(Notice::Unwanted { attempt, worker, reason }) => {
+            QueueEffect::Notice(QueueNotice::Unwanted { attempt, worker, reason }) => {
                 Some((attempt.attempt, worker.as_str(), reason.as_str()))
             }
             _ => None,
@@ -233,10 +233,10 @@ fn begun(attempt: u32, by: &str) -> StoredState {
     StoredState::Begun { attempt, spared: 0, worker: by.into() }
 }
 
-/// A queue after a restart, with one job begun by W1, one begun by W2, and one that was not begun.
-fn restarted() -> (Harness, [JobNumber; 3]) {
-    let mut harness = Harness::durable();
-    harness.queue.hold_for(SECOND * 10);
+/// A restarted queue with three jobs: one started on W1, one started on W2, and one not started.
+fn restarted() -> (QueueHarness, [JobNumber; 3]) {
+    let mut harness = QueueHarness::durable();
+    harness.queue.set_hold_duration(SECOND * 10);
     let numbers = [0, 1, 2].map(|count| JobNumber::new(6, count).unwrap());
     for (number, state) in
         numbers.into_iter().zip([begun(1, "W1"), begun(2, "W2"), StoredState::Open { attempt: 0, spared: 0 }])

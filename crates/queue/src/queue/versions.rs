@@ -1,34 +1,35 @@
-//! Tells whether the results of a batch come from one version of its predecessors, and whether that is the present one.
+//! Determines whether a batch's results were all computed from one version of its dependencies' outputs, and whether
+//! that is the current version.
 //!
-//! A batch is *mixed* if OK jobs with the same predecessors have different versions. A job that would get the same from the
-//! present version is then moved to that one, so a change that it cannot see mixes nothing. The versions are stored with the
-//! jobs, so a batch stays mixed when its predecessors are gone.
+//! A batch is *mixed* if successful jobs with the same dependencies ran with different versions. A job whose inputs are
+//! the same in the current version is moved to that version, so changes that it cannot see do not make the batch mixed.
+//! Versions are persisted with the jobs, so a batch stays mixed after its dependencies are gone.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, JobStatus};
 
-use super::after::{Key, key_of};
+use super::dependencies::{GateKey, gate_key};
 use super::job::Job;
-use super::passed_on::Version;
+use super::output_digests::OutputVersion;
 use super::state_machine::Queue;
 
-/// How many OK jobs of a batch have each version of their predecessors.
+/// How many successful jobs of a batch ran with each version of their dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Versions {
-    counts: SortedMap<Key, SortedMap<u64, u64>>,
-    /// The predecessors of which there are several.
-    mixed: SortedSet<Key>,
+pub(super) struct VersionCounts {
+    counts: SortedMap<GateKey, SortedMap<u64, u64>>,
+    /// The dependency lists for which more than one version occurs.
+    mixed: SortedSet<GateKey>,
 }
 
-impl Versions {
+impl VersionCounts {
     /// Adds a job (`step` 1) or subtracts it (-1).
     pub(super) fn count(&mut self, job: &Job, step: i64) {
         let (Some(JobStatus::Ok), Some(version), Some(after)) = (job.status(), job.version(), job.after()) else {
             return;
         };
-        let key = key_of(after);
+        let key = gate_key(after);
         let counts = self.counts.entry(key.clone()).or_default();
         let count = counts.entry(version).or_default();
         *count = count.saturating_add_signed(step);
@@ -43,18 +44,19 @@ impl Versions {
     }
 }
 
-/// What was last found out about the jobs of a batch that have earlier versions.
+/// The cached result of checking a batch for outdated jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Review {
-    /// It holds while these stay the same: the present version, an earlier one, its jobs, and whether there are others.
-    basis: Vec<(u64, u64, u64, bool)>,
+pub(super) struct VersionReview {
+    /// The result stays valid while these are unchanged: the current version, an earlier version, its job count, and
+    /// whether there are other versions.
+    cache_key: Vec<(u64, u64, u64, bool)>,
     is_outdated: bool,
-    /// The versions that updates have replaced, by their ids. They tell which file has changed.
-    replaced: SortedMap<u64, Version>,
+    /// The output versions that updates have replaced, by id. They are kept to report which file changed.
+    replaced: SortedMap<u64, OutputVersion>,
 }
 
 impl Queue {
-    fn versions(&self, name: &BatchName) -> Option<&Versions> {
+    fn versions(&self, name: &BatchName) -> Option<&VersionCounts> {
         self.table.subtotals.batches.get(name).map(|row| &row.versions)
     }
 
@@ -62,43 +64,44 @@ impl Queue {
         self.versions(name).is_some_and(|versions| !versions.mixed.is_empty())
     }
 
-    /// The OK jobs of a batch whose versions are known.
+    /// A batch's successful jobs that have recorded which version of their dependencies' outputs they used.
     pub(super) fn versioned_jobs(&self, name: &BatchName) -> Vec<JobNumber> {
         let jobs = self.jobs_of(name, None).filter(|(_, job)| job.status() == Some(JobStatus::Ok));
         jobs.filter(|(_, job)| job.version().is_some()).map(|(number, _)| number).collect()
     }
 
-    /// Moves the jobs of a mixed batch to the present version where that is right. Returns whether any job is outdated.
+    /// Moves the jobs of a mixed batch to the current version if their inputs are unchanged. Returns whether any job is
+    /// outdated.
     pub(super) fn review_versions(&mut self, name: &BatchName, now: Time) -> bool {
-        let Versions { counts, mixed } = self.versions(name).cloned().unwrap_or_default();
-        let mut basis = Vec::new();
+        let VersionCounts { counts, mixed } = self.versions(name).cloned().unwrap_or_default();
+        let mut cache_key = Vec::new();
         for (key, versions) in &counts {
-            let Some(present) = self.finished_version(key) else { continue };
-            let earlier = versions.iter().filter(|(id, _)| **id != present.id);
-            basis.extend(earlier.map(|(id, jobs)| (present.id, *id, *jobs, versions.len() > 1)));
+            let Some(current) = self.finished_version(key) else { continue };
+            let earlier = versions.iter().filter(|(id, _)| **id != current.id);
+            cache_key.extend(earlier.map(|(id, jobs)| (current.id, *id, *jobs, versions.len() > 1)));
         }
         let Some(batch) = self.batches.all.get_mut(name) else { return false };
         batch.review.replaced.retain(|id, _| counts.values().any(|versions| versions.contains_key(id)));
-        if batch.review.basis == basis {
+        if batch.review.cache_key == cache_key {
             return batch.review.is_outdated;
         }
-        batch.review.basis = basis;
+        batch.review.cache_key = cache_key;
         let mut is_outdated = false;
         for number in self.versioned_jobs(name) {
             let is_mixed =
-                self.table.get(number).and_then(Job::after).is_some_and(|after| mixed.contains(&key_of(after)));
+                self.table.get(number).and_then(Job::after).is_some_and(|after| mixed.contains(&gate_key(after)));
             match self.has_current_outputs(number) {
-                Some(true) if is_mixed => self.see_current_outputs(number, now),
+                Some(true) if is_mixed => self.record_current_version(number, now),
                 Some(false) => is_outdated = true,
                 _ => {}
             }
         }
         self.batches.all.entry(name.clone()).and_modify(|batch| batch.review.is_outdated = is_outdated);
-        self.after.review(name);
+        self.gates.mark_changed(name);
         is_outdated
     }
 
-    /// Whether a batch, or one further up in its pipeline, has outdated jobs.
+    /// Whether this batch or any batch upstream of it has outdated jobs.
     pub(super) fn is_pipeline_outdated(&mut self, name: &BatchName, now: Time) -> bool {
         let mut visited = SortedSet::from([name.clone()]);
         let mut next = vec![name.clone()];
@@ -113,14 +116,14 @@ impl Queue {
         false
     }
 
-    /// Lets the successors of a batch remember its outputs, because an update of it begins.
-    pub(super) fn remember_version(&mut self, updated: &BatchName) {
-        let mut successors = Vec::new();
+    /// Saves a batch's current output version in its dependent batches, because an update of it is starting.
+    pub(super) fn snapshot_version(&mut self, updated: &BatchName) {
+        let mut dependents = Vec::new();
         for (name, row) in &self.table.subtotals.batches {
             let counts = row.versions.counts.iter().filter(|(key, _)| key.iter().any(|(name, _)| name == updated));
-            successors.extend(counts.map(|(key, versions)| (name.clone(), key.clone(), versions.clone())));
+            dependents.extend(counts.map(|(key, versions)| (name.clone(), key.clone(), versions.clone())));
         }
-        for (name, key, versions) in successors {
+        for (name, key, versions) in dependents {
             let version = self.version_of(&key);
             if versions.contains_key(&version.id) {
                 self.batches.all.entry(name).and_modify(|batch| _ = batch.review.replaced.insert(version.id, version));
@@ -128,11 +131,11 @@ impl Queue {
         }
     }
 
-    /// A file that has changed for a job, if its version is remembered.
+    /// Finds an input file that has changed since a job ran, if a snapshot of the earlier version exists.
     pub(super) fn changed_file(&mut self, number: JobNumber) -> Option<String> {
-        let present = self.version_for(number)?;
+        let current = self.version_for(number)?;
         let job = self.table.get(number)?;
         let earlier = self.batches.all.get(job.batch()?)?.review.replaced.get(&job.version()?)?;
-        present.changed_file(earlier, &job.after()?.take)
+        current.changed_file(earlier, &job.after()?.take)
     }
 }

@@ -1,4 +1,4 @@
-//! Queries of the node about jobs.
+//! Read-only queries that the node makes about jobs.
 
 use std::time::Duration;
 
@@ -6,160 +6,171 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, Needs, ServiceName, quote};
 
-use super::job::{Job, State};
-use super::moment::Moment;
-use super::names::Pair;
+use super::job::{Job, JobState};
+use super::job_classes::JobClassId;
+use super::signed_time::SignedTime;
 use super::state_machine::Queue;
 
 impl Queue {
     /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and
     /// must not be reported (see [`Queue::is_settled`]).
     #[inline]
-    pub fn settled_end(&self, number: JobNumber) -> Option<bool> {
+    pub fn is_durably_finished(&self, number: JobNumber) -> Option<bool> {
         let Some(job) = self.table.get(number) else { return Some(true) };
         job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
     }
 
-    /// Whether the shown status of a job lags behind its state.
-    pub fn lags(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.shown() != job.status())
+    /// Whether the status that clients see differs from the job's actual status.
+    pub fn is_status_lagging(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.shown_status() != job.status())
     }
 
-    /// How many jobs of the same service and queue will start before this one. `None`: it is not waiting for a worker.
-    pub fn ahead_of(&self, number: JobNumber) -> Option<usize> {
-        let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
-        let same_queue = |pair| self.parties(pair) == self.parties(job.pair);
-        Some(self.lanes.ahead_of(self.names.service(job.pair), same_queue, job.priority, job.since, number))
+    /// How many jobs of the same service and queue will start before this one. `None` if it is not waiting for a
+    /// worker.
+    pub fn jobs_ahead_of(&self, number: JobNumber) -> Option<usize> {
+        let job = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?;
+        let same_queue = |class| self.share_key(class) == self.share_key(job.class);
+        Some(self.ready_queues.count_ahead(
+            self.classes.service(job.class),
+            same_queue,
+            job.priority,
+            job.since,
+            number,
+        ))
     }
 
-    /// The lanes whose jobs lack only a slot: how many of them could start, and since when the oldest has waited.
-    pub fn startable(&self) -> impl Iterator<Item = (Pair, u64, Time)> {
-        self.lanes.heads().filter_map(|(pair, _)| {
-            let (count, since) = self.lanes.backlog(pair)?;
-            let count = count.min(self.room_in(self.names.queue(pair)));
-            (count > 0).then_some((pair, count, since.time()))
+    /// The job classes whose jobs need only a free slot: how many could start, and when the oldest started waiting.
+    pub fn startable(&self) -> impl Iterator<Item = (JobClassId, u64, Time)> {
+        self.ready_queues.heads().filter_map(|(class, _)| {
+            let (count, since) = self.ready_queues.backlog(class)?;
+            let count = count.min(self.capacity_in(self.classes.queue(class)));
+            (count > 0).then_some((class, count, since.time()))
         })
     }
 
-    /// The service and method of a pair that is in use.
-    pub fn method_of(&self, pair: Pair) -> (&ServiceName, &ServiceName) {
-        (self.names.service(pair), self.names.method(pair))
+    /// The service and method of a job class that is in use.
+    pub fn method_of(&self, class: JobClassId) -> (&ServiceName, &ServiceName) {
+        (self.classes.service(class), self.classes.method(class))
     }
 
-    /// The named queue of a pair that is in use, and whether its jobs must stay on own workers.
-    pub fn group_of(&self, pair: Pair) -> (Option<&ServiceName>, bool) {
-        (self.names.queue(pair), self.names.is_local(pair))
+    /// The named queue of a job class, and whether its jobs must stay on this master's own workers.
+    pub fn queue_and_locality(&self, class: JobClassId) -> (Option<&ServiceName>, bool) {
+        (self.classes.queue(class), self.classes.is_local(class))
     }
 
-    /// What the jobs of a pair that is in use need.
+    /// The resource requirements of a job class that is in use.
     #[inline]
-    pub fn needs_of(&self, pair: Pair) -> &Needs {
-        self.names.needs(pair)
+    pub fn needs_of(&self, class: JobClassId) -> &Needs {
+        self.classes.needs(class)
     }
 
-    /// The first job of each lane with large needs or a memory estimate whose queue may start it, the most urgent first.
+    /// The startable head of each ready queue that has large needs or a memory estimate, most urgent first.
     pub fn large_heads(&self) -> Vec<JobNumber> {
-        if !self.names.has_large() && !self.names.has_estimates {
+        if !self.classes.has_large_needs() && !self.classes.has_estimates {
             return Vec::new();
         }
-        let is_large = |pair, number| self.needs_of(pair).is_large() || self.memory_estimate(number) > 0;
-        let heads = self.lanes.heads().filter(|(pair, number)| is_large(*pair, *number) && self.may_start(*number));
+        let is_large = |class, number| self.needs_of(class).is_large() || self.memory_estimate(number) > 0;
+        let heads =
+            self.ready_queues.heads().filter(|(class, number)| is_large(*class, *number) && self.may_start(*number));
         heads.map(|(_, number)| number).collect()
     }
 
-    /// Whether a job lacks only a worker.
+    /// Whether a job could start as soon as a worker is available.
     pub fn may_start(&self, number: JobNumber) -> bool {
         let job = self.table.get(number);
-        job.is_some_and(|job| job.state == State::Queued && !self.is_at_limit(self.names.queue(job.pair)))
+        job.is_some_and(|job| job.state == JobState::Queued && !self.is_at_limit(self.classes.queue(job.class)))
     }
 
-    /// Why the last attempt of a job has ended, if the job waits for another.
+    /// Why a requeued job's previous attempt failed.
     pub fn last_failure(&self, number: JobNumber) -> Option<&str> {
-        self.table.get(number).filter(|job| matches!(job.state, State::Queued))?.why.as_deref()
+        self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?.failure_reason.as_deref()
     }
 
-    /// The services with jobs that wait for a worker and may run on a borrowed one, each with their number. Jobs with
-    /// needs count only if their lane `fits`.
-    pub fn waiting_services(&self, fits: impl Fn(Pair) -> bool) -> Vec<(ServiceName, u64)> {
-        self.lanes.waiting_services(|pair| {
-            let may_go = !self.is_at_limit(self.names.queue(pair)) && !self.names.is_local(pair);
-            may_go && (self.needs_of(pair).is_plain() || fits(pair))
+    /// The services whose waiting jobs may run on a borrowed worker, with their job counts. Jobs with needs count only
+    /// if `fits` accepts their class.
+    pub fn waiting_services(&self, fits: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
+        self.ready_queues.waiting_services(|class| {
+            let may_run_remotely = !self.is_at_limit(self.classes.queue(class)) && !self.classes.is_local(class);
+            may_run_remotely && (self.needs_of(class).is_plain() || fits(class))
         })
     }
 
-    /// The most urgent waiting job, with its service and method as a pair.
-    pub fn most_urgent(&self) -> Option<(Pair, JobNumber)> {
-        self.lanes.heads().next()
+    /// The most urgent waiting job and its class.
+    pub fn most_urgent(&self) -> Option<(JobClassId, JobNumber)> {
+        self.ready_queues.heads().next()
     }
 
-    /// The service and method of a job, as a pair and by name.
-    pub fn pair_of(&self, number: JobNumber) -> Option<(Pair, &ServiceName, &ServiceName)> {
-        let pair = self.table.get(number)?.pair;
-        Some((pair, self.names.service(pair), self.names.method(pair)))
+    /// The class, service and method of a job.
+    pub fn class_of(&self, number: JobNumber) -> Option<(JobClassId, &ServiceName, &ServiceName)> {
+        let class = self.table.get(number)?.class;
+        Some((class, self.classes.service(class), self.classes.method(class)))
     }
 
-    /// How many methods have jobs that wait for a worker.
-    pub fn waiting_lanes(&self) -> usize {
-        self.lanes.waiting()
+    /// The number of job classes that have waiting jobs.
+    pub fn waiting_class_count(&self) -> usize {
+        self.ready_queues.waiting()
     }
 
     /// The most urgent waiting job of each method of a service, with its urgency. A smaller value is more urgent.
-    pub fn heads_of(&self, service: &ServiceName) -> impl Iterator<Item = (&ServiceName, super::Urgency, JobNumber)> {
-        self.lanes.heads_of(service).map(|(method, urgency)| (method, urgency, urgency.1))
+    pub fn heads_of(
+        &self,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = (&ServiceName, super::SchedulingKey, JobNumber)> {
+        self.ready_queues.heads_of(service).map(|(method, urgency)| (method, urgency, urgency.1))
     }
 
-    /// The job with the next deadline, and the number of jobs. If neither changes, ticks make no progress.
-    pub fn front(&self) -> (Option<JobNumber>, u64) {
-        (self.agenda.first().map(|(_, number)| *number), self.table.len())
+    /// A value for detecting ticks that make no progress: the job with the earliest deadline, and the total number of
+    /// jobs.
+    pub fn progress_marker(&self) -> (Option<JobNumber>, u64) {
+        (self.deadlines.first().map(|(_, number)| *number), self.table.len())
     }
 
-    /// The services of the jobs that pause before another attempt, one item for each job.
+    /// Yields the service of each job that is in its retry backoff.
     pub fn retrying(&self) -> impl Iterator<Item = &ServiceName> {
-        let due = self.agenda.iter().filter(|(_, number)| !self.copied.parked.contains_key(number));
+        let due = self.deadlines.iter().filter(|(_, number)| !self.replicas.parked.contains_key(number));
         let jobs = due.filter_map(|(_, number)| self.table.get(*number));
-        jobs.filter(|job| matches!(job.state, State::Delayed) && job.attempt > 0)
-            .map(|job| self.names.service(job.pair))
+        jobs.filter(|job| matches!(job.state, JobState::Delayed) && job.attempt > 0)
+            .map(|job| self.classes.service(job.class))
     }
 
     /// The number of jobs for each status.
     pub fn counts(&self) -> JobCounts {
-        super::subtotals::counts_by(|status| self.table.tally(status).jobs)
+        super::subtotals::counts_by(|status| self.table.total(status).jobs)
     }
 
-    /// The number of jobs for each shown status. These are the counts for clients.
+    /// The number of jobs by client-visible status.
     pub fn listed_counts(&self) -> JobCounts {
         super::subtotals::counts_by(|status| self.table.shown[status as usize])
     }
 
-    /// The number of jobs that are shown as OK, and as NOK or BURIED. Both include jobs that were removed since the
-    /// start.
-    pub fn ended(&self) -> (u64, u64) {
+    /// The numbers of successful and failed (NOK or BURIED) jobs, including those removed since startup.
+    pub fn finished_counts(&self) -> (u64, u64) {
         let JobCounts { ok, nok, buried, .. } = self.listed_counts();
-        let all = (ok + self.forgotten.0, nok + buried + self.forgotten.1);
-        let elsewhere = self.copied.ended_elsewhere;
+        let all = (ok + self.removed_counts.0, nok + buried + self.removed_counts.1);
+        let elsewhere = self.replicas.ended_elsewhere;
         (all.0.saturating_sub(elsewhere.0), all.1.saturating_sub(elsewhere.1))
     }
 
     /// The number of jobs that wait for a worker. Delayed jobs and those of a queue at its limit do not count, because
     /// no worker could start them.
     pub fn pending(&self) -> u64 {
-        self.table.tally(JobStatus::Queued).jobs - self.over_limits()
+        self.table.total(JobStatus::Queued).jobs - self.blocked_by_limits()
     }
 
-    /// The number of jobs that take a slot, including those whose order has not gone yet.
+    /// The number of jobs that hold a slot, including those whose assignment has not been sent yet.
     pub fn running(&self) -> u64 {
-        self.table.tally(JobStatus::Running).jobs
+        self.table.total(JobStatus::Running).jobs
     }
 
-    /// The number of jobs that are shown as RUNNING.
+    /// The number of jobs that clients see as RUNNING.
     #[inline]
     pub fn shown_running(&self) -> u64 {
         self.table.shown[JobStatus::Running as usize]
     }
 
-    /// How long the oldest QUEUED job has waited since it could have been started.
+    /// How long the oldest QUEUED job has been ready to run.
     pub fn oldest_queued(&self, now: Time) -> Option<Duration> {
-        self.lanes.oldest().map(|since| Moment::at(now).since(since))
+        self.ready_queues.oldest().map(|since| SignedTime::at(now).since(since))
     }
 
     /// The size of all jobs and results. Each job counts as 200 bytes plus the lengths of its service, method,
@@ -168,19 +179,20 @@ impl Queue {
         self.table.bytes()
     }
 
-    /// Why the state of a job cannot be written at the moment. `None`: it is durable or on its way to the disk.
-    pub fn unstored(&self, number: JobNumber) -> Option<&str> {
+    /// The disk error that is preventing a job's state from being written. `None` if the state is durable or the write
+    /// is in flight.
+    pub fn why_unstored(&self, number: JobNumber) -> Option<&str> {
         self.table.get(number).filter(|job| job.postponed).and_then(|_| self.disk.failure())
     }
 
     /// Whether this is a job id of this master. The job need not exist any more.
-    pub fn is_id(&self, id: &JobId) -> bool {
-        self.ids.place(id).is_some()
+    pub fn is_local_id(&self, id: &JobId) -> bool {
+        self.ids.number_of(id).is_some()
     }
 
-    /// Whether a job is accepted or unknown.
+    /// False only while a new job is still being persisted. True for unknown jobs.
     pub fn is_accepted(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_none_or(|job| job.state != State::Accepting)
+        self.table.get(number).is_none_or(|job| job.state != JobState::Accepting)
     }
 
     pub fn has_key(&self, number: JobNumber) -> bool {
@@ -196,28 +208,28 @@ impl Queue {
         self.table.get(number)?.options()
     }
 
-    /// The sets of files of all accepted jobs. Visits every job.
+    /// The file sets of all accepted jobs. This scans every job.
     pub fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
-        let with_options = self.table.after(None, None).filter_map(|(_, job)| job.rare.as_ref());
-        with_options.flat_map(|rare| {
-            let JobOptions { files, variables, .. } = &rare.stored.options;
-            files.iter().chain(variables).chain(rare.replaced.as_deref())
+        let with_options = self.table.iter_after(None, None).filter_map(|(_, job)| job.extras.as_ref());
+        with_options.flat_map(|extras| {
+            let JobOptions { files, variables, .. } = &extras.stored.options;
+            files.iter().chain(variables).chain(extras.replaced_files.as_deref())
         })
     }
 
-    /// The job with the first key that begins with this text.
-    pub fn with_key_prefix(&self, prefix: &str) -> Option<JobNumber> {
+    /// Finds the first job, in key order, whose key starts with `prefix`.
+    pub fn find_by_key_prefix(&self, prefix: &str) -> Option<JobNumber> {
         let (key, number) = self.keys.range(std::sync::Arc::from(prefix)..).next()?;
         key.starts_with(prefix).then_some(*number)
     }
 
-    /// When the disk will count as slow if it does not write before. `None`: nothing is on its way to it.
+    /// When the disk will be considered slow unless its oldest write completes first. `None` if no write is in flight.
     pub fn slow_at(&self) -> Option<Time> {
         self.disk.slow_at()
     }
 
-    /// What is wrong with the disk, in one sentence. `None`: it works.
-    pub fn disk_trouble(&self, now: Time) -> Option<String> {
+    /// Describes the disk's failure or slowness in one sentence. `None` if it is healthy.
+    pub fn disk_problem(&self, now: Time) -> Option<String> {
         if let Some(reason) = self.disk.failure() {
             return Some(format!("the disk refuses to write: {}", quote(reason, MAX_QUOTE)));
         }
@@ -225,16 +237,16 @@ impl Queue {
         Some(format!("the disk is slow: its oldest write has been under way for {} s", Seconds(age)))
     }
 
-    /// Whether a write is on its way to the disk.
+    /// Whether any disk write is in flight.
     pub fn is_writing(&self) -> bool {
         self.disk.in_flight() > 0
     }
 
-    /// Describes the end of a job, for display.
+    /// The event kind and text for a finished job.
     pub(super) fn describe_end(&self, number: JobNumber, job: &Job) -> (EventKind, String) {
         let id = self.id(number);
-        let task = self.names.task(job.pair);
-        let State::Ended(end) = &job.state else {
+        let task = self.classes.task_name(job.class);
+        let JobState::Ended(end) = &job.state else {
             return (EventKind::JobEnded, format!("job {id} ({task}) goes on"));
         };
         let mut detail = format!("job {id} ({task}) is {}", end.status.as_str());
@@ -244,7 +256,7 @@ impl Queue {
             detail.push_str(", attempt ");
             detail.push_str(&job.attempt.to_string());
         }
-        if let Some(reason) = &job.why {
+        if let Some(reason) = &job.failure_reason {
             detail.push_str(": ");
             detail.push_str(&quote(reason, MAX_QUOTE));
         }

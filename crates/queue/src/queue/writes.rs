@@ -1,41 +1,41 @@
-//! Sends the changes of jobs to the disk, and reports them once they are durable.
+//! Persists job changes, and announces them once they are durable.
 
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, Ticket};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ErrorCode, EventKind, JobOptions, JobStatus, JobTask, MAX_QUOTE, quote};
 
-use super::Notice;
-use super::disk::Kind;
-use super::job::State;
-use super::moment::Moment;
-use super::state_machine::{Queue, refusal, unstored};
+use super::QueueNotice;
+use super::disk::WriteKind;
+use super::job::JobState;
+use super::signed_time::SignedTime;
+use super::state_machine::{Queue, refusal, store_failed_text};
 
 impl Queue {
-    /// Reports that all writes up to this ticket are durable, except those that were reported as failed.
-    pub fn written(&mut self, through: Ticket, now: Time) {
+    /// Handles the completion of all writes up to this ticket, except those already reported as failed.
+    pub fn on_written(&mut self, through: Ticket, now: Time) {
         let mut any = false;
-        while let Some(flight) = self.disk.landed(through) {
+        while let Some(write) = self.disk.pop_completed(through) {
             any = true;
-            match flight.kind {
-                Kind::Put => {
-                    self.table.change_writes(flight.number, |job| job.writes = 0);
-                    self.note_change(flight.number);
-                    if !self.is_uncopied(flight.number) {
-                        self.accept(flight.number, now);
+            match write.kind {
+                WriteKind::Put => {
+                    self.table.change_untracked(write.number, |job| job.writes = 0);
+                    self.mark_for_replication(write.number);
+                    if !self.awaits_replication(write.number) {
+                        self.accept(write.number, now);
                     }
                 }
-                Kind::State => {
-                    self.table.change_writes(flight.number, |job| job.writes = job.writes.saturating_sub(1));
-                    self.settle(flight.number);
-                    self.open_gate(flight.number, now);
+                WriteKind::State => {
+                    self.table.change_untracked(write.number, |job| job.writes = job.writes.saturating_sub(1));
+                    self.settle(write.number);
+                    self.open_start_gate(write.number, now);
                 }
-                Kind::Start => self.start_written(flight.number, false, now),
-                Kind::Remove | Kind::Rewrite | Kind::Note => {}
+                WriteKind::Start => self.on_start_written(write.number, false, now),
+                WriteKind::Remove | WriteKind::Rewrite | WriteKind::Hint => {}
             }
         }
-        if any && self.disk.recovers(through) {
+        if any && self.disk.detect_recovery(through) {
             self.out.event(EventKind::StoreWell, None, "the disk writes again".to_owned());
-        } else if let Some(took) = self.disk.catches_up(now) {
+        } else if let Some(took) = self.disk.detect_slowdown_end(now) {
             self.out.event(
                 EventKind::StoreWell,
                 None,
@@ -45,74 +45,74 @@ impl Queue {
         self.flush(now);
     }
 
-    /// Reports that these writes have failed. New jobs among them are refused; other writes are repeated later.
-    pub fn write_failed(&mut self, from: Ticket, through: Ticket, reason: &str, now: Time) {
-        let (failed, begins) = self.disk.failed(from, through, reason, now);
-        if begins {
+    /// Handles the failure of a range of writes. New jobs among them are refused, and other writes are retried later.
+    pub fn on_write_failed(&mut self, from: Ticket, through: Ticket, reason: &str, now: Time) {
+        let (failed, is_first_failure) = self.disk.on_failure(from, through, reason, now);
+        if is_first_failure {
             let reason = quote(reason, MAX_QUOTE);
             let detail = format!("the disk refuses to write: {reason}; new jobs are refused until it works");
             self.out.event(EventKind::StoreFailed, None, detail);
         }
-        for flight in failed {
-            match flight.kind {
-                Kind::Put => {
-                    let error = refusal(JobTask::Submit, ErrorCode::StoreFailed, unstored(reason));
-                    if let Some(job) = self.drop_job(flight.number) {
-                        self.close_lane(job.pair);
-                        self.names.give_back(job.pair);
+        for write in failed {
+            match write.kind {
+                WriteKind::Put => {
+                    let error = refusal(JobTask::Submit, ErrorCode::StoreFailed, store_failed_text(reason));
+                    if let Some(job) = self.drop_job(write.number) {
+                        self.count_closed_job(job.class);
+                        self.classes.release(job.class);
                     }
-                    self.out.notice(Notice::Refused { number: flight.number, error });
+                    self.out.notice(QueueNotice::Refused { number: write.number, error });
                 }
-                Kind::State => {
-                    let kept = self.table.change_writes(flight.number, |job| {
+                WriteKind::State => {
+                    let kept = self.table.change_untracked(write.number, |job| {
                         job.writes = job.writes.saturating_sub(1);
                         job.postponed = true;
                     });
                     if kept.is_some() {
-                        self.disk.postpone(flight.number, Kind::State);
+                        self.disk.postpone(write.number, WriteKind::State);
                     }
                 }
-                Kind::Remove | Kind::Rewrite => self.disk.postpone(flight.number, flight.kind),
-                Kind::Start => self.start_written(flight.number, true, now),
-                Kind::Note => {}
+                WriteKind::Remove | WriteKind::Rewrite => self.disk.postpone(write.number, write.kind),
+                WriteKind::Start => self.on_start_written(write.number, true, now),
+                WriteKind::Hint => {}
             }
         }
     }
 
-    /// Makes the state of a job durable.
+    /// Persists a job's state, and replicates it if necessary.
     pub(super) fn save(&mut self, number: JobNumber, now: Time) {
         if !self.is_durable() {
             return self.settle(number);
         }
-        self.note_change(number);
+        self.mark_for_replication(number);
         self.store(number, now);
     }
 
-    /// Writes the state of a job to this disk.
+    /// Writes a job's state to the local disk only.
     pub(super) fn store(&mut self, number: JobNumber, now: Time) {
         if self.disk.failure().is_some() {
-            self.table.change_writes(number, |job| job.postponed = true);
-            return self.disk.postpone(number, Kind::State);
+            self.table.change_untracked(number, |job| job.postponed = true);
+            return self.disk.postpone(number, WriteKind::State);
         }
         self.send_state(number, now);
     }
 
     fn send_state(&mut self, number: JobNumber, now: Time) {
-        let rare = self.table.get(number).and_then(|job| job.rare.as_ref());
-        if rare.is_some_and(|rare| rare.is_revision_unstored)
+        let extras = self.table.get(number).and_then(|job| job.extras.as_ref());
+        if extras.is_some_and(|extras| extras.is_revision_unstored)
             && let Some(spec) = self.spec_of(number, now)
         {
-            self.table.change_writes(number, |job| job.writes += 1);
-            let ticket = self.disk.send(number, Kind::State, now);
+            self.table.change_untracked(number, |job| job.writes += 1);
+            let ticket = self.disk.send(number, WriteKind::State, now);
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
         }
-        let state = self.table.change_writes(number, |job| {
+        let state = self.table.change_untracked(number, |job| {
             job.postponed = false;
             job.writes += 1;
-            job.stored()
+            job.stored_state()
         });
         if let Some(state) = state {
-            let ticket = self.disk.send(number, Kind::State, now);
+            let ticket = self.disk.send(number, WriteKind::State, now);
             self.out.output(Output::Write { ticket, write: Box::new(JobWrite::State { number, state }) });
         }
     }
@@ -121,20 +121,20 @@ impl Queue {
         if !self.is_durable() {
             return;
         }
-        let ticket = self.disk.send(number, Kind::Remove, now);
+        let ticket = self.disk.send(number, WriteKind::Remove, now);
         self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
     }
 
-    /// Changes options of a job that do not decide its lane, and stores them.
+    /// Changes and persists options of a job that do not affect its class.
     pub(super) fn change_options(&mut self, number: JobNumber, now: Time, change: impl FnOnce(&mut JobOptions)) {
-        self.table.change(number, |job| change(&mut job.rare.get_or_insert_default().stored.options));
-        // If the first write of a new job fails, no second one must bring it back.
+        self.table.change(number, |job| change(&mut job.extras.get_or_insert_default().stored.options));
+        // Skip a job that is not accepted yet: if its first write failed, this one would resurrect it.
         if self.is_accepted(number) {
             self.rewrite(number, now);
         }
     }
 
-    /// Sends a write of [`Kind::Rewrite`].
+    /// Persists a job's changed options or a batch's expiry counts, as a [`WriteKind::Rewrite`].
     pub(super) fn rewrite(&mut self, number: JobNumber, now: Time) {
         if !self.is_durable() {
             return;
@@ -142,30 +142,30 @@ impl Queue {
         let put = self.spec_of(number, now).map(|spec| JobWrite::Put { number, spec });
         let counts = || self.batches.counter_state(number).map(|state| JobWrite::State { number, state });
         if let Some(write) = put.or_else(counts) {
-            let ticket = self.disk.send(number, Kind::Rewrite, now);
+            let ticket = self.disk.send(number, WriteKind::Rewrite, now);
             self.out.output(Output::Write { ticket, write: Box::new(write) });
         }
     }
 
-    /// The description of a job with options, for a second `Put`, whose delay tells the store its age.
+    /// The spec of a job with options, for rewriting it with a second `Put`. The delay field carries the job's age.
     fn spec_of(&self, number: JobNumber, now: Time) -> Option<JobSpec> {
         let job = self.table.get(number)?;
         let age_on_arrival = self.original(number).map(|original| original.age).unwrap_or_default();
         Some(JobSpec {
-            service: self.names.service(job.pair).clone(),
-            method: self.names.method(job.pair).clone(),
+            service: self.classes.service(job.class).clone(),
+            method: self.classes.method(job.class).clone(),
             params: job.params(),
             priority: job.priority,
-            delay: Moment::at(now).since(job.accepted).saturating_sub(age_on_arrival),
+            delay: SignedTime::at(now).since(job.accepted).saturating_sub(age_on_arrival),
             timeout: job.timeout(),
             attempts: job.attempts,
-            key: Some(job.rare.as_ref()?.stored.join(job.key.as_deref())),
+            key: Some(job.extras.as_ref()?.stored.join(job.key.as_deref())),
         })
     }
 
     /// The ticket of the newest write.
     pub fn last_write(&self) -> Ticket {
-        self.disk.last
+        self.disk.last_ticket
     }
 
     /// Whether all writes up to this ticket are durable.
@@ -173,52 +173,53 @@ impl Queue {
         self.disk.has_written(ticket)
     }
 
-    /// Sends the postponed writes that the disk can take now.
+    /// Retries the postponed writes that are due.
     pub(super) fn flush(&mut self, now: Time) {
-        for (number, kind) in self.disk.due(now) {
+        for (number, kind) in self.disk.take_due(now) {
             match kind {
-                Kind::State => self.send_state(number, now),
-                Kind::Rewrite => self.rewrite(number, now),
+                WriteKind::State => self.send_state(number, now),
+                WriteKind::Rewrite => self.rewrite(number, now),
                 _ => self.send_remove(number, now),
             }
         }
     }
 
-    /// If all writes of a job are done, reports that, and how the job has ended.
+    /// If all of a job's writes have completed, announces that its state is durable, along with its outcome if it has
+    /// finished.
     pub(super) fn settle(&mut self, number: JobNumber) {
         let settled = self.table.change_shown(number, |job| {
             if !job.is_settled() {
                 return None;
             }
-            if let Some(rare) = &mut job.rare {
-                rare.is_revision_unstored = false;
-                if let Some(set) = rare.replaced.take() {
-                    self.out.notice(Notice::FilesUnused(*set));
+            if let Some(extras) = &mut job.extras {
+                extras.is_revision_unstored = false;
+                if let Some(set) = extras.replaced_files.take() {
+                    self.out.notice(QueueNotice::FilesUnused(*set));
                 }
             }
-            self.ends.note(number, job, &self.names);
-            let State::Ended(end) = &mut job.state else { return Some(None) };
+            self.completions.record(number, job, &self.classes);
+            let JobState::Ended(end) = &mut job.state else { return Some(None) };
             end.shown = end.status;
-            if std::mem::take(&mut end.is_from_copy) {
-                self.copied.ended_elsewhere.0 += u64::from(end.status == JobStatus::Ok);
-                self.copied.ended_elsewhere.1 += u64::from(matches!(end.status, JobStatus::Nok | JobStatus::Buried));
+            if std::mem::take(&mut end.is_from_replica) {
+                self.replicas.ended_elsewhere.0 += u64::from(end.status == JobStatus::Ok);
+                self.replicas.ended_elsewhere.1 += u64::from(matches!(end.status, JobStatus::Nok | JobStatus::Buried));
             }
-            Some(std::mem::take(&mut job.untold).then_some((job.pair, end.status)))
+            Some(std::mem::take(&mut job.is_unreported).then_some((job.class, end.status)))
         });
         let Some(new_end) = settled.flatten() else { return };
-        if let Some((pair, status)) = new_end {
-            self.table.by_service.of(pair).reached[status as usize] += 1;
+        if let Some((class, status)) = new_end {
+            self.table.by_service.for_class(class).finished[status as usize] += 1;
         }
-        let tells = new_end.is_some_and(|(_, status)| !self.mute || status != JobStatus::Ok);
-        self.tell_gates(number, false);
-        if let Some(job) = self.table.get(number).filter(|_| tells) {
+        let should_publish = new_end.is_some_and(|(_, status)| !self.is_muted || status != JobStatus::Ok);
+        self.notify_gates(number, false);
+        if let Some(job) = self.table.get(number).filter(|_| should_publish) {
             let (kind, detail) = self.describe_end(number, job);
             let worker = match &job.state {
-                State::Ended(end) => end.worker.clone(),
+                JobState::Ended(end) => end.worker.clone(),
                 _ => None,
             };
-            self.out.notice(Notice::Ended { job: self.id(number), kind, detail, worker });
+            self.out.notice(QueueNotice::Ended { job: self.id(number), kind, detail, worker });
         }
-        self.out.notice(Notice::Settled(number));
+        self.out.notice(QueueNotice::Settled(number));
     }
 }

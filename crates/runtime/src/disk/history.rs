@@ -53,7 +53,7 @@ impl HistorySaver {
 
     /// Queues all new records now.
     pub(crate) fn save(&mut self, history: &History) {
-        self.store.save(history.after(std::mem::replace(&mut self.saved, history.seq())), epoch());
+        self.store.save(history.records_after(std::mem::replace(&mut self.saved, history.seq())), epoch());
     }
 }
 

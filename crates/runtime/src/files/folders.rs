@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
-use mutirao_core::Predecessor;
+use mutirao_core::DependencyJob;
 use mutirao_files::after::{Ending, Header, Layout, check_clashes};
 use mutirao_files::attached::Attached;
 use mutirao_files::listing::{self, Listings};
@@ -40,7 +40,7 @@ impl FolderRef {
     }
 
     /// The output folder of a dependency. `None` if it has no files.
-    pub(super) fn of(dependency: &Predecessor) -> Option<FolderRef> {
+    pub(super) fn of(dependency: &DependencyJob) -> Option<FolderRef> {
         let set = dependency.files.as_ref()?.to_string();
         Some(FolderRef { set, folder: folder_of(&dependency.job), result: dependency.job.result.clone() })
     }
@@ -320,7 +320,7 @@ pub(super) fn check_inputs(listing: &Listing) -> io::Result<()> {
 }
 
 /// The dependencies in the order in which a job gets them, each with the folder of its outputs.
-pub(super) fn headers(dependencies: &[Predecessor]) -> Vec<(Header, Option<FolderRef>)> {
+pub(super) fn headers(dependencies: &[DependencyJob]) -> Vec<(Header, Option<FolderRef>)> {
     let text = |json: &Option<Json>| json.as_ref().map_or("null", Json::as_str).to_owned();
     let mut headers = Vec::new();
     for same_name in dependencies.chunk_by(|one, other| one.name == other.name) {
@@ -348,7 +348,7 @@ pub(super) fn headers(dependencies: &[Predecessor]) -> Vec<(Header, Option<Folde
 
 /// Sorts a batch's jobs by input position (`N` in `ROW`), because a full queue may have accepted them out of order. If
 /// the positions are ambiguous, the order of acceptance is kept.
-fn in_input_order(jobs: &[Predecessor]) -> Vec<&Predecessor> {
+fn in_input_order(jobs: &[DependencyJob]) -> Vec<&DependencyJob> {
     let mut jobs = Vec::from_iter(jobs);
     sort_by_place(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
     jobs
@@ -378,7 +378,7 @@ mod tests {
             let line = format!(r#"{{"TASK":"RESULT","RESPONSE":"OK","JOB_ID":"a-1-{number}","STATUS":"OK"}}"#);
             let Body::JobAnswer(answer) = decode(line.as_bytes()).unwrap().body else { panic!("it is about a job") };
             let row = Json::new(format!(r#"{{"N":{number}}}"#));
-            Predecessor {
+            DependencyJob {
                 name: ServiceName::new("b").unwrap(),
                 job: answer.job,
                 params: None,

@@ -290,7 +290,7 @@ fn cached_files(shared: &SharedFiles) -> HashSet<String> {
 fn bundle<'a>(
     shared: &'a SharedFiles,
     folder: &str,
-    dependencies: &[mutirao_core::Predecessor],
+    dependencies: &[mutirao_core::DependencyJob],
 ) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>, Option<Pin>)> {
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
     if dependencies.iter().any(|it| it.may_fail) {

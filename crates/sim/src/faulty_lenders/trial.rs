@@ -139,7 +139,7 @@ impl BorrowingTrial<'_> {
     fn count(&self, status: JobStatus) -> u64 {
         let home = &self.world.machines[HOME];
         let statistics = home.node().unwrap().statistics(home.clock.at(self.world.context.now));
-        statistics.jobs.iter().map(|counts| counts.reached(status)).sum()
+        statistics.jobs.iter().map(|counts| counts.finished(status)).sum()
     }
 
     fn is_current(&self, attempt: &Attempt) -> bool {

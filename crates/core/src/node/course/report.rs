@@ -38,7 +38,7 @@ impl DialectHandler<'_> {
     fn performance_report(&self, now: Time) -> Value {
         let stored = self.course.book();
         let config = self.load.config();
-        let (completed, failed) = self.queue.ended();
+        let (completed, failed) = self.queue.finished_counts();
         let here = self.farm.attendance();
         let is_open = |it: &&Record| it.state.is_open();
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());

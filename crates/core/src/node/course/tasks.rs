@@ -59,7 +59,7 @@ impl DialectHandler<'_> {
             key if key.len() > MAX_ID_BYTES => Err("the task_id is longer than 100 bytes"),
             key => Ok((range, key)),
         });
-        let refusal = match (checked, self.queue.with_key_prefix(&prefix)) {
+        let refusal = match (checked, self.queue.find_by_key_prefix(&prefix)) {
             (Err(why), _) => Payload::error("invalid_message", why),
             (Ok((_, key)), Some(number)) if self.queue.key_of(number) != Some(&key) => {
                 submitted(task_id, number, Some("task_id conflict".to_owned()))
@@ -133,7 +133,7 @@ impl DialectHandler<'_> {
     /// Handles `task_result`, which may arrive on a different connection from the one that carried the task.
     pub(super) fn on_task_result(&mut self, worker: &ServerId, reported: &TaskResult, now: Time) -> ResultVerdict {
         let by_id = || self.queue.number(&JobId::new(&reported.task_id)?);
-        let number = self.queue.with_key_prefix(&key_prefix(&reported.task_id)).or_else(by_id);
+        let number = self.queue.find_by_key_prefix(&key_prefix(&reported.task_id)).or_else(by_id);
         let job = number.and_then(|number| self.queue.view(number, now, false)).ok_or("unknown task")?;
         let attempt = Attempt { job_id: job.job_id.clone(), attempt: job.attempt };
         match job.status {

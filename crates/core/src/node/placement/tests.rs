@@ -114,7 +114,7 @@ impl PlacementBench {
     }
 
     fn count(&self, status: JobStatus) -> u64 {
-        self.node.queue.counts_by_service().iter().map(|counts| counts.reached(status)).sum()
+        self.node.queue.counts_by_service().iter().map(|counts| counts.finished(status)).sum()
     }
 
     /// Runs until all jobs have finished or `seconds` have passed. Returns the numbers of successes and failures.
@@ -210,7 +210,7 @@ fn a_job_waits_for_disk_space_on_its_only_worker_however_long_that_takes() {
     let mut bench = PlacementBench::new(1, |_, _| CommandOutcome::DiskFull);
     bench.submit("py", 1, 1);
     assert_eq!(bench.run(2000), (0, 0));
-    assert!(bench.starts.len() > 100 && bench.node.queue.has_full_worker(bench.now));
+    assert!(bench.starts.len() > 100 && bench.node.queue.any_worker_disk_full(bench.now));
     bench.outcome_of = |_, _| CommandOutcome::Ok;
     assert_eq!(bench.run(17), (1, 0));
 }
@@ -275,7 +275,12 @@ fn a_worker_with_a_slow_link_gets_only_jobs_that_do_not_delay_the_batch() {
             for (_, link, report) in &bench.reports {
                 let job_id = mutirao_wire::JobId::new(report["JOB_ID"].as_str().unwrap()).unwrap();
                 let took = if link.0 == 0 { STEP * 200 } else { STEP };
-                bench.node.queue.delivered(&mutirao_wire::Attempt { job_id, attempt: 1 }, 5 << 20, took, bench.now);
+                bench.node.queue.on_outputs_uploaded(
+                    &mutirao_wire::Attempt { job_id, attempt: 1 },
+                    5 << 20,
+                    took,
+                    bench.now,
+                );
             }
             bench.run(1);
         }

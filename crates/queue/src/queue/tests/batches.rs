@@ -1,11 +1,11 @@
-//! Tests of the records of batches, and of what their changes mean for successors.
+//! Tests of batch records, and of how changes to a batch affect its dependents.
 
 use mutirao_wire::After;
 use mutirao_wire::batch::{BatchChange, BatchQuery, NewPlace};
 
 use super::*;
 
-impl Harness {
+impl QueueHarness {
     fn change(&mut self, change: BatchChange) {
         self.queue.change_batch(&change, self.now).unwrap();
         self.settle_all();
@@ -23,15 +23,15 @@ impl Harness {
         });
     }
 
-    /// Adds a job with an identity to the batch `next`.
-    fn successor(&mut self, after: Option<Box<After>>) -> JobNumber {
+    /// Adds a job with these dependencies to the batch `next`.
+    fn dependent(&mut self, after: Option<Box<After>>) -> JobNumber {
         let options = literal!(JobOptions {
             batch: Some(name("next")),
             identity: Some(name("i")),
             after,
             ..JobOptions::default()
         });
-        let Ok(Submitted::New(number)) = self.queue.submit_with(job("work"), Some(&options), self.now) else {
+        let Ok(SubmitResult::New(number)) = self.queue.submit_with(job("work"), Some(&options), self.now) else {
             panic!("the job is refused")
         };
         self.settle_all();
@@ -51,10 +51,10 @@ impl Harness {
 
 #[test]
 fn short_jobs_give_no_estimate_for_one_that_runs_far_longer() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     harness.finished();
     let long = harness.add(Some("b"), &[]);
-    harness.begin(long, "W1");
+    harness.start_and_persist(long, "W1");
     harness.settle_all();
     let mut remaining = |now| harness.queue.batches(&Default::default(), now).batches[0].remaining;
     assert!(remaining(harness.now).is_some());
@@ -63,13 +63,13 @@ fn short_jobs_give_no_estimate_for_one_that_runs_far_longer() {
 
 #[test]
 fn expired_jobs_are_missing_also_after_a_restart_until_the_batch_is_closed() {
-    let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
+    let mut harness = QueueHarness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
     let [first, _] = [(); 2].map(|()| harness.finished());
     harness.add(Some("b"), &[]);
-    harness.pass(SECOND * 11);
+    harness.advance(SECOND * 11);
     assert!(harness.try_to_add(None, &["b"]).unwrap_err().detail.contains("2 jobs of batch `b` have expired"));
 
-    let mut restarted = Harness::durable();
+    let mut restarted = QueueHarness::durable();
     let spec = JobSpec { key: Some("\n{\"BATCH\":\"b\"}".into()), ..spec(Duration::ZERO, 4) };
     let state = harness.queue.batches.counter_state(first).unwrap();
     restarted.queue.restore(stored(first, spec, state, SECOND, SECOND), restarted.now);
@@ -82,19 +82,19 @@ fn expired_jobs_are_missing_also_after_a_restart_until_the_batch_is_closed() {
 
 #[test]
 fn nothing_is_left_of_a_batch_whose_jobs_have_all_expired() {
-    let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
+    let mut harness = QueueHarness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
     harness.finished();
-    harness.pass(SECOND * 11);
+    harness.advance(SECOND * 11);
     while harness.queue.next_changed_batch(harness.now).is_some() {}
     assert_eq!(harness.queue.batches, Default::default());
 }
 
 #[test]
-fn a_successor_starts_when_a_failure_leaves_and_is_held_again_when_a_job_joins() {
-    let mut harness = Harness::durable();
+fn a_dependent_starts_when_a_failed_job_is_removed_and_blocks_again_when_a_job_is_added() {
+    let mut harness = QueueHarness::durable();
     harness.finished();
     let failed = harness.add(Some("b"), &[]);
-    harness.run_to(failed, hopeless("exit code 1"));
+    harness.run_to(failed, failed_permanently("exit code 1"));
     let merge = harness.add(None, &["b"]);
     harness.remove(failed);
     assert_eq!(harness.status(merge), JobStatus::Queued);
@@ -105,10 +105,10 @@ fn a_successor_starts_when_a_failure_leaves_and_is_held_again_when_a_job_joins()
 }
 
 #[test]
-fn a_successor_is_outdated_by_other_outputs_or_places_but_not_by_other_ids() {
-    let mut harness = Harness::durable();
+fn a_dependent_is_outdated_by_changed_outputs_or_positions_but_not_by_ids() {
+    let mut harness = QueueHarness::durable();
     let first = harness.finished();
-    let merge = harness.successor(After::of([name("b")]));
+    let merge = harness.dependent(After::of([name("b")]));
     harness.run_to(merge, done());
     assert!(!harness.is_outdated());
     let second = harness.finished();
@@ -128,25 +128,25 @@ fn a_successor_is_outdated_by_other_outputs_or_places_but_not_by_other_ids() {
 }
 
 #[test]
-fn a_successor_whose_predecessors_change_while_it_runs_is_outdated_even_if_they_change_back() {
-    let mut harness = Harness::memory();
+fn a_job_whose_dependencies_change_while_it_runs_is_outdated_even_if_they_change_back() {
+    let mut harness = QueueHarness::memory();
     harness.finished();
-    let merge = harness.successor(After::of([name("b")]));
-    let order = harness.begin(merge, "W1");
+    let merge = harness.dependent(After::of([name("b")]));
+    let assignment = harness.start_and_persist(merge, "W1");
     let extra = harness.add(Some("b"), &[]);
-    assert!(harness.queue.lacks_predecessors(merge));
+    assert!(harness.queue.has_incomplete_dependencies(merge));
     harness.remove(extra);
-    harness.finish(&order.attempt, "W1", done());
+    harness.finish(&assignment.attempt, "W1", done());
     assert!(harness.is_outdated());
 }
 
 #[test]
-fn after_any_waits_for_every_end_and_outlives_a_cancelled_predecessor() {
-    let mut harness = Harness::durable();
+fn after_any_waits_for_all_jobs_to_finish_and_survives_a_cancelled_dependency() {
+    let mut harness = QueueHarness::durable();
     let [failed, cancelled] = [(); 2].map(|()| harness.add(Some("b"), &[]));
     let strict = harness.add(None, &["b"]);
-    let any = harness.successor(After::with_any([], [name("b")]));
-    harness.run_to(failed, hopeless("exit code 1"));
+    let any = harness.dependent(After::with_any([], [name("b")]));
+    harness.run_to(failed, failed_permanently("exit code 1"));
     assert_eq!(harness.reason(any), "waits for other jobs: 1 of the 2 jobs of batch `b` have ended");
     harness.queue.cancel(cancelled, harness.now).unwrap();
     harness.settle_all();

@@ -1,23 +1,23 @@
-//! Cancelling, burying and kicking jobs.
+//! Tests of cancelling, burying and retrying (KICK) jobs.
 
 use super::*;
 
 #[test]
 fn a_cancelled_job_is_not_done_and_its_attempt_is_stopped() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let number = harness.submit(job("query"));
     harness.written();
-    let order = harness.start(number, "W1");
+    let assignment = harness.start(number, "W1");
     harness.effects();
     harness.queue.cancel(number, harness.now).unwrap();
     let effects = harness.effects();
     assert_eq!(unwanted(&effects), [(1, "W1", "it is cancelled")]);
-    assert!(!effects.contains(&Effect::Notice(Notice::Settled(number))) && !harness.queue.is_settled(number));
+    assert!(!effects.contains(&QueueEffect::Notice(QueueNotice::Settled(number))) && !harness.queue.is_settled(number));
     harness.written();
     let effects = harness.effects();
     assert_eq!(events(&effects)[0].0, EventKind::JobEnded);
-    assert_eq!(effects.last(), Some(&Effect::Notice(Notice::Settled(number))));
-    assert_eq!(harness.finish(&order.attempt, "W1", done()), Finish::Late);
+    assert_eq!(effects.last(), Some(&QueueEffect::Notice(QueueNotice::Settled(number))));
+    assert_eq!(harness.finish(&assignment.attempt, "W1", done()), FinishResult::Late);
     assert_eq!(harness.status(number), JobStatus::Cancelled);
     harness.queue.cancel(number, harness.now).unwrap();
     assert!(harness.effects().is_empty(), "it has ended");
@@ -25,8 +25,8 @@ fn a_cancelled_job_is_not_done_and_its_attempt_is_stopped() {
 }
 
 #[test]
-fn what_is_buried_can_be_kicked_or_cancelled_and_what_waits_cannot_be_kicked() {
-    let mut harness = Harness::memory();
+fn a_buried_job_can_be_retried_or_cancelled_and_a_waiting_job_cannot_be_retried() {
+    let mut harness = QueueHarness::memory();
     let number = harness.submit(Submit { attempts: Some(2), ..job("query") });
     let error = harness.queue.kick(number, harness.now).unwrap_err();
     assert_eq!(
@@ -38,23 +38,23 @@ fn what_is_buried_can_be_kicked_or_cancelled_and_what_waits_cannot_be_kicked() {
     assert_eq!(harness.queue.bury(number, harness.now).unwrap_err().code, ErrorCode::WrongState);
     harness.queue.kick(number, harness.now).unwrap();
     for nth in 1..=4 {
-        let order = harness.start(number, "W1");
-        assert_eq!(order.attempt.attempt, nth, "numbers of attempts are never reused");
+        let assignment = harness.start(number, "W1");
+        assert_eq!(assignment.attempt.attempt, nth, "numbers of attempts are never reused");
         assert_eq!(
             harness.queue.bury(number, harness.now).unwrap_err().detail,
             "the job is RUNNING; expected QUEUED, DELAYED or NOK"
         );
-        harness.finish(&order.attempt, "W1", failed("x"));
+        harness.finish(&assignment.attempt, "W1", failed("x"));
         match nth {
-            1 | 3 => harness.pass(SECOND),
+            1 | 3 => harness.advance(SECOND),
             _ => {
                 assert_eq!(harness.status(number), JobStatus::Buried, "after attempt {nth}");
                 harness.queue.kick(number, harness.now).unwrap();
             }
         }
     }
-    let order = harness.start(number, "W1");
-    harness.finish(&order.attempt, "W1", hopeless("never"));
+    let assignment = harness.start(number, "W1");
+    harness.finish(&assignment.attempt, "W1", failed_permanently("never"));
     harness.queue.bury(number, harness.now).unwrap();
     assert_eq!(harness.reason(number), "somebody buried it; before that: never");
     harness.queue.cancel(number, harness.now).unwrap();
@@ -66,8 +66,8 @@ fn what_is_buried_can_be_kicked_or_cancelled_and_what_waits_cannot_be_kicked() {
 }
 
 #[test]
-fn a_kicked_job_has_its_work_and_its_attempts_after_a_restart_too() {
-    let mut harness = Harness::durable();
+fn a_retried_job_keeps_its_parameters_and_attempts_after_a_restart() {
+    let mut harness = QueueHarness::durable();
     let end = JobEnd {
         status: JobStatus::Buried,
         attempt: 3,
@@ -81,8 +81,8 @@ fn a_kicked_job_has_its_work_and_its_attempts_after_a_restart_too() {
     harness.queue.kick(number, harness.now).unwrap();
     let effects = harness.effects();
     assert_eq!(writes(&effects), [&JobWrite::State { number, state: StoredState::Open { attempt: 3, spared: 0 } }]);
-    let order = harness.start(number, "W1");
-    assert_eq!((order.attempt.attempt, order.params.as_str()), (4, r#"{"n":1}"#));
-    harness.finish(&order.attempt, "W1", failed("y"));
+    let assignment = harness.start(number, "W1");
+    assert_eq!((assignment.attempt.attempt, assignment.params.as_str()), (4, r#"{"n":1}"#));
+    harness.finish(&assignment.attempt, "W1", failed("y"));
     assert_eq!(harness.reason(number), "attempt 5 of 6 in 1.0 s: y");
 }

@@ -1,10 +1,10 @@
-//! Listing jobs.
+//! Tests of paginated job listings.
 
 use super::*;
 
 #[test]
-fn listings_go_page_by_page_in_the_order_of_acceptance() {
-    let mut harness = Harness::memory();
+fn listings_are_paginated_in_order_of_acceptance() {
+    let mut harness = QueueHarness::memory();
     let mut numbers: Vec<_> = (0..250).map(|_| harness.submit(job("query"))).collect();
     let mut query = JobsQuery { list: true, ..JobsQuery::default() };
     let mut seen = Vec::new();
@@ -38,21 +38,21 @@ fn listings_go_page_by_page_in_the_order_of_acceptance() {
     assert_eq!(found, running);
     assert_eq!(only(Some(JobStatus::Running), Some("query"), Some(running[3])), running[4..]);
     assert!(only(Some(JobStatus::Ok), None, None).is_empty() && only(None, Some("other"), None).is_empty());
-    let foreign = JobsQuery { after: JobId::new("elsewhere-1-1"), ..JobsQuery::default() };
-    assert_eq!(harness.queue.list(&foreign, harness.now), (vec![], false));
+    let other_master = JobsQuery { after: JobId::new("elsewhere-1-1"), ..JobsQuery::default() };
+    assert_eq!(harness.queue.list(&other_master, harness.now), (vec![], false));
 }
 
 #[test]
-fn a_listing_says_no_end_that_is_not_durable() {
-    let mut harness = Harness::durable();
+fn a_listing_shows_no_result_that_is_not_durable() {
+    let mut harness = QueueHarness::durable();
     let (accepting, number) = {
         let number = harness.submit(job("query"));
         harness.written();
         (harness.submit(job("query")), number)
     };
-    let order = harness.start(number, "W1");
-    harness.queue.ordered(&order.attempt, harness.now);
-    harness.finish(&order.attempt, "W1", done());
+    let assignment = harness.start(number, "W1");
+    harness.queue.on_assignment_sent(&assignment.attempt, harness.now);
+    harness.finish(&assignment.attempt, "W1", done());
     let (page, more) = harness.queue.list(&JobsQuery::default(), harness.now);
     assert_eq!((page.len(), more), (1, false), "{accepting:?} is not accepted yet");
     assert_eq!((page[0].status, &page[0].result), (JobStatus::Running, &None));

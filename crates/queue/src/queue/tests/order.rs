@@ -1,10 +1,10 @@
-//! The order in which waiting jobs start.
+//! Tests of the order in which waiting jobs start.
 
 use super::*;
 
 #[test]
-fn a_flood_of_high_priority_starves_nobody() {
-    let mut harness = Harness::memory();
+fn a_flood_of_high_priority_jobs_causes_no_starvation() {
+    let mut harness = QueueHarness::memory();
     let low = harness.submit(Submit { priority: 0, ..job("query") });
     let mut overtaken = 0;
     // One worker does a job a second. Two jobs of the highest priority arrive each second, forever.
@@ -12,22 +12,22 @@ fn a_flood_of_high_priority_starves_nobody() {
         harness.submit(Submit { priority: 9, ..job("query") });
         harness.submit(Submit { priority: 9, ..job("query") });
         let next = harness.next()[0];
-        let order = harness.start(next, "W1");
-        harness.pass(SECOND);
-        harness.finish(&order.attempt, "W1", done());
+        let assignment = harness.start(next, "W1");
+        harness.advance(SECOND);
+        harness.finish(&assignment.attempt, "W1", done());
         if next == low {
             break;
         }
         overtaken += 1;
         assert!(overtaken < 1000, "it starves");
     }
-    // Nine steps of priority are worth 90 s. The 180 jobs that arrive in this time go first.
+    // Nine priority levels are equivalent to 90 s of waiting, so the 180 jobs that arrive in that time run first.
     assert!((90..=190).contains(&overtaken), "{overtaken}");
 }
 
 #[test]
 fn the_most_urgent_service_comes_first() {
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let late = Submit { priority: 3, ..job("b") };
     let a = harness.submit(job("a"));
     let b = harness.submit(late);
@@ -38,8 +38,8 @@ fn the_most_urgent_service_comes_first() {
 }
 
 #[test]
-fn after_a_restart_the_order_of_waiting_goes_on() {
-    let mut harness = Harness::durable();
+fn the_queue_order_survives_a_restart() {
+    let mut harness = QueueHarness::durable();
     harness.now = Time::ZERO + SECOND;
     let first = JobNumber::first(6);
     let [old, high, delayed, paused] = [0, 1, 2, 3].map(|n| JobNumber(first.0 + n));
@@ -62,7 +62,7 @@ fn after_a_restart_the_order_of_waiting_goes_on() {
     assert_eq!(harness.status(delayed), JobStatus::Delayed);
     assert_eq!(harness.reason(delayed), "not before 5.0 s from now, as its DELAY_MS says");
     assert_eq!(harness.reason(paused), "attempt 3 of 3 in 1.5 s");
-    harness.pass(SECOND * 5);
+    harness.advance(SECOND * 5);
     assert_eq!((harness.status(delayed), harness.status(paused)), (JobStatus::Queued, JobStatus::Queued));
     assert!(harness.submit(job("query")) > paused, "numbers go on");
 }

@@ -1,4 +1,4 @@
-//! What the record of a job says about its attempts.
+//! Tests of how a job's record describes its attempts.
 
 use mutirao_wire::{Progress, RecordsQuery};
 
@@ -6,34 +6,39 @@ use super::*;
 
 #[test]
 fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
-    let shown = |harness: &Harness, output| {
+    let shown = |harness: &QueueHarness, output| {
         let query = literal!(RecordsQuery { output, ..RecordsQuery::default() });
         harness.queue.records(&query, &|_| None, harness.now).jobs.remove(0).view.result
     };
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let number = harness.submit(job("shell"));
     let attempt = harness.start(number, "W1").attempt;
-    harness.queue.progress(Progress { attempt: attempt.clone(), result: Json::string("so far") }, harness.now);
+    harness.queue.on_progress(Progress { attempt: attempt.clone(), result: Json::string("so far") }, harness.now);
     assert_eq!((shown(&harness, true), shown(&harness, false)), (Some(Json::string("so far")), None));
-    harness.queue.lost(&attempt, Loss::TakenAway, "recalled", harness.now);
+    harness.queue.on_attempt_lost(&attempt, Loss::TakenAway, "recalled", harness.now);
     harness.start(number, "W2");
     assert_eq!(shown(&harness, true), None);
 }
 
 #[test]
-fn time_in_which_a_job_ran_is_not_told_as_a_wait_and_a_long_error_keeps_its_cause() {
-    let mut harness = Harness::memory();
+fn run_time_is_not_reported_as_waiting_and_a_long_error_keeps_its_cause() {
+    let mut harness = QueueHarness::memory();
     let number = harness.submit(job("shell"));
-    harness.queue.note_stalls(|_, _| crate::queue::past::Wait::Busy, harness.now);
-    harness.pass(SECOND);
+    harness.queue.record_stalls(|_, _| crate::queue::wait_reasons::WaitReason::Busy, harness.now);
+    harness.advance(SECOND);
     let first = harness.start(number, "W1").attempt;
-    let past = |harness: &Harness| harness.queue.past(number, harness.now).unwrap();
+    let past = |harness: &QueueHarness| harness.queue.describe_wait(number, harness.now).unwrap();
     assert_eq!(past(&harness), "it started after 1.0 s, as all workers that offer `shell` were busy");
-    harness.pass(85 * SECOND);
-    harness.queue.lost(&first, Loss::Alone, "silent", harness.now);
+    harness.advance(85 * SECOND);
+    harness.queue.on_attempt_lost(&first, Loss::Alone, "silent", harness.now);
     assert!(harness.queue.claim(&first, &worker("W1"), harness.now));
     assert_eq!(past(&harness), "its worker came back with it 86.0 s after it was submitted");
-    harness.queue.lost(&first, Loss::TakenAway, &format!("cannot get {}: no route", "ç".repeat(500)), harness.now);
+    harness.queue.on_attempt_lost(
+        &first,
+        Loss::TakenAway,
+        &format!("cannot get {}: no route", "ç".repeat(500)),
+        harness.now,
+    );
     let second = harness.start(number, "W2").attempt;
     harness.finish(&second, "W2", done());
     let past = past(&harness);
@@ -43,9 +48,9 @@ fn time_in_which_a_job_ran_is_not_told_as_a_wait_and_a_long_error_keeps_its_caus
 
 #[test]
 fn a_job_is_not_blamed_for_one_lost_worker() {
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let number = harness.submit(Submit { attempts: Some(1), ..job("shell") });
     let attempt = harness.start(number, "W1").attempt;
-    harness.queue.lost(&attempt, Loss::Alone, "worker W1: no message for 10.0 s", harness.now);
+    harness.queue.on_attempt_lost(&attempt, Loss::Alone, "worker W1: no message for 10.0 s", harness.now);
     assert_eq!(harness.reason(number), "1 attempt failed; the last: worker W1: no message for 10.0 s");
 }

@@ -1,11 +1,11 @@
-//! Tests of scheduling options that change in place, and of what a restart keeps of a running attempt.
+//! Tests of changing scheduling options in place, and of the timing of running attempts across restarts and transfers.
 
 use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
 use mutirao_wire::traffic::{Flow, Traffic};
 
 use super::*;
 
-impl Harness {
+impl QueueHarness {
     fn reschedule(&mut self, number: JobNumber, priority: u32, seconds: u32) {
         let schedule = Schedule { priority, timeout: Some(SECOND * seconds), memory: None, attempts: Some(1) };
         let jobs = vec![NewIdentity { job_id: self.queue.id(number), identity: name("new") }];
@@ -16,7 +16,7 @@ impl Harness {
 
 #[test]
 fn a_new_priority_reorders_only_jobs_of_the_batch() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let jobs = ["b", "other", "b"].map(|batch| harness.add(Some(batch), &[]));
     harness.reschedule(jobs[1], 9, 10);
     harness.reschedule(jobs[2], 8, 10);
@@ -26,37 +26,37 @@ fn a_new_priority_reorders_only_jobs_of_the_batch() {
 #[test]
 fn an_attempt_is_repeated_only_if_the_old_limit_has_stopped_it() {
     for (seconds, is_repeated) in [(2, false), (10, true), (100, false)] {
-        let mut harness = Harness::durable();
+        let mut harness = QueueHarness::durable();
         let number = harness.add(Some("b"), &[]);
         harness.reschedule(number, 4, 10);
-        let attempt = harness.begin(number, "W1").attempt;
+        let attempt = harness.start_and_persist(number, "W1").attempt;
         harness.reschedule(number, 4, 100);
-        harness.pass(SECOND * seconds);
+        harness.advance(SECOND * seconds);
         assert_eq!(harness.status(number), JobStatus::Running);
-        harness.queue.repeat_if_raised(&attempt, &worker("W1"), &failed("stopped"), harness.now);
+        harness.queue.retry_if_limits_raised(&attempt, &worker("W1"), &failed("stopped"), harness.now);
         assert_eq!(harness.status(number) == JobStatus::Queued, is_repeated, "after {seconds} s");
     }
 }
 
 #[test]
 fn an_attempt_keeps_its_age_across_restarts() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let number = JobNumber::first(0);
     let state = StoredState::Begun { attempt: 1, spared: 0, worker: "W1".into() };
     harness.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND * 400, SECOND * 360), harness.now);
     let attempt = Attempt { job_id: harness.queue.id(number), attempt: 1 };
     assert!(harness.queue.claim(&attempt, &worker("W1"), harness.now));
-    harness.pass(SECOND);
-    assert_eq!(harness.queue.age_of(&attempt, harness.now), SECOND * 361);
+    harness.advance(SECOND);
+    assert_eq!(harness.queue.attempt_age(&attempt, harness.now), SECOND * 361);
     assert!(writes(&harness.effects()).is_empty(), "a new record would have a new time");
 }
 
 #[test]
 fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let number = harness.add(Some("b"), &[]);
     harness.reschedule(number, 4, 100);
-    let attempt = harness.begin(number, "W1").attempt;
+    let attempt = harness.start_and_persist(number, "W1").attempt;
     let flow = Flow { jobs: 1, bytes: 1, total_bytes: 2 };
     let none = Traffic::default();
     for (traffic, verb, afterwards) in [
@@ -65,12 +65,12 @@ fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
     ] {
         for _ in 0..100 {
             let report = traffic.report(attempt.clone());
-            harness.queue.note_traffic(&attempt, Traffic::in_report(&report).unwrap(), harness.now);
-            harness.pass(SECOND * 5);
+            harness.queue.on_transfer_report(&attempt, Traffic::in_report(&report).unwrap(), harness.now);
+            harness.advance(SECOND * 5);
         }
         assert!(harness.reason(number).contains(verb));
         assert_eq!(harness.queue.batches(&Default::default(), harness.now).batches[0].traffic, traffic);
-        harness.pass(SECOND * 100);
-        assert_eq!((harness.status(number), harness.queue.traffic_of(number, harness.now)), (afterwards, none));
+        harness.advance(SECOND * 100);
+        assert_eq!((harness.status(number), harness.queue.transfer_progress(number, harness.now)), (afterwards, none));
     }
 }

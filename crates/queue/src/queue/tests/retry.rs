@@ -3,10 +3,10 @@
 use mutirao_wire::{JobRef, Retry, RetryOptions};
 
 use super::*;
-use crate::queue::Merged;
+use crate::queue::MergeResult;
 
-impl Harness {
-    /// Retries a job with 4 slots and 77 s.
+impl QueueHarness {
+    /// Retries a job with 4 slots and a timeout of 77 s.
     fn retry(&mut self, number: JobNumber, files: Option<&str>) -> Result<(), ErrorAnswer> {
         let options =
             literal!(RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) });
@@ -14,7 +14,7 @@ impl Harness {
         self.queue.retry(number, &retry, self.now).map(|()| self.collect())
     }
 
-    fn call_off(&mut self, number: JobNumber) {
+    fn cancel_and_settle(&mut self, number: JobNumber) {
         self.queue.cancel(number, self.now).unwrap();
         self.settle_all();
     }
@@ -22,36 +22,36 @@ impl Harness {
 
 #[test]
 fn an_attempt_from_before_the_change_cannot_end_the_job() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let number = harness.add(None, &[]);
-    let old = harness.begin(number, "W1").attempt;
+    let old = harness.start_and_persist(number, "W1").attempt;
     assert_eq!(harness.retry(number, None).unwrap_err().code, ErrorCode::WrongState);
-    harness.call_off(number);
+    harness.cancel_and_settle(number);
     harness.retry(number, None).unwrap();
-    assert_eq!(harness.finish(&old, "W1", done()), Finish::Late);
-    let order = harness.begin(number, "W1");
-    assert_eq!(order.timeout, SECOND * 77);
-    assert_eq!(harness.finish(&order.attempt, "W1", done()), Finish::Recorded(number));
+    assert_eq!(harness.finish(&old, "W1", done()), FinishResult::Late);
+    let assignment = harness.start_and_persist(number, "W1");
+    assert_eq!(assignment.timeout, SECOND * 77);
+    assert_eq!(harness.finish(&assignment.attempt, "W1", done()), FinishResult::Recorded(number));
 }
 
 #[test]
-fn a_change_is_written_until_the_disk_takes_it_and_the_old_files_stay_so_long() {
-    let mut harness = Harness::durable();
+fn a_revision_is_rewritten_until_durable_and_the_old_files_are_kept_until_then() {
+    let mut harness = QueueHarness::durable();
     let number = harness.add(None, &[]);
     for set in ["old", "new"] {
-        harness.call_off(number);
+        harness.cancel_and_settle(number);
         harness.retry(number, Some(set)).unwrap();
     }
-    harness.write_failed(harness.last.0 - 1, harness.last.0);
+    harness.write_failed(harness.last_ticket.0 - 1, harness.last_ticket.0);
     harness.effects();
     assert_eq!(harness.queue.file_sets().count(), 2);
-    harness.pass(SECOND);
+    harness.advance(SECOND);
     let effects = harness.effects();
     let [JobWrite::Put { spec, .. }, JobWrite::State { state, .. }] = writes(&effects)[..] else {
         panic!("{effects:?}")
     };
     harness.written();
-    let mut restarted = Harness::durable();
+    let mut restarted = QueueHarness::durable();
     restarted.queue.restore(stored(number, spec.clone(), state.clone(), SECOND, SECOND), restarted.now);
     assert_eq!(restarted.queue.revision(number), harness.queue.revision(number));
     assert_eq!(Vec::from_iter(harness.queue.file_sets()), [&name("new")]);
@@ -59,10 +59,10 @@ fn a_change_is_written_until_the_disk_takes_it_and_the_old_files_stay_so_long() 
 
 #[test]
 fn a_cancelled_pipeline_is_retried_from_its_start() {
-    for mut harness in [Harness::memory(), Harness::durable()] {
+    for mut harness in [QueueHarness::memory(), QueueHarness::durable()] {
         let first = harness.add(Some("sweep"), &[]);
         let second = harness.add(Some("report"), &["sweep"]);
-        harness.call_off(first);
+        harness.cancel_and_settle(first);
         assert!(harness.retry(second, None).unwrap_err().detail.contains("cancelled"));
         harness.retry(first, None).unwrap();
         harness.retry(second, None).unwrap();
@@ -74,21 +74,21 @@ fn a_cancelled_pipeline_is_retried_from_its_start() {
 }
 
 #[test]
-fn a_changed_job_is_ahead_of_any_copy_from_before() {
+fn a_revised_job_outranks_any_earlier_replica() {
     for is_running in [false, true] {
-        let [mut own, mut other] = [Harness::durable(), Harness::durable()];
+        let [mut own, mut other] = [QueueHarness::durable(), QueueHarness::durable()];
         let number = own.add(None, &[]);
         other.add(None, &[]);
-        other.begin(number, "W1");
+        other.start_and_persist(number, "W1");
         if !is_running {
-            other.call_off(number);
+            other.cancel_and_settle(number);
         }
-        own.call_off(number);
+        own.cancel_and_settle(number);
         own.retry(number, Some("new")).unwrap();
-        let [newer, older] = [&own, &other].map(|it| it.queue.copy_of(number, false, it.now).unwrap());
-        assert_eq!(own.queue.merge(number, older, true, own.now), Merged::Ahead);
-        assert_eq!(other.queue.merge(number, newer.clone(), false, other.now), Merged::Taken);
+        let [newer, older] = [&own, &other].map(|it| it.queue.replica_of(number, false, it.now).unwrap());
+        assert_eq!(own.queue.merge(number, older, true, own.now), MergeResult::Ahead);
+        assert_eq!(other.queue.merge(number, newer.clone(), false, other.now), MergeResult::Applied);
         other.settle_all();
-        assert_eq!(other.queue.copy_of(number, false, other.now), Some(newer));
+        assert_eq!(other.queue.replica_of(number, false, other.now), Some(newer));
     }
 }

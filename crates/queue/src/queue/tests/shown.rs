@@ -1,4 +1,4 @@
-//! Tests of what clients see while the disk or the worker is behind the queue.
+//! Tests of the client-visible job status while a change is not yet persisted or sent to the worker.
 
 use mutirao_wire::timeline::TimelineQuery;
 use mutirao_wire::{JobCounts, RecordsQuery};
@@ -7,9 +7,9 @@ use super::*;
 use crate::history::History;
 
 /// A queue with one accepted job, which has a batch, an owner and perhaps a named queue.
-fn with_one_job(queue: Option<&str>) -> (Harness, JobNumber) {
-    let mut harness = Harness::durable();
-    harness.queue.move_ends(&mut History::default(), harness.now);
+fn with_one_job(queue: Option<&str>) -> (QueueHarness, JobNumber) {
+    let mut harness = QueueHarness::durable();
+    harness.queue.flush_completions(&mut History::default(), harness.now);
     let options = literal!(JobOptions {
         batch: Some(name("photos")),
         queue: queue.map(name),
@@ -17,7 +17,7 @@ fn with_one_job(queue: Option<&str>) -> (Harness, JobNumber) {
         ..JobOptions::default()
     });
     let submitted = harness.queue.submit_with(job("query"), Some(&options), harness.now);
-    let Ok(Submitted::New(number)) = submitted else { panic!("{submitted:?}") };
+    let Ok(SubmitResult::New(number)) = submitted else { panic!("{submitted:?}") };
     harness.collect();
     harness.written();
     (harness, number)
@@ -25,18 +25,18 @@ fn with_one_job(queue: Option<&str>) -> (Harness, JobNumber) {
 
 /// Checks that all lists and counts show the only job with this status.
 #[track_caller]
-fn assert_shown(harness: &Harness, number: JobNumber, status: JobStatus) {
-    let Harness { queue, now, .. } = harness;
+fn assert_shown(harness: &QueueHarness, number: JobNumber, status: JobStatus) {
+    let QueueHarness { queue, now, .. } = harness;
     let expected = crate::queue::subtotals::counts_by(|counted| u64::from(counted == status));
-    assert_eq!(queue.shown(number, *now, false).unwrap().status, status);
+    assert_eq!(queue.shown_view(number, *now, false).unwrap().status, status);
     assert_eq!(queue.listed_counts(), expected);
-    assert_eq!(queue.counts_of("ana").0, expected);
+    assert_eq!(queue.user_counts("ana").0, expected);
     assert_eq!(queue.clone().batches(&NamesQuery::default(), *now).batches[0].counts, expected);
     let queues = queue.queues(&NamesQuery::default()).queues;
     let in_queues: Vec<_> = queues.iter().map(|view| view.counts).filter(|it| *it != JobCounts::default()).collect();
     assert_eq!(in_queues, [expected]);
     assert_eq!(queue.shown_running(), expected.running);
-    assert_eq!(queue.ended(), (expected.ok, expected.nok + expected.buried));
+    assert_eq!(queue.finished_counts(), (expected.ok, expected.nok + expected.buried));
     for asked in JobStatus::ALL {
         let count = usize::from(asked == status);
         assert_eq!(queue.counts_by_service()[0].current(asked), count as u64, "{asked:?}");
@@ -48,7 +48,7 @@ fn assert_shown(harness: &Harness, number: JobNumber, status: JobStatus) {
 }
 
 /// How many attempts TIMELINE lists as running, or as ended.
-fn spans(harness: &Harness, running: bool) -> usize {
+fn spans(harness: &QueueHarness, running: bool) -> usize {
     let query = TimelineQuery { running, ..TimelineQuery::default() };
     harness.queue.timeline(&query, &|_| None, harness.now + SECOND).attempts.len() / 6
 }
@@ -59,7 +59,7 @@ fn a_job_is_shown_as_queued_until_its_start_is_stored() {
         let (mut harness, number) = with_one_job(queue);
         harness.start(number, "W1");
         assert_shown(&harness, number, JobStatus::Queued);
-        let view = harness.queue.shown(number, harness.now, false).unwrap();
+        let view = harness.queue.shown_view(number, harness.now, false).unwrap();
         assert_eq!((view.attempt, view.worker, spans(&harness, true)), (0, None, 0));
         assert_eq!(view.reason.unwrap(), "waits until its start is stored, and then goes to worker W1");
         harness.written();
@@ -72,11 +72,11 @@ fn a_job_is_shown_as_queued_until_its_start_is_stored() {
 fn a_job_is_shown_as_running_until_its_end_is_stored() {
     for queue in [None, Some("night")] {
         let (mut harness, number) = with_one_job(queue);
-        let order = harness.begin(number, "W1");
-        harness.finish(&order.attempt, "W1", done());
-        harness.write_failed(harness.last.0, harness.last.0);
-        harness.pass(SECOND);
-        let ends = |harness: &Harness| harness.queue.counts_by_service()[0].reached(JobStatus::Ok);
+        let assignment = harness.start_and_persist(number, "W1");
+        harness.finish(&assignment.attempt, "W1", done());
+        harness.write_failed(harness.last_ticket.0, harness.last_ticket.0);
+        harness.advance(SECOND);
+        let ends = |harness: &QueueHarness| harness.queue.counts_by_service()[0].finished(JobStatus::Ok);
         assert_shown(&harness, number, JobStatus::Running);
         assert_eq!((ends(&harness), spans(&harness, false)), (0, 0));
         harness.written();
@@ -100,23 +100,23 @@ fn a_job_that_is_buried_and_cancelled_while_it_waits_is_never_shown_as_running()
 }
 
 #[test]
-fn a_job_that_must_run_alone_is_shown_as_queued_until_its_order_goes_to_its_worker_or_its_lender() {
+fn an_exclusive_job_is_shown_as_queued_until_it_is_sent_to_its_worker_or_lender() {
     for is_borrowed in [false, true] {
         let (mut harness, number) = with_one_job(None);
         for _ in 0..2 {
-            let order = harness.begin(number, "W1");
-            harness.queue.lost(&order.attempt, Loss::Shared, "gone", harness.now);
+            let assignment = harness.start_and_persist(number, "W1");
+            harness.queue.on_attempt_lost(&assignment.attempt, Loss::Shared, "gone", harness.now);
         }
-        let order = harness.start(number, "W1");
-        assert!(harness.queue.gate(number).is_alone);
+        let assignment = harness.start(number, "W1");
+        assert!(harness.queue.start_gate(number).is_alone);
         if is_borrowed {
-            harness.queue.goes_to_lender(number);
+            harness.queue.on_assigned_to_lender(number);
         }
         assert_shown(&harness, number, JobStatus::Queued);
         harness.written();
         if !is_borrowed {
             assert_shown(&harness, number, JobStatus::Queued);
-            harness.queue.ordered(&order.attempt, harness.now);
+            harness.queue.on_assignment_sent(&assignment.attempt, harness.now);
         }
         assert_shown(&harness, number, JobStatus::Running);
     }

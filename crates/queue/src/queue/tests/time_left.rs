@@ -1,33 +1,33 @@
-//! Tests of jobs on workers that have an end.
+//! Tests of jobs on workers with a limited lifetime.
 
 use mutirao_wire::time_left::{TimeLeft, TimeNeed};
 use mutirao_wire::{JobOptions, MAX_JOB_TIME, Needs};
 
 use super::*;
-use crate::queue::Others;
+use crate::queue::AlternativeWorkers;
 
-impl Harness {
+impl QueueHarness {
     fn need(&self, number: JobNumber) -> TimeNeed {
-        self.queue.time_of(self.queue.pair_of(number).unwrap().0)
+        self.queue.required_time(self.queue.class_of(number).unwrap().0)
     }
 
-    /// Runs a job for 20 s, until its worker ends.
-    fn cut(&mut self, number: JobNumber, has_outlasted: bool) -> Attempt {
-        let attempt = self.begin(number, "W1").attempt;
-        self.pass(SECOND * 20);
-        self.queue.lost(&attempt, Loss::TimeUp { has_outlasted }, "", self.now);
+    /// Runs a job for 20 s, until its worker's lifetime expires.
+    fn run_until_worker_expires(&mut self, number: JobNumber, has_outlasted: bool) -> Attempt {
+        let attempt = self.start_and_persist(number, "W1").attempt;
+        self.advance(SECOND * 20);
+        self.queue.on_attempt_lost(&attempt, Loss::TimeUp { has_outlasted }, "", self.now);
         self.collect();
         attempt
     }
 }
 
-fn of_an_hour() -> Submit {
+fn one_hour_job() -> Submit {
     Submit { timeout: Some(SECOND * 3600), attempts: Some(1), ..job("shell") }
 }
 
 #[test]
-fn only_a_stated_limit_counts_and_it_has_its_own_lane() {
-    let mut harness = Harness::memory();
+fn only_an_explicit_limit_counts_and_it_gets_its_own_job_class() {
+    let mut harness = QueueHarness::memory();
     let default = harness.queue.config.job_timeout;
     let jobs = [Some(default), None, Some(MAX_JOB_TIME)].map(|timeout| harness.submit(Submit { timeout, ..job("a") }));
     assert_eq!(jobs.map(|number| harness.need(number).limit), [default, Duration::ZERO, Duration::ZERO]);
@@ -35,7 +35,7 @@ fn only_a_stated_limit_counts_and_it_has_its_own_lane() {
 }
 
 #[test]
-fn the_hour_that_python_adds_for_its_setup_is_not_stated() {
+fn the_hour_that_python_adds_for_setup_is_not_an_explicit_limit() {
     let needs = Needs::default().with_name(mutirao_wire::setup::NEED).unwrap();
     let options = literal!(JobOptions { needs, ..JobOptions::default() });
     let params = Json::new(r#"{"env":{"MUTIRAO_TIME_LIMIT":"59.5"}}"#).unwrap();
@@ -44,40 +44,44 @@ fn the_hour_that_python_adds_for_its_setup_is_not_stated() {
 
 #[test]
 fn a_job_that_has_started_late_waits_for_more_time_or_a_new_worker() {
-    let mut harness = Harness::memory();
-    let number = harness.submit(Submit { timeout: Some(MAX_JOB_TIME), ..of_an_hour() });
-    (0..3).for_each(|_| _ = harness.cut(number, false));
+    let mut harness = QueueHarness::memory();
+    let number = harness.submit(Submit { timeout: Some(MAX_JOB_TIME), ..one_hour_job() });
+    (0..3).for_each(|_| _ = harness.run_until_worker_expires(number, false));
     let fits = |(left, whole)| harness.need(number).fits(Some(TimeLeft { left: SECOND * left, whole: SECOND * whole }));
     assert_eq!([(25, 100), (30, 100), (19, 20)].map(fits), [false, true, true]);
 }
 
 #[test]
-fn the_second_outlasted_worker_is_the_last_also_after_a_restart() {
-    let mut harness = Harness::durable();
-    let number = harness.submit(of_an_hour());
+fn a_job_outlasts_at_most_two_workers_even_across_a_restart() {
+    let mut harness = QueueHarness::durable();
+    let number = harness.submit(one_hour_job());
     harness.written();
-    harness.cut(number, true);
+    harness.run_until_worker_expires(number, true);
     let effects = harness.effects();
     let Some(JobWrite::Put { spec, .. }) = writes(&effects).pop() else { panic!("{effects:?}") };
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let state = StoredState::Open { attempt: 1, spared: 1 };
     harness.queue.restore(stored(number, spec.clone(), state, SECOND * 99, SECOND * 99), harness.now);
-    let attempt = harness.cut(number, true);
-    harness.queue.bury_if_too_long(&attempt, &Others { own: vec![worker("W2")], may_borrow: false }, harness.now);
+    let attempt = harness.run_until_worker_expires(number, true);
+    harness.queue.bury_if_too_long(
+        &attempt,
+        &AlternativeWorkers { local: vec![worker("W2")], may_borrow: false },
+        harness.now,
+    );
     assert!(harness.need(number).is_endless && harness.status(number) == JobStatus::Queued);
-    harness.queue.bury_if_too_long(&attempt, &Others::default(), harness.now);
+    harness.queue.bury_if_too_long(&attempt, &AlternativeWorkers::default(), harness.now);
     assert!(harness.reason(number).contains("--checkpoint"));
     harness.queue.kick(number, harness.now).unwrap();
     assert!(!harness.need(number).is_endless);
 }
 
 #[test]
-fn only_new_checkpoints_let_a_job_go_on() {
-    let mut harness = Harness::memory();
-    let number = harness.submit(of_an_hour());
+fn only_new_checkpoints_let_a_job_continue() {
+    let mut harness = QueueHarness::memory();
+    let number = harness.submit(one_hour_job());
     for digest in [1, 2, 3, 3, 3] {
         assert!(!harness.need(number).is_endless);
-        let attempt = harness.cut(number, true);
+        let attempt = harness.run_until_worker_expires(number, true);
         harness.queue.checkpoint_saved(&attempt.job_id, digest, harness.now);
     }
     assert!(harness.need(number).is_endless);
@@ -85,17 +89,17 @@ fn only_new_checkpoints_let_a_job_go_on() {
 
 #[test]
 fn the_usual_duration_of_a_batch_holds_jobs_back_unless_they_resume_or_the_worker_is_new() {
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let jobs = [(); 8].map(|()| harness.submit(job("shell")));
     for (number, seconds) in jobs.into_iter().zip([20, 500, 20]) {
-        let attempt = harness.begin(number, "W1").attempt;
-        harness.pass(SECOND * seconds);
+        let attempt = harness.start_and_persist(number, "W1").attempt;
+        harness.advance(SECOND * seconds);
         harness.queue.finish(&attempt, &worker("W1"), Outcome::Ok(Json::null()), harness.now);
     }
     let last = jobs[7];
     let fits = |(left, whole)| harness.need(last).fits(Some(TimeLeft { left: SECOND * left, whole: SECOND * whole }));
     assert_eq!([(19, 100), (25, 100), (19, 20)].map(fits), [false, true, true]);
     let checkpoint = Some("state".to_owned());
-    harness.queue.table.change(last, |job| job.rare.get_or_insert_default().stored.options.checkpoint = checkpoint);
-    assert_eq!(harness.queue.time_of_job(harness.queue.pair_of(last).unwrap().0, last), TimeNeed::default());
+    harness.queue.table.change(last, |job| job.extras.get_or_insert_default().stored.options.checkpoint = checkpoint);
+    assert_eq!(harness.queue.job_required_time(harness.queue.class_of(last).unwrap().0, last), TimeNeed::default());
 }

@@ -7,7 +7,7 @@ use super::*;
 impl DispatchBench {
     fn with_user_shares(slots: u32) -> DispatchBench {
         let mut bench = DispatchBench::with_gpu(slots);
-        bench.node.queue.share_among_people();
+        bench.node.queue.enable_user_shares();
         bench
     }
 

@@ -41,7 +41,7 @@ impl DispatchBench {
     fn worker_of(&mut self, name: &str, millis: u64) -> Option<&str> {
         self.node.handle(Input::Tick, Time::ZERO + Duration::from_millis(millis));
         let number = self.node.queue.find(&JobRef::Key(name.to_owned())).unwrap();
-        self.node.queue.running_at(number).map(|(_, worker)| worker.as_str())
+        self.node.queue.running_attempt(number).map(|(_, worker)| worker.as_str())
     }
 }
 
@@ -67,7 +67,7 @@ fn a_slot_takes_no_lower_priority_and_waits_no_longer_than_the_transfer() {
 #[test]
 fn another_user_neither_waits_for_locality_nor_loses_a_turn() {
     let mut bench = DispatchBench::with_caches();
-    bench.node.queue.share_among_people();
+    bench.node.queue.enable_user_shares();
     [1, 2].into_iter().for_each(|id| bench.submit_reader(id, 4));
     bench.submit("other", json!({"OWNER": "bob"}));
     assert_eq!(bench.worker_of("other", 0), Some("v"));

@@ -14,18 +14,18 @@ fn open() -> Gaps {
     literal!(Gaps { open: vec![OpenMark::default()], ..Gaps::default() })
 }
 
-impl Harness {
-    pub(super) fn try_to_add(&mut self, batch: Option<&str>, after: &[&str]) -> Result<Submitted, ErrorAnswer> {
+impl QueueHarness {
+    pub(super) fn try_to_add(&mut self, batch: Option<&str>, after: &[&str]) -> Result<SubmitResult, ErrorAnswer> {
         self.queue.submit_with(job("work"), Some(&options(batch, after)), self.now)
     }
 
     pub(super) fn add(&mut self, batch: Option<&str>, after: &[&str]) -> JobNumber {
-        let Ok(Submitted::New(number)) = self.try_to_add(batch, after) else { panic!("the job is refused") };
+        let Ok(SubmitResult::New(number)) = self.try_to_add(batch, after) else { panic!("the job is refused") };
         self.settle_all();
         number
     }
 
-    /// Lets the disk finish its writes, and opens the gates as the node does after each input.
+    /// Completes all writes and unblocks dependent jobs, as the node does after each input.
     pub(super) fn settle_all(&mut self) {
         loop {
             self.collect();
@@ -37,15 +37,15 @@ impl Harness {
     }
 
     pub(super) fn run_to(&mut self, number: JobNumber, outcome: Outcome) {
-        let order = self.begin(number, "W1");
-        self.finish(&order.attempt, "W1", outcome);
+        let assignment = self.start_and_persist(number, "W1");
+        self.finish(&assignment.attempt, "W1", outcome);
         self.settle_all();
     }
 }
 
 #[test]
-fn a_job_is_held_until_the_ends_of_all_its_predecessors_are_stored() {
-    let mut harness = Harness::durable();
+fn a_job_is_blocked_until_the_results_of_all_its_dependencies_are_stored() {
+    let mut harness = QueueHarness::durable();
     let single = harness.add(None, &[]);
     let sweep = [(); 2].map(|()| harness.add(Some("sweep"), &[]));
     let id = harness.queue.id(single);
@@ -54,24 +54,24 @@ fn a_job_is_held_until_the_ends_of_all_its_predecessors_are_stored() {
     harness.run_to(single, done());
     harness.run_to(sweep[1], done());
     assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` are OK");
-    let order = harness.begin(sweep[0], "W1");
-    harness.finish(&order.attempt, "W1", done());
+    let assignment = harness.start_and_persist(sweep[0], "W1");
+    harness.finish(&assignment.attempt, "W1", done());
     harness.queue.set_marks(&name("sweep"), open());
     harness.queue.set_marks(&name("sweep"), Gaps::default());
     harness.queue.open_gates(harness.now);
     assert_eq!(harness.status(merge), JobStatus::Delayed, "a crash could still undo the last end");
     harness.settle_all();
     assert_eq!(harness.status(merge), JobStatus::Queued);
-    let given = harness.queue.predecessors(merge, harness.now).into_iter().map(|it| it.job.job_id);
+    let given = harness.queue.dependencies(merge, harness.now).into_iter().map(|it| it.job.job_id);
     assert_eq!(Vec::from_iter(given), [single, sweep[0], sweep[1]].map(|number| harness.queue.id(number)));
 }
 
 #[test]
-fn a_failure_is_named_all_along_a_pipeline_and_a_kick_lets_it_go_on() {
-    for mut harness in [Harness::memory(), Harness::durable()] {
+fn a_failure_is_reported_throughout_a_pipeline_and_a_retry_unblocks_it() {
+    for mut harness in [QueueHarness::memory(), QueueHarness::durable()] {
         let split = harness.add(Some("split"), &[]);
         let process = harness.add(Some("process"), &["split"]);
-        harness.run_to(split, hopeless("exit code 1"));
+        harness.run_to(split, failed_permanently("exit code 1"));
         let merge = harness.add(Some("merge"), &["process"]);
         let id = harness.queue.id(split);
         let reason = format!(
@@ -85,15 +85,15 @@ fn a_failure_is_named_all_along_a_pipeline_and_a_kick_lets_it_go_on() {
         harness.run_to(split, done());
         harness.run_to(process, done());
         harness.run_to(merge, done());
-        // These are only a cache, which goes with the predecessors.
-        harness.queue.after.digests.clear();
-        assert_eq!(harness.queue.after, Default::default(), "nothing is left of the gates");
+        // The digests are only a cache, which is dropped along with the dependencies.
+        harness.queue.gates.digests.clear();
+        assert_eq!(harness.queue.gates, Default::default(), "nothing is left of the gates");
     }
 }
 
 #[test]
-fn cancelling_a_predecessor_cancels_the_rest_of_the_pipeline() {
-    for mut harness in [Harness::memory(), Harness::durable()] {
+fn cancelling_a_dependency_cancels_the_rest_of_the_pipeline() {
+    for mut harness in [QueueHarness::memory(), QueueHarness::durable()] {
         let first = harness.add(Some("first"), &[]);
         let second = harness.add(None, &["first"]);
         let id = harness.queue.id(second);
@@ -107,8 +107,8 @@ fn cancelling_a_predecessor_cancels_the_rest_of_the_pipeline() {
 }
 
 #[test]
-fn unknown_names_and_circles_are_refused() {
-    let mut harness = Harness::memory();
+fn unknown_names_and_cycles_are_refused() {
+    let mut harness = QueueHarness::memory();
     for unknown in ["nothing", "3fa9c1d2-7-0", "77777777-1-0"] {
         let error = harness.try_to_add(None, &[unknown]).unwrap_err();
         assert!(error.code == ErrorCode::NotFound && !error.retry && error.detail.contains(unknown), "{error:?}");
@@ -126,7 +126,7 @@ fn unknown_names_and_circles_are_refused() {
 
 #[test]
 fn a_batch_that_is_still_being_submitted_is_not_complete() {
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     harness.queue.set_marks(&name("stream"), open());
     let merge = harness.add(None, &["stream"]);
     let first = harness.add(Some("stream"), &[]);
@@ -141,29 +141,29 @@ fn a_batch_that_is_still_being_submitted_is_not_complete() {
 }
 
 #[test]
-fn predecessors_are_kept_for_as_long_as_the_job_may_run() {
-    let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
+fn dependencies_are_kept_for_as_long_as_the_job_may_run() {
+    let mut harness = QueueHarness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
     let early = harness.add(None, &[]);
     let late = harness.add(Some("late"), &[]);
     let id = harness.queue.id(early);
     let merge = harness.add(None, &[id.as_str(), "late"]);
     harness.run_to(early, done());
-    harness.run_to(late, hopeless("exit code 1"));
-    harness.pass(SECOND * 100);
+    harness.run_to(late, failed_permanently("exit code 1"));
+    harness.advance(SECOND * 100);
     harness.queue.kick(late, harness.now).unwrap();
     harness.run_to(late, done());
-    harness.pass(SECOND * 100);
-    harness.run_to(merge, hopeless("exit code 1"));
+    harness.advance(SECOND * 100);
+    harness.run_to(merge, failed_permanently("exit code 1"));
     harness.queue.kick(merge, harness.now).unwrap();
-    assert_eq!(harness.queue.predecessors(merge, harness.now).len(), 2);
+    assert_eq!(harness.queue.dependencies(merge, harness.now).len(), 2);
     harness.run_to(merge, done());
-    harness.pass(SECOND / 2);
-    assert!(!harness.queue.has(early) && !harness.queue.has(late));
+    harness.advance(SECOND / 2);
+    assert!(!harness.queue.contains(early) && !harness.queue.contains(late));
 }
 
 #[test]
 fn a_restart_holds_a_job_also_for_jobs_that_joined_the_batch_after_it() {
-    let mut harness = Harness::durable();
+    let mut harness = QueueHarness::durable();
     let ended = JobEnd { status: JobStatus::Ok, attempt: 1, worker: None, result: None, reason: None };
     let open = StoredState::Open { attempt: 0, spared: 0 };
     let jobs = [
@@ -184,24 +184,24 @@ fn a_restart_holds_a_job_also_for_jobs_that_joined_the_batch_after_it() {
 }
 
 #[test]
-fn a_copy_that_is_taken_over_does_not_run_with_only_some_of_its_predecessors() {
-    let mut first = Harness::memory();
+fn a_replica_that_is_taken_over_does_not_run_with_only_some_of_its_dependencies() {
+    let mut first = QueueHarness::memory();
     let numbers = [first.add(Some("b"), &[]), first.add(Some("b"), &[]), first.add(None, &["b"])];
-    let mut backup = Harness::durable();
+    let mut backup = QueueHarness::durable();
     let mut copy = |number| {
-        let copy = first.queue.copy_of(number, true, first.now).unwrap();
+        let copy = first.queue.replica_of(number, true, first.now).unwrap();
         let address = "127.0.0.1:9101".parse().unwrap();
         let job_id = JobId::new(format!("other-{}", copy.job_id)).unwrap();
         let original = Original { master: worker("other"), address, job_id: job_id.clone(), age: SECOND };
-        backup.queue.add_copy(original, copy.spec.unwrap(), backup.now).unwrap();
+        backup.queue.add_replica(original, copy.spec.unwrap(), backup.now).unwrap();
         let number = backup.queue.number(&job_id).unwrap();
         backup.settle_all();
-        backup.queue.set_uncopied(number, false, backup.now);
+        backup.queue.set_awaits_replication(number, false, backup.now);
         backup.queue.park(number, None);
         backup.queue.unpark(number, backup.now);
         if backup.status(number) == JobStatus::Queued {
             backup.run_to(number, done());
-            backup.queue.set_uncopied(number, false, backup.now);
+            backup.queue.set_awaits_replication(number, false, backup.now);
             backup.settle_all();
         }
         backup.queue.counts()
@@ -213,7 +213,7 @@ fn a_copy_that_is_taken_over_does_not_run_with_only_some_of_its_predecessors() {
 
 #[test]
 fn many_jobs_after_a_large_batch_share_one_gate() {
-    let mut harness = Harness::memory();
+    let mut harness = QueueHarness::memory();
     let mut add = |batch, after| (0..10_000).for_each(|_| assert!(harness.try_to_add(Some(batch), after).is_ok()));
     add("first", &[]);
     add("second", &["first"]);
@@ -221,8 +221,8 @@ fn many_jobs_after_a_large_batch_share_one_gate() {
     for _ in 0..10_000 {
         assert_eq!(queue.counts().delayed, 10_000);
         let (_, number) = queue.most_urgent().unwrap();
-        let order = queue.start(number, &worker("W1"), harness.now).unwrap();
-        queue.finish(&order.attempt, &worker("W1"), done(), harness.now);
+        let assignment = queue.start(number, &worker("W1"), harness.now).unwrap();
+        queue.finish(&assignment.attempt, &worker("W1"), done(), harness.now);
         queue.open_gates(harness.now);
     }
     assert_eq!(queue.counts().queued, 10_000);

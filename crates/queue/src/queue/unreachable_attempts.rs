@@ -1,0 +1,229 @@
+//! Grace periods for unreachable attempts. In a lab, an attempt whose worker stops responding is not considered lost,
+//! and may be reinstated.
+//!
+//! ```text
+//!   the worker times out ──> the job is held (longer for an older attempt) ──────> it is restarted
+//!                              └── the attempt returns, and resumes <── the replacement is stopped ──┘
+//! ```
+//!
+//! A job's first [`MAX_OUTAGE_LOSSES`] losses neither count as attempts nor make it a suspect of crashing workers.
+//! Unreachable attempts are not persisted; after a restart only the last attempt is known.
+
+use std::time::Duration;
+
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::attempts::Process;
+use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_wire::slots::SPECULATIVE_STEP;
+use mutirao_wire::time::Time;
+use mutirao_wire::timeline::AttemptState;
+use mutirao_wire::{Attempt, ServerId, ServiceName};
+
+use super::QueueNotice;
+use super::job::{Job, JobState};
+use super::signed_time::SignedTime;
+use super::state_machine::{MAX_HANDED_BACK, Queue};
+
+/// How many consecutive losses are attributed to network or power outages. A new checkpoint resets the count.
+const MAX_OUTAGE_LOSSES: u8 = 5;
+
+/// Maximum number of unreachable attempts that are tracked per job.
+const MAX_UNREACHABLE: usize = 8;
+
+/// An attempt whose worker is unreachable, but which may still be running.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct UnreachableAttempt {
+    attempt: u32,
+    worker: ServerId,
+    started_at: SignedTime,
+    /// How long the attempt is known to have run.
+    age: Duration,
+    /// The values of [`Job::uncounted`] and `AFTER_SEEN` while the attempt was running.
+    uncounted: u8,
+    after_seen: Option<ServiceName>,
+}
+
+/// A job's unreachable attempts, and its losses due to outages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct OutageHistory {
+    attempts: Vec<UnreachableAttempt>,
+    pub(super) outage_losses: u8,
+    /// The highest number of a replacement attempt that was stopped in favour of an older one.
+    highest_replacement: u32,
+}
+
+impl Job {
+    fn add_unreachable(&mut self, attempt: u32, worker: ServerId, started_at: SignedTime, age: Duration) {
+        let after_seen = self.after().and_then(|after| after.seen.clone());
+        let unreachable =
+            UnreachableAttempt { attempt, worker, started_at, age, uncounted: self.uncounted, after_seen };
+        let known = &mut self.retry_history_mut().outages.attempts;
+        if known.iter().all(|other| other.attempt != attempt || other.worker != unreachable.worker) {
+            known.drain(..known.len().saturating_sub(MAX_UNREACHABLE - 1));
+            known.push(unreachable);
+        }
+    }
+
+    /// Skips the numbers of stopped replacement attempts, so that no number is used twice.
+    #[inline]
+    pub(super) fn skip_replacements(&mut self) {
+        while self.retry_history().is_some_and(|retry_history| self.attempt < retry_history.outages.highest_replacement)
+        {
+            self.mark_uncounted(self.attempt + 1);
+        }
+    }
+}
+
+impl Queue {
+    /// Sets the grace policy for unreachable attempts. Call it before the first [`Queue::restore`].
+    pub fn set_grace_policy(&mut self, policy: Patience) {
+        self.grace_policy = policy;
+    }
+
+    /// How long a job's current attempt has been running.
+    pub fn attempt_age(&self, attempt: &Attempt, now: Time) -> Duration {
+        let job = self.number(&attempt.job_id).and_then(|number| self.table.get(number));
+        job.and_then(|job| job.last_run(SignedTime::at(now))).map(|(_, age)| age).unwrap_or_default()
+    }
+
+    /// Handles an attempt whose worker has been unresponsive for `silence`. Returns whether the job is held for a grace
+    /// period. If not, the caller must report the attempt as lost.
+    pub fn hold_for_unresponsive_worker(
+        &mut self,
+        attempt: &Attempt,
+        worker: &ServerId,
+        silence: Duration,
+        now: Time,
+    ) -> bool {
+        let Some(number) = self.number(&attempt.job_id) else { return false };
+        let is_match =
+            |(nth, runner)| runner == worker && (nth == attempt.attempt || self.speculative(attempt).is_some());
+        if !self.running_attempt(number).is_some_and(is_match) {
+            return false;
+        }
+        let age = self.record_unreachable(number, now).saturating_sub(silence);
+        let remaining = self.grace_policy.before_repeating(age).saturating_sub(silence);
+        if remaining.is_zero() {
+            return false;
+        }
+        self.end_speculation(number);
+        self.hold_running(number, worker, SignedTime::at(now).after(remaining));
+        true
+    }
+
+    /// Records a job's running attempt as unreachable. Returns its age, or zero if it is not tracked.
+    pub(super) fn record_unreachable(&mut self, number: JobNumber, now: Time) -> Duration {
+        if self.grace_policy == Patience::Strict || self.is_fetching(number) {
+            return Duration::ZERO;
+        }
+        let note = |job: &mut Job| {
+            let worker = job.running()?.1.clone();
+            let (begun, age) = job.last_run(SignedTime::at(now))?;
+            job.add_unreachable(job.attempt, worker, begun, age);
+            Some(age)
+        };
+        self.table.change(number, note).flatten().unwrap_or_default()
+    }
+
+    /// Restores an attempt that, according to the job log, started on `worker` at `begun`. Returns how long to wait for
+    /// it.
+    pub(super) fn restore_unreachable(
+        &self,
+        number: JobNumber,
+        job: &mut Job,
+        worker: &str,
+        begun: SignedTime,
+        now: SignedTime,
+    ) -> Duration {
+        let Some(worker) = ServerId::new(worker) else { return Duration::ZERO };
+        // Running attempts in a restored backup are long out of date.
+        if self.grace_policy == Patience::Strict || job.attempt < self.first_unused_attempt(number, job) {
+            return Duration::ZERO;
+        }
+        // The log does not record why attempts were uncounted. Estimate the outage losses, so that a job that crashes
+        // its master still runs out of attempts.
+        job.retry_history_mut().outages.outage_losses =
+            if job.has_checkpoint() { job.uncounted / MAX_OUTAGE_LOSSES } else { job.uncounted };
+        job.add_unreachable(job.attempt, worker, begun, now.since(begun));
+        self.grace_policy.before_repeating(now.since(begun))
+    }
+
+    /// Counts a lost attempt of a job. Returns whether the loss is attributed to an outage.
+    pub(super) fn attribute_loss_to_outage(&mut self, number: JobNumber) -> bool {
+        let count = |job: &mut Job| {
+            let outage_losses = &mut job.retry_history_mut().outages.outage_losses;
+            *outage_losses = outage_losses.saturating_add(1);
+            *outage_losses <= MAX_OUTAGE_LOSSES && job.uncounted < MAX_HANDED_BACK
+        };
+        self.grace_policy == Patience::Growing && self.table.change(number, count) == Some(true)
+    }
+
+    /// Stops waiting for an attempt from before a restart, because its lender has abandoned it.
+    pub fn stop_waiting(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        let is_last = self.table.get(number).is_some_and(|job| job.attempt == attempt.attempt);
+        if is_last && self.awaited_worker(number) == Some(worker) {
+            self.release(number, Some(Process::Same), now);
+        }
+    }
+
+    /// Reinstates an unreachable attempt that has reappeared, and stops its replacement. Returns false if the attempt
+    /// was not tracked, or if the current attempt takes precedence.
+    pub(super) fn reinstate(&mut self, number: JobNumber, claimed: u32, worker: &ServerId, now: Time) -> bool {
+        let Some(unreachable) = self.take_unreachable(number, claimed, worker) else { return false };
+        let Some(job) = self.table.get(number) else { return false };
+        if let JobState::Running(run) = &job.state {
+            // A machine that was unreachable for a long time may have been suspended, in which case the replacement has
+            // made more progress.
+            let is_ahead = SignedTime::at(now).since(run.started) > unreachable.age.max(LONGEST);
+            if run.started < unreachable.started_at || is_ahead {
+                return false;
+            }
+            // A speculative attempt shares the number of the guest attempt that it duplicates, and is stopped below.
+            if job.attempt != unreachable.attempt {
+                let attempt = Attempt { job_id: self.id(number), attempt: job.attempt };
+                let reason = "an older attempt is back, and goes on".to_owned();
+                self.out.notice(QueueNotice::Unwanted { attempt, worker: run.worker.clone(), reason });
+            }
+            self.record_span(number, AttemptState::Cancelled, now);
+            self.end_speculation(number);
+        }
+        // After a restart, the attempt's age is derived from the stored state's timestamp, so that state is not
+        // rewritten.
+        let is_stored = self.awaited_worker(number) == Some(worker);
+        self.table.change(number, |job| {
+            let last = job.attempt;
+            let outages = &mut job.retry_history_mut().outages;
+            outages.highest_replacement = outages.highest_replacement.max(last);
+            outages.outage_losses = 0;
+            job.reset_start_state();
+            job.uncounted = unreachable.uncounted;
+            job.worker_losses = 0;
+            job.failure_reason = None;
+        });
+        self.resume(number, unreachable.attempt, worker, now);
+        self.table.change(number, |job| {
+            job.is_worker_stored = is_stored;
+            // The job's queue position must not be based on the time at which its hold would have expired.
+            job.since = job.since.min(unreachable.started_at);
+            if let JobState::Running(run) = &mut job.state {
+                run.started = unreachable.started_at;
+            }
+        });
+        if claimed != unreachable.attempt {
+            self.resume_promoted(number, claimed, worker, unreachable.started_at);
+        }
+        self.set_after_seen(number, unreachable.after_seen, now);
+        self.mark_for_replication(number);
+        true
+    }
+
+    fn take_unreachable(&mut self, number: JobNumber, claimed: u32, worker: &ServerId) -> Option<UnreachableAttempt> {
+        let job = self.table.get(number)?;
+        let index = job.retry_history()?.outages.attempts.iter().position(|unreachable| {
+            let is_same = unreachable.attempt % SPECULATIVE_STEP == claimed % SPECULATIVE_STEP;
+            is_same && unreachable.worker == *worker && unreachable.attempt >= job.first_attempt()
+        })?;
+        self.table.change(number, |job| job.retry_history_mut().outages.attempts.remove(index))
+    }
+}
