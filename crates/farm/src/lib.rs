@@ -1,6 +1,7 @@
-//! The state machines by which a master knows and uses its workers: the `farm`, and `calls` of services.
+//! The state machines with which a master tracks and uses its workers: the `farm`, and `calls` to services.
 //!
-//! It uses `loans`, `state-machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+//! This crate depends on `loans`, `state-machine` and `wire`, and uses no socket, clock, thread or source of
+//! randomness.
 
 pub mod calls;
 pub mod farm;

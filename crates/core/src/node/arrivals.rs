@@ -108,7 +108,7 @@ impl Arrivals<'_> {
         // Some programs always name their current master, and some name nobody. A worker promised by a lender counts as
         // borrowed regardless.
         claimed.filter(|owner| !self.directory().refers_to_self(owner, link)).or_else(|| {
-            let lender = self.loans.as_ref()?.lender_of(worker, self.farm.own_since(worker), now)?;
+            let lender = self.loans.as_ref()?.lender_of(worker, self.farm.local_since(worker), now)?;
             Some(lender.to_string())
         })
     }
@@ -213,13 +213,13 @@ impl Arrivals<'_> {
                     true => self.loan_terms(&alive.worker, terms, now),
                     false => Terms { epoch: terms.epoch.max(home.unwrap_or_default()), ..terms },
                 });
-                self.farm.alive_with(reply, host, alive, terms, now);
+                self.farm.on_alive(reply, host, alive, terms, now);
             }
             ExpectedAnswer::Ack => {
                 let ack = StatusAck { worker: Some(alive.worker), attempt: None };
                 self.outbox.reply(&reply, Body::StatusAck(Box::new(ack)));
             }
-            ExpectedAnswer::Task(worker) => self.farm.request(reply, host, worker, now),
+            ExpectedAnswer::Task(worker) => self.farm.on_task_request(reply, host, worker, now),
         }
     }
 
@@ -241,7 +241,7 @@ impl Arrivals<'_> {
     ) -> Option<WorkerArrival> {
         let Registration { worker, home, owner, listens, wants_ack } = registration;
         // The worker has since used another link, so it is no longer waiting for this answer.
-        if self.farm.spoke_elsewhere(&worker, reply.link, now - MAX_REGISTRATION_AGE) {
+        if self.farm.was_seen_on_other_link(&worker, reply.link, now - MAX_REGISTRATION_AGE) {
             self.outbox.skip_answer(&reply);
             return None;
         }
@@ -266,7 +266,7 @@ impl Arrivals<'_> {
     /// Handles a worker's disconnection. It may be a local worker leaving for a borrower, or a borrowed one returning
     /// to its lender.
     pub(super) fn on_worker_gone(&mut self, worker: &ServerId, now: Time) {
-        let pushed = self.farm.is_pushed_away(worker);
+        let pushed = self.farm.has_pushed_move(worker);
         let Some(loans) = &mut self.loans else { return };
         loans.gone(worker, now);
         if pushed {
@@ -302,7 +302,7 @@ impl Arrivals<'_> {
         worker: Option<ServerId>,
         now: Time,
     ) -> Option<WorkerArrival> {
-        let worker_id = worker.as_ref().or_else(|| self.farm.pushed_away_on(reply.link)).cloned();
+        let worker_id = worker.as_ref().or_else(|| self.farm.pushed_move_on(reply.link)).cloned();
         let lent = |worker: &ServerId| self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
         if let Some(worker_id) = worker_id.filter(lent) {
             let alive = WorkerAlive { worker: worker_id, owner: None, listens: None, native: None };
@@ -313,7 +313,7 @@ impl Arrivals<'_> {
             let status = self.report_arrival(reply.link, &alive, None, now);
             return Some(WorkerArrival { reply, host, alive, expected: ExpectedAnswer::Task(worker), status });
         }
-        self.farm.request(reply, host, worker, now);
+        self.farm.on_task_request(reply, host, worker, now);
         None
     }
 }

@@ -1,6 +1,6 @@
 //! Handles CALL, BROADCAST and REDIRECT: finds the nodes and workers that can serve a call, and sends it to them.
 
-use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
+use mutirao_farm::calls::{CallCandidate, CallKey, CallNotice, CallRoute};
 use mutirao_peers::registry::ThirdPartyTarget;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::requests::Request;
@@ -44,11 +44,11 @@ impl CallHandler<'_> {
         let call = request.call();
         let mut targets = Vec::new();
         if request.role != Some(Role::Worker) && offered_idempotency(&self.own.offers, &call).is_some() {
-            targets.push((self.own.identity.server_id.clone(), Ok(Place::Here)));
+            targets.push((self.own.identity.server_id.clone(), Ok(CallRoute::Local)));
         }
         if request.role != Some(Role::Master) {
             let workers = self.farm.offering(&call.service, &call.method);
-            targets.extend(workers.into_iter().map(|(worker, server_id)| (server_id, Ok(Place::Worker(worker)))));
+            targets.extend(workers.into_iter().map(|(worker, server_id)| (server_id, Ok(CallRoute::Worker(worker)))));
         }
         if !request.local {
             // All peers are asked, because the services in their last heartbeat may be out of date.
@@ -58,11 +58,13 @@ impl CallHandler<'_> {
             for server_id in masters.filter_map(|peer| peer.server_id) {
                 let distant = self.members().distant(&server_id);
                 let route = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
-                    Some(peer) if !self.directory().must_not_forward(&call, peer.link) => Ok(Place::Peer(peer.link)),
+                    Some(peer) if !self.directory().must_not_forward(&call, peer.link) => {
+                        Ok(CallRoute::Peer(peer.link))
+                    }
                     Some(_) => Err(NOT_FORWARDED_REASON),
                     None => match distant {
                         Some(_) if self.directory().must_not_forward_to_distant(&call) => Err(NOT_FORWARDED_REASON),
-                        Some(profile) => Ok(Place::Distant(Box::new(profile.address.clone()))),
+                        Some(profile) => Ok(CallRoute::Distant(Box::new(profile.address.clone()))),
                         None => Err("not called: this master and its workers cannot be reached"),
                     },
                 };
@@ -138,15 +140,15 @@ impl CallHandler<'_> {
 
     /// The instances that can serve a call: this node, then its workers, then its peers by score. If there are none,
     /// the masters known only through gossip.
-    pub(super) fn candidates(&self, call: &Call) -> Vec<Candidate> {
+    pub(super) fn candidates(&self, call: &Call) -> Vec<CallCandidate> {
         let mut found = Vec::new();
         if let Some(idempotent) = offered_idempotency(&self.own.offers, call) {
             let server_id = self.own.identity.server_id.clone();
-            found.push(Candidate { server_id, at: Place::Here, idempotent });
+            found.push(CallCandidate { server_id, route: CallRoute::Local, idempotent });
         }
         for (worker, server_id) in self.farm.call_candidates(&call.service, &call.method) {
             let idempotent = self.farm.is_idempotent(worker, &call.service, &call.method);
-            found.push(Candidate { server_id, at: Place::Worker(worker), idempotent });
+            found.push(CallCandidate { server_id, route: CallRoute::Worker(worker), idempotent });
         }
         if call.hops < MAX_HOPS {
             for neighbour in self.availability().masters_in_service() {
@@ -154,7 +156,7 @@ impl CallHandler<'_> {
                     && !self.directory().must_not_forward(call, neighbour.link)
                 {
                     let server_id = neighbour.presence.server_id.clone();
-                    found.push(Candidate { server_id, at: Place::Peer(neighbour.link), idempotent });
+                    found.push(CallCandidate { server_id, route: CallRoute::Peer(neighbour.link), idempotent });
                 }
             }
             if found.is_empty() {
@@ -186,68 +188,70 @@ impl CallHandler<'_> {
 
     /// Handles a peer's answer to a forwarded call.
     pub(super) fn on_call_answer(&mut self, id: Option<&RequestId>, body: Body, now: Time) {
-        let Some(call) = id.and_then(|id| CallKey::of_id(id.as_str())) else { return };
+        let Some(call) = id.and_then(|id| CallKey::from_request_id(id.as_str())) else { return };
         match body {
             Body::CallAnswer(answer) => {
-                self.calls.ended(call, Some(answer.served_by), Outcome::Ok(answer.result), now);
+                self.calls.on_result(call, Some(answer.served_by), Outcome::Ok(answer.result), now);
             }
-            Body::BroadcastAnswer(answer) => self.calls.gathered(call, *answer),
+            Body::BroadcastAnswer(answer) => self.calls.on_peer_results(call, *answer),
             Body::Redirect(redirect) => {
                 let detail = format!("it is busy and sends calls on to {}", redirect.target);
-                self.calls.refused(call, ErrorAnswer::new("CALL", ErrorCode::Busy, detail), now);
+                self.calls.on_refusal(call, ErrorAnswer::new("CALL", ErrorCode::Busy, detail), now);
             }
             Body::Error(error) => match error.code {
                 ErrorCode::Failed => {
                     let detail = error.detail;
                     let retry = error.retry;
-                    self.calls.ended(call, None, Outcome::Failed { detail, result: None, retry }, now);
+                    self.calls.on_result(call, None, Outcome::Failed { detail, result: None, retry }, now);
                 }
-                ErrorCode::TimedOut | ErrorCode::Lost => self.calls.lost(call, &error.detail, now),
-                _ => self.calls.refused(call, *error, now),
+                ErrorCode::TimedOut | ErrorCode::Lost => self.calls.on_lost(call, &error.detail, now),
+                _ => self.calls.on_refusal(call, *error, now),
             },
             _ => {}
         }
     }
 
-    pub(super) fn on_calls(&mut self, notice: Notice, now: Time) {
+    pub(super) fn on_calls(&mut self, notice: CallNotice, now: Time) {
         match notice {
-            Notice::Try { call, at, request } => self.dispatch_call(call, &at, request, now),
-            Notice::Pass { call, at, request } => self.forward_to(&at, call, Body::Broadcast(Box::new(request)), now),
-            Notice::Stop { call, at } => match at {
-                Place::Here => self.outbox.outputs.push_back(Output::StopRun { run: call.run() }),
-                Place::Worker(_) => self.farm.call_stop(&call.job_id()),
-                Place::Peer(link) if call.depth() > 0 => {
+            CallNotice::Dispatch { call, route, request } => self.dispatch_call(call, &route, request, now),
+            CallNotice::Forward { call, route, request } => {
+                self.forward_to(&route, call, Body::Broadcast(Box::new(request)), now)
+            }
+            CallNotice::Stop { call, route } => match route {
+                CallRoute::Local => self.outbox.outputs.push_back(Output::StopRun { run: call.run_id() }),
+                CallRoute::Worker(_) => self.farm.stop_call(&call.job_id()),
+                CallRoute::Peer(link) if call.depth() > 0 => {
                     let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
-                    self.outbox.send(link, Message { id: RequestId::new(call.id()), body });
+                    self.outbox.send(link, Message { id: RequestId::new(call.request_id()), body });
                 }
                 // The peer stops the call by itself at the same deadline.
-                Place::Peer(_) => {}
-                Place::Distant(_) => self.distant_calls.cancel(|key| *key == call),
+                CallRoute::Peer(_) => {}
+                CallRoute::Distant(_) => self.distant_calls.cancel(|key| *key == call),
             },
         }
     }
 
-    fn dispatch_call(&mut self, call: CallKey, at: &Place, request: Call, now: Time) {
+    fn dispatch_call(&mut self, call: CallKey, at: &CallRoute, request: Call, now: Time) {
         let Call { service, method, params, timeout, hops, .. } = request;
         match *at {
-            Place::Here => {
-                let run = call.run();
+            CallRoute::Local => {
+                let run = call.run_id();
                 let run = Run { run, service, method, params, timeout, attempt: None, output: Watch::No };
                 self.outbox.outputs.push_back(Output::Start(Box::new(run)));
             }
-            Place::Worker(worker) => {
+            CallRoute::Worker(worker) => {
                 let attempt = Attempt { job_id: call.job_id(), attempt: 1 };
                 let order = JobOrder { attempt, call: true, service, method, params, timeout, output: Watch::No };
                 if !self.farm.call(worker, order, now) {
                     let error =
                         ErrorAnswer::new("CALL", ErrorCode::NoService, "that worker is gone or has too many calls");
-                    self.calls.refused(call, error, now);
+                    self.calls.on_refusal(call, error, now);
                 }
             }
-            Place::Peer(_) | Place::Distant(_) => {
+            CallRoute::Peer(_) | CallRoute::Distant(_) => {
                 // This node knows all masters, so one that is known only through gossip need not forward the call
                 // further.
-                let hops = if matches!(at, Place::Peer(_)) { hops + 1 } else { MAX_HOPS };
+                let hops = if matches!(at, CallRoute::Peer(_)) { hops + 1 } else { MAX_HOPS };
                 let request = Call { service, method, params, timeout, hops, ignored: None };
                 self.forward_to(at, call, self.forwarded_request(call, request), now);
             }
@@ -255,12 +259,14 @@ impl CallHandler<'_> {
     }
 
     /// Sends a call or a broadcast to another master.
-    fn forward_to(&mut self, master: &Place, call: CallKey, body: Body, now: Time) {
-        let message = Message { id: RequestId::new(call.id()), body };
+    fn forward_to(&mut self, master: &CallRoute, call: CallKey, body: Body, now: Time) {
+        let message = Message { id: RequestId::new(call.request_id()), body };
         match master {
-            Place::Peer(link) => self.outbox.send(*link, message),
-            Place::Distant(address) => self.distant_calls.send((**address).clone(), Request::new(message, call), now),
-            Place::Here | Place::Worker(_) => unreachable!("only masters are asked with these messages"),
+            CallRoute::Peer(link) => self.outbox.send(*link, message),
+            CallRoute::Distant(address) => {
+                self.distant_calls.send((**address).clone(), Request::new(message, call), now)
+            }
+            CallRoute::Local | CallRoute::Worker(_) => unreachable!("only masters are asked with these messages"),
         }
     }
 }

@@ -181,7 +181,7 @@ impl ControlHandler<'_> {
         // After a restart, a worker's running jobs are unknown until it reconnects.
         let may_resume = now < self.maintenance.reconnect_deadline;
         let instances = self.group.as_ref().map_or(0, |group| group.instances_of(worker)) as u64;
-        let waits = match (self.farm.runs_of(worker), borrower) {
+        let waits = match (self.farm.running_count(worker), borrower) {
             (Some(runs @ 1..), _) => format!("waits for {}", counted(runs as u64, "running job")),
             _ if instances > 0 => format!("waits for {} to move to another worker", counted(instances, "instance")),
             (_, Some((_, borrower))) => {

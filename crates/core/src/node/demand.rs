@@ -56,7 +56,7 @@ impl DemandReporter<'_> {
             load.needs.retain(|need| !need.own);
             load.has_leftovers = !load.needs.is_empty();
         }
-        load.absent = self.farm.absent_guests(now).cloned().collect();
+        load.absent = self.farm.absent_borrowed(now).cloned().collect();
         let Some(loans) = &mut self.loans else { return };
         let sent = ReportedLoad { load: load.clone(), at: now, borrowing, has_borrowed };
         self.load_report.due = None;
@@ -82,7 +82,7 @@ impl DemandReporter<'_> {
             capacity: config.capacity,
             release: config.release,
             hold: config.hold,
-            workers: self.farm.own_and_borrowed().0,
+            workers: self.farm.local_and_borrowed_counts().0,
             needs,
             absent: Vec::new(),
         }
@@ -91,14 +91,14 @@ impl DemandReporter<'_> {
     /// The services with the most waiting jobs, ordered by name.
     fn service_demand(&self) -> Vec<Need> {
         let mut waiting =
-            self.queue.waiting_services(|class| self.farm.is_helped_by_loans(&requirements_of(self.queue, class)));
+            self.queue.waiting_services(|class| self.farm.would_borrowing_help(&requirements_of(self.queue, class)));
         if waiting.len() > MAX_NEEDS {
             waiting.order_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);
             waiting.order();
         }
         let mut stranded: SortedSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
-        for service in self.farm.own_services() {
+        for service in self.farm.local_services() {
             // Usually the first few workers offer all services.
             if stranded.is_empty() {
                 break;

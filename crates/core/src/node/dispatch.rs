@@ -6,7 +6,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use mutirao_farm::farm::{Demand, Ended, WorkerKey};
+use mutirao_farm::farm::{FinishedAttempt, JobRequirements, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
 use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
@@ -37,33 +37,33 @@ pub(super) struct DispatchState {
 
 /// What the jobs of a class require of a worker.
 #[inline]
-pub(super) fn requirements_of(queue: &Queue, class: JobClassId) -> Demand<'_> {
+pub(super) fn requirements_of(queue: &Queue, class: JobClassId) -> JobRequirements<'_> {
     let (service, method) = queue.method_of(class);
-    Demand {
+    JobRequirements {
         service,
         method,
         needs: queue.needs_of(class),
         time: queue.required_time(class),
         is_local: queue.queue_and_locality(class).1,
         filter: queue.worker_filter(class),
-        person: Some(queue.owner_of(class)),
+        user: Some(queue.owner_of(class)),
         estimates: None,
     }
 }
 
 #[inline]
-pub(super) fn requirements_of_job(queue: &Queue, number: JobNumber) -> Option<Demand<'_>> {
+pub(super) fn requirements_of_job(queue: &Queue, number: JobNumber) -> Option<JobRequirements<'_>> {
     let (class, ..) = queue.class_of(number)?;
     let time = queue.job_required_time(class, number);
-    Some(Demand { estimates: queue.estimates_for(number), time, ..requirements_of(queue, class) })
+    Some(JobRequirements { estimates: queue.estimates_for(number), time, ..requirements_of(queue, class) })
 }
 
 impl JobHandler<'_> {
     /// Assigns jobs to idle workers, the most urgent first.
     pub(super) fn dispatch(&mut self, now: Time) {
-        self.farm.count_down(now);
+        self.farm.update_lifetimes(now);
         self.prune_reservations();
-        if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.changed()) || self.own.stopped {
+        if !(std::mem::take(&mut self.assignments.may_assign) | self.farm.take_changed()) || self.own.stopped {
             return;
         }
         self.queue
@@ -107,14 +107,15 @@ impl JobHandler<'_> {
                     }
                     let worker = self.files.installations.worker_for(self.queue, self.farm, number).unwrap_or(worker);
                     // The free slot count predicts how many jobs fit only if each job takes one slot.
-                    let is_simple =
-                        !self.queue.uses_fair_share() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
+                    let is_simple = !self.queue.uses_fair_share()
+                        && !self.farm.has_reservations()
+                        && self.queue.large_heads().is_empty();
                     streak = self
                         .queue
                         .class_of(number)
                         .filter(|it| is_simple && self.queue.worker_filter(it.0).is_none())
                         .map(|(class, service, method)| {
-                            (class, worker, self.farm.in_a_row(worker, service, method) - 1)
+                            (class, worker, self.farm.consecutive_picks(worker, service, method) - 1)
                         });
                     if local.is_some() {
                         streak = None;
@@ -140,10 +141,10 @@ impl JobHandler<'_> {
             let is_lent = loans.iter().any(|loans| loans.borrowers_of(service).next().is_some());
             is_lent || !masters_offering(registry, service).is_empty()
         };
-        let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
+        let cause_of = |service: &_, method: &_| match self.farm.worker_counts(service, method) {
             counts if counts.offering == 0 && is_elsewhere(service) => WaitReason::Elsewhere,
             counts if counts.offering == 0 => WaitReason::NoWorker,
-            counts if counts.quarantined + counts.draining + counts.promised >= counts.alive => WaitReason::Unavailable,
+            counts if counts.quarantined + counts.draining + counts.reserved >= counts.alive => WaitReason::Unavailable,
             _ => WaitReason::Busy,
         };
         self.queue.record_stalls(cause_of, now);
@@ -196,7 +197,7 @@ impl JobHandler<'_> {
         self.queue.on_placed(class, id, || self.farm.is_borrowed(id) == Some(true));
         let needs = self.queue.needs_of(class);
         if !gate.is_open() || needs.is_large() || self.farm.is_desktop(worker) {
-            self.farm.assign_for(self.queue.owner_of(class), worker, &order, needs, gate, now);
+            self.farm.assign_for_user(self.queue.owner_of(class), worker, &order, needs, gate, now);
         } else if let Some(link) = self.farm.assign(worker, &order, now) {
             self.outbox.send(link, Message::plain(Body::Job(order)));
         }
@@ -206,16 +207,16 @@ impl JobHandler<'_> {
     #[inline]
     fn prune_reservations(&mut self) {
         let queue = &*self.queue;
-        self.farm.review_holds(|number| requirements_of_job(queue, number).filter(|_| queue.may_start(number)));
+        self.farm.prune_reservations(|number| requirements_of_job(queue, number).filter(|_| queue.may_start(number)));
     }
 
     /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
     /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
     fn choose(&mut self) -> Option<FairSharePick<WorkerKey>> {
-        self.farm.settle_loose();
+        self.farm.reindex_dirty();
         self.prune_reservations();
         let queue = &*self.queue;
-        let mut large = if self.farm.kinds_with_room() > 0 { queue.large_heads() } else { Vec::new() };
+        let mut large = if self.farm.available_variants() > 0 { queue.large_heads() } else { Vec::new() };
         loop {
             let next = match queue.uses_fair_share() {
                 true => queue.pick_fairly(self.ready_heads()),
@@ -226,7 +227,7 @@ impl JobHandler<'_> {
             let mut has_new_reservations = false;
             for number in large.extract_if(.., is_ahead) {
                 let blocked = requirements_of_job(queue, number).filter(|_| self.find_worker(number).is_none());
-                has_new_reservations |= blocked.is_some_and(|demand| self.farm.hold(number, &demand));
+                has_new_reservations |= blocked.is_some_and(|demand| self.farm.reserve_for_job(number, &demand));
             }
             if !has_new_reservations {
                 return next;
@@ -238,7 +239,7 @@ impl JobHandler<'_> {
     /// those with idle workers, whichever are fewer, because thousands of jobs may be waiting for workers that never
     /// come.
     pub(super) fn next_assignment(&self) -> Option<(JobNumber, WorkerKey)> {
-        if self.queue.waiting_class_count() <= self.farm.kinds_with_room() {
+        if self.queue.waiting_class_count() <= self.farm.available_variants() {
             self.next_by_waiting()
         } else {
             self.next_by_free_worker()
@@ -255,7 +256,7 @@ impl JobHandler<'_> {
 
     /// The head of each ready queue that fits on a worker, with its urgency and that worker.
     fn ready_heads(&self) -> impl Iterator<Item = (queue::SchedulingKey, (JobNumber, WorkerKey))> {
-        self.farm.services_with_room().flat_map(move |service| {
+        self.farm.available_services().flat_map(move |service| {
             let heads = self.queue.heads_of(service);
             heads.filter_map(move |(_, urgency, number)| Some((urgency, self.find_worker(number)?)))
         })
@@ -274,7 +275,9 @@ impl JobHandler<'_> {
         if self.outbox.links.get(reply.link).is_none() {
             return self.outbox.skip_answer(&reply);
         }
-        let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, cause, now) else { return };
+        let Some(FinishedAttempt { attempt, outcome, ack }) = self.farm.on_status(reply, status, cause, now) else {
+            return;
+        };
         if let Some(slots) =
             self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
         {
@@ -306,7 +309,7 @@ impl JobHandler<'_> {
         match changed {
             Some(number) if !self.queue.is_settled(number) => {
                 self.assignments.unacknowledged.entry(number).or_default().push(attempt.clone());
-                self.farm.await_record(attempt, ack);
+                self.farm.defer_ack(attempt, ack);
             }
             // A native worker's ACK changes no state in the farm, so send it directly.
             _ if ack.native => {
@@ -364,7 +367,7 @@ impl WaitExplainer<'_> {
     /// Explains that a job is waiting because the lending policies of desktops exclude it.
     fn why_desktops_exclude(&self, number: JobNumber) -> Option<(Cause, String)> {
         let demand = requirements_of_job(self.queue, number)?;
-        let mut closed = self.farm.closed_to(&demand);
+        let mut closed = self.farm.excluded_by_policy(&demand);
         let (name, why) = closed.next()?;
         let mut policy = format!("{name} takes only its owner's jobs now ({why})");
         if let more @ 1.. = closed.count() {
@@ -392,16 +395,16 @@ impl WaitExplainer<'_> {
     /// Explains that a job is waiting because of its resource requirements or another job's reservation, if so.
     fn why_no_resources(&self, number: JobNumber) -> Option<(Cause, String)> {
         let demand = requirements_of_job(self.queue, number)?;
-        let Demand { service, method, needs, .. } = demand;
-        let counts = self.farm.census(service, method);
-        if !needs.is_large() && counts.idle > 0 && self.farm.has_holds() && self.farm.could_take(None, &demand) {
+        let JobRequirements { service, method, needs, .. } = demand;
+        let counts = self.farm.worker_counts(service, method);
+        if !needs.is_large() && counts.idle > 0 && self.farm.has_reservations() && self.farm.could_take(None, &demand) {
             let reason = "waits: the free slots are kept for a larger job that has its turn first";
             return Some((Cause::Busy, reason.to_owned()));
         }
         if needs.is_plain() || counts.offering == 0 {
             return None;
         }
-        let eligibility = self.farm.outlook(&demand);
+        let eligibility = self.farm.eligibility(&demand);
         let whose = if self.may_borrow(Cause::NeedsUnmet, service) { " of this master" } else { "" };
         let nobody = format!("waits: no worker{whose} can run it, because");
         if eligibility.new_enough == 0 {
@@ -411,11 +414,11 @@ impl WaitExplainer<'_> {
             let (cause, pythons) = self.farm.why_unmet(needs);
             return Some((cause, format!("{nobody} none that offers `{service}` has what it needs: {needs}{pythons}")));
         }
-        if eligibility.able == 0 {
+        if eligibility.available == 0 {
             let states = "away, draining, quarantined or promised to other masters";
             return Some((Cause::Other, format!("waits: the workers that could run it are {states}")));
         }
-        let reason = match self.farm.held_for(number) {
+        let reason = match self.farm.reserved_worker_for(number) {
             Some(worker) => format!("waits: it needs {needs}, and room is kept for it on worker {worker}"),
             None if needs.is_large() => format!("waits: it needs {needs}, and the workers that have that are busy"),
             None if counts.idle > 0 => {
@@ -445,7 +448,7 @@ impl WaitExplainer<'_> {
         clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(ready_queue)));
         let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == Rule::Slots);
         others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
-        let is_stranded = self.farm.census(service, &ready_queue.method.method).offering == 0;
+        let is_stranded = self.farm.worker_counts(service, &ready_queue.method.method).offering == 0;
         if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
             let capacity = self.load.config().capacity;
             let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
@@ -494,7 +497,7 @@ impl WaitExplainer<'_> {
         method: &ServiceName,
         ahead: usize,
     ) -> (Cause, String) {
-        let counts = self.farm.census(service, method);
+        let counts = self.farm.worker_counts(service, method);
         let ahead = match ahead {
             0 => "it is next".to_owned(),
             1 => "1 job ahead of it".to_owned(),
@@ -510,10 +513,10 @@ impl WaitExplainer<'_> {
             (_, alive, 0) if counts.draining == alive => {
                 format!("waits: all {alive} workers that offer `{service}` are draining")
             }
-            (_, 1, 0) if counts.promised == 1 => {
+            (_, 1, 0) if counts.reserved == 1 => {
                 format!("waits: the only worker that offers `{service}` is promised to another master")
             }
-            (_, alive, 0) if counts.promised == alive => {
+            (_, alive, 0) if counts.reserved == alive => {
                 format!("waits: all {alive} workers that offer `{service}` are promised to other masters")
             }
             (_, alive, 0) if counts.quarantined >= alive => {
@@ -522,11 +525,11 @@ impl WaitExplainer<'_> {
             (_, alive, 0) if counts.quarantined + counts.draining >= alive => {
                 format!("waits: all {alive} workers that offer `{service}` are quarantined or draining")
             }
-            (_, alive, 0) if counts.quarantined + counts.draining + counts.promised >= alive => format!(
+            (_, alive, 0) if counts.quarantined + counts.draining + counts.reserved >= alive => format!(
                 "waits: all {alive} workers that offer `{service}` are quarantined, draining or promised to other masters"
             ),
             (_, 1, 0) => format!("waits: the only worker that offers `{service}` is busy; {ahead}"),
-            (_, alive, 0) if counts.promised > 0 => format!(
+            (_, alive, 0) if counts.reserved > 0 => format!(
                 "waits: {alive} workers offer `{service}`; those that are not quarantined, draining or promised to other masters are busy; {ahead}"
             ),
             (_, alive, 0) if counts.quarantined + counts.draining > 0 => format!(
@@ -536,7 +539,7 @@ impl WaitExplainer<'_> {
             (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
             (..) => return (Cause::Starting, "waits: a worker is about to get it".to_owned()),
         };
-        let has_usable = counts.quarantined + counts.draining + counts.promised < counts.alive;
+        let has_usable = counts.quarantined + counts.draining + counts.reserved < counts.alive;
         (if has_usable { Cause::Busy } else { Cause::Other }, reason)
     }
 }

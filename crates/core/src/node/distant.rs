@@ -4,7 +4,7 @@
 //! There is no link to a distant master. Each call gets its own connection, because it may take an hour, and closing
 //! the connection cancels it.
 
-use mutirao_farm::calls::{CallKey, Candidate, Place};
+use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
 use mutirao_sorted::Order;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Outcome, Policy, Unanswered};
@@ -29,7 +29,7 @@ impl<'a> ClusterMembers<'a> {
 impl CallHandler<'_> {
     /// The masters known only through gossip that offer a call's service, least busy first. Gossip does not include
     /// their methods.
-    pub(super) fn distant_candidates(&self, call: &Call) -> Vec<Candidate> {
+    pub(super) fn distant_candidates(&self, call: &Call) -> Vec<CallCandidate> {
         if self.directory().must_not_forward_to_distant(call) {
             return Vec::new();
         }
@@ -39,9 +39,9 @@ impl CallHandler<'_> {
         let mut offering: Vec<_> = in_service.filter_map(|master| Some((master, members.distant(master)?))).collect();
         offering.retain(|(_, profile)| profile.services.contains(&call.service));
         offering.order_by_key(|(_, profile)| profile.load.cpu);
-        let candidate = |(master, profile): (&ServerId, &Profile)| Candidate {
+        let candidate = |(master, profile): (&ServerId, &Profile)| CallCandidate {
             server_id: master.clone(),
-            at: Place::Distant(Box::new(profile.address.clone())),
+            route: CallRoute::Distant(Box::new(profile.address.clone())),
             idempotent: false,
         };
         offering.into_iter().map(candidate).collect()
@@ -51,9 +51,9 @@ impl CallHandler<'_> {
         match answer {
             Ok(body) => self.on_call_answer(request.message.id.as_ref(), body, now),
             Err((Unanswered::Refused, reason)) => {
-                self.calls.refused(request.purpose, ErrorAnswer::new("CALL", ErrorCode::NoService, reason), now);
+                self.calls.on_refusal(request.purpose, ErrorAnswer::new("CALL", ErrorCode::NoService, reason), now);
             }
-            Err((_, reason)) => self.calls.lost(request.purpose, &reason, now),
+            Err((_, reason)) => self.calls.on_lost(request.purpose, &reason, now),
         }
     }
 }

@@ -72,7 +72,7 @@ impl ControlHandler<'_> {
             self.outbox.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
         }
-        if self.farm.has_guests() {
+        if self.farm.has_borrowed() {
             self.orphan_check.due = Some(now);
         }
     }
@@ -82,7 +82,7 @@ impl ControlHandler<'_> {
     pub(super) fn recall_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<bool> {
         let (_, borrower) = self.loans.as_ref()?.lent().find(|(id, _)| *id == worker)?;
         // A borrower that sees the drain mark lets the worker finish its jobs, whereas a recall would interrupt them.
-        if self.shares_marks(borrower) && self.farm.runs_of(worker).is_none() {
+        if self.shares_marks(borrower) && self.farm.running_count(worker).is_none() {
             return Some(true);
         }
         Some(self.loans.as_mut()?.call_home(worker, why, now)?.is_ok())

@@ -21,7 +21,7 @@ impl Peers<'_> {
             && let Some(Listens { host: Some(host), port }) =
                 self.directory().checked_listen_address(Some(listens), remote.ip())
         {
-            self.farm.listens_at(worker, Address { host, port }, now);
+            self.farm.set_listen_address(worker, Address { host, port }, now);
         }
         let Some(presence) = heartbeat.presence else { return };
         if !link.is_outbound() && !self.own.stopped {
@@ -33,7 +33,7 @@ impl Peers<'_> {
             }
             self.registry.heard(&presence, remote, now);
             if presence.role == Role::Worker {
-                self.farm.heard(&presence.server_id, now);
+                self.farm.mark_alive(&presence.server_id, now);
                 if let Some(order) = self.loans.as_ref().and_then(|loans| loans.way_home(&presence.server_id)) {
                     self.outbox.send(link, Message::plain(Body::Move(Box::new(order))));
                 }
@@ -77,7 +77,7 @@ impl Peers<'_> {
         let sender = self.outbox.links.get(link).and_then(|link| link.speaker.as_ref());
         let is_farm_worker = self.farm.worker_on(link) == Some(server_id);
         if sender == Some(server_id) || is_farm_worker || self.registry.peer_of(link) == Some(server_id) {
-            self.farm.left(server_id, now);
+            self.farm.on_leave(server_id, now);
             if let Some(gossip) = self.gossip.as_mut() {
                 gossip.left(server_id, now);
             }

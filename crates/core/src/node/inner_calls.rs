@@ -5,7 +5,7 @@
 //! and the master accepts the call only while the worker holds that attempt. Inner calls take no slot and are never
 //! redirected.
 
-use mutirao_farm::calls::{CallKey, Candidate, Place};
+use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
 use mutirao_state_machine::links::{LinkOwner, Reply};
 use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::inner_call::InnerCall;
@@ -52,13 +52,13 @@ impl Node {
 
     /// A run's nesting depth: the number of enclosing jobs and calls.
     pub(super) fn depth_of(&self, run: RunId) -> u32 {
-        let call = CallKey::of_run(run).or_else(|| CallKey::of_job(&self.origin_of(run)?.job_id));
+        let call = CallKey::from_run_id(run).or_else(|| CallKey::from_job_id(&self.origin_of(run)?.job_id));
         call.map_or(0, CallKey::depth)
     }
 
     /// The attempt, assigned by this worker's master, that a run serves either directly or through inner calls.
     fn origin_of(&self, run: RunId) -> Option<&Attempt> {
-        match CallKey::of_run(run) {
+        match CallKey::from_run_id(run) {
             Some(call) => self.calls.origin(call),
             None => self.worker.as_ref()?.order_of(run),
         }
@@ -66,15 +66,15 @@ impl Node {
 }
 
 /// A worker's master, as the target for nested calls that the worker cannot serve itself.
-fn master_candidate(worker: &Worker) -> Option<Candidate> {
+fn master_candidate(worker: &Worker) -> Option<CallCandidate> {
     let (server_id, link) = worker.native_master()?;
-    Some(Candidate { server_id: server_id.clone(), at: Place::Peer(link), idempotent: false })
+    Some(CallCandidate { server_id: server_id.clone(), route: CallRoute::Peer(link), idempotent: false })
 }
 
 impl CallHandler<'_> {
     /// Handles a nested call that a worker or peer has forwarded to this master.
     pub(super) fn on_inner_call(&mut self, reply: Reply, mut call: InnerCall, now: Time) {
-        if call.origin.take().is_some_and(|attempt| !self.farm.has_ordered(reply.link, &attempt)) {
+        if call.origin.take().is_some_and(|attempt| !self.farm.has_assigned(reply.link, &attempt)) {
             let detail = "a worker may call services only while it has a job or a call of this master";
             return self.outbox.reply_error(&reply, ErrorAnswer::new("CALL", ErrorCode::Forbidden, detail));
         }
@@ -86,9 +86,13 @@ impl CallHandler<'_> {
         self.calls.begin_inner(reply, call, candidates, "no member of the cluster offers this method".to_owned(), now);
     }
 
-    fn call_from_worker(&mut self, reply: Reply, call: InnerCall, master: Option<Candidate>, now: Time) {
+    fn call_from_worker(&mut self, reply: Reply, call: InnerCall, master: Option<CallCandidate>, now: Time) {
         let is_here = self.own.offers.iter().any(|offer| offer.name == call.service && offer.has(&call.method));
-        let here = Candidate { server_id: self.own.identity.server_id.clone(), at: Place::Here, idempotent: false };
+        let here = CallCandidate {
+            server_id: self.own.identity.server_id.clone(),
+            route: CallRoute::Local,
+            idempotent: false,
+        };
         let candidates = if is_here { vec![here] } else { master.into_iter().collect() };
         let missing = "this worker does not offer the method, and is not connected to a master that takes calls";
         self.calls.begin_inner(reply, call, candidates, missing.to_owned(), now);
@@ -106,5 +110,5 @@ impl CallHandler<'_> {
 /// Whether a message from this worker's master is the answer to a nested call.
 pub(super) fn answers_inner_call(id: Option<&RequestId>, body: &Body) -> bool {
     matches!(body, Body::CallAnswer(_) | Body::Error(_) | Body::Redirect(_))
-        && id.and_then(|id| CallKey::of_id(id.as_str())).is_some_and(|call| call.depth() > 0)
+        && id.and_then(|id| CallKey::from_request_id(id.as_str())).is_some_and(|call| call.depth() > 0)
 }

@@ -129,7 +129,7 @@ impl Node {
             slots.revoke_link(link, now);
         }
         if let Some(worker) = self.farm.worker_on(link).cloned() {
-            self.farm.left(&worker, now);
+            self.farm.on_leave(&worker, now);
         }
         self.settle(now);
     }

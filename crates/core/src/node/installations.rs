@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_farm::farm::{Demand, Farm, WorkerKey};
+use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_queue::queue::Queue;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::{Admission, Filter, Reach};
@@ -74,6 +74,6 @@ impl Installations {
         let demand = requirements_of_job(queue, job).filter(|demand| demand.filter.is_none())?;
         let equipped = HasSoftware(self, software_of(queue, job)?);
         let filter = Some(Filter { admission: &equipped, reach: queue.class_of(job)?.0.scope() });
-        farm.pick_for(job, &Demand { filter, ..demand }, |_| false)
+        farm.pick_for(job, &JobRequirements { filter, ..demand }, |_| false)
     }
 }

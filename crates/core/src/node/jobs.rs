@@ -285,7 +285,7 @@ impl JobHandler<'_> {
             }
             QueueNotice::Settled(number) => {
                 for attempt in self.assignments.unacknowledged.remove(&number).unwrap_or_default() {
-                    self.farm.recorded(&attempt);
+                    self.farm.on_recorded(&attempt);
                 }
                 self.assignments.may_assign = true;
                 self.answer_ready_waiters(number, now);
@@ -294,13 +294,13 @@ impl JobHandler<'_> {
                 if let Some(slots) = self.slots.as_mut() {
                     slots.stored(&attempt, now);
                 }
-                self.farm.stored(&worker, &attempt, now);
+                self.farm.on_start_stored(&worker, &attempt, now);
             }
             QueueNotice::Unwanted { attempt, worker, reason } => {
                 if let Some(slots) = self.slots.as_mut() {
                     slots.unwanted(&attempt, &reason, now);
                 }
-                self.farm.unwanted(&worker, &attempt, reason, now);
+                self.farm.stop_attempt(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
             QueueNotice::SpeculationLost { attempt, worker } => {

@@ -157,14 +157,15 @@ impl Lending<'_> {
     /// The workers that may be lent whole to this borrower. If it can borrow slots, only workers whose slots cannot be
     /// lent qualify.
     fn candidates(&self, borrower: Option<&ServerId>) -> Vec<Candidate> {
-        let mut all: Vec<Candidate> = self.farm.own(&self.outbox.links).collect();
+        let mut all: Vec<Candidate> = self.farm.lending_candidates(&self.outbox.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
         // A worker that is running guests does not count towards the workers that the lender keeps.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
-            it.idle &= self.farm.not_lent(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
-            it.idle &= self.farm.lend_slots(&it.worker).is_none();
+            it.idle &=
+                self.farm.why_not_lendable(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
+            it.idle &= self.farm.lend_slot_limit(&it.worker).is_none();
             it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
         }
         all

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_farm::farm::{Demand, Farm, WorkerKey};
+use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_queue::queue::Queue;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
@@ -193,7 +193,7 @@ impl Locality {
         worker: &ServerId,
         now: Time,
     ) -> Option<Vec<JobNumber>> {
-        if self.holders.is_empty() || farm.workers() < 2 {
+        if self.holders.is_empty() || farm.worker_count() < 2 {
             return None;
         }
         let mut jobs = vec![first];
@@ -285,11 +285,11 @@ impl Locality {
         let is_better = |worker: &ServerId, is_borrowed: bool| {
             !is_borrowed
                 && self.cost(inputs, worker) < limit
-                && (allows_busier || farm.attempts_at(worker) <= farm.attempts_at(default_worker))
+                && (allows_busier || farm.attempt_count(worker) <= farm.attempt_count(default_worker))
                 && demand.filter.is_none_or(|filter| filter.admits(worker, is_borrowed))
         };
         let admission = WorkerPredicate(&is_better);
         let filter = Some(Filter { admission: &admission, reach: queue.class_of(job)?.0.scope() });
-        farm.pick_for(job, &Demand { filter, ..demand }, |_| false)
+        farm.pick_for(job, &JobRequirements { filter, ..demand }, |_| false)
     }
 }

@@ -123,7 +123,7 @@ impl ControlHandler<'_> {
         if self.duties().runnable_jobs() + self.queue.held_count() > 0 {
             return;
         }
-        let is_idle = |worker: &&ServerId| self.farm.runs_of(worker).is_none_or(|runs| runs == 0);
+        let is_idle = |worker: &&ServerId| self.farm.running_count(worker).is_none_or(|runs| runs == 0);
         let borrowed = self.loans.iter().flat_map(|loans| loans.guests()).map(|(worker, _)| worker);
         let borrowed: Vec<ServerId> = borrowed.filter(is_idle).cloned().collect();
         let own = self.farm.movable().filter(|(_, is_leaving)| !is_leaving).map(|(worker, _)| worker);
@@ -277,7 +277,7 @@ impl RemainingDuties<'_> {
         if let left @ 1.. = self.stranded_jobs() {
             text += &format!("; it keeps {} on its disk, delayed or without a worker", counted(left, "job"));
         }
-        if let staying @ 1.. = self.farm.workers() {
+        if let staying @ 1.. = self.farm.worker_count() {
             text += &format!("; it keeps {} that cannot move to another master", counted(staying, "worker"));
         }
         if self.absent_voters().is_some() {

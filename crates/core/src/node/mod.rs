@@ -89,7 +89,7 @@ pub use inner_calls::{SERVICES_LINK, ServiceCall};
 pub use interface::{Core, CoreInput, CoreOutput, FilePush, ForbiddenRequest};
 pub use locality::InputContent;
 use maintenance::RetirementStep;
-use mutirao_farm::calls::{CallKey, Calls};
+use mutirao_farm::calls::{CallKey, CallRouter};
 use mutirao_farm::farm::Farm;
 use mutirao_group::apps::InstanceRunner;
 use mutirao_group::group::ConsensusGroup;
@@ -141,7 +141,7 @@ machines::node! {
         /// `None` until the first replicated job.
         replicator: Option<Box<Replicator>> = None => on_replication,
         farm: Farm = Farm::new(identity, config) => on_farm,
-        calls: Calls = Calls::default() => on_calls in call_handler,
+        calls: CallRouter = CallRouter::default() => on_calls in call_handler,
         distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in call_handler,
         searches: HistorySearches = HistorySearches::default() => no_handler,
         /// `None` on a master.
@@ -308,7 +308,7 @@ impl Node {
             self.throughput.advance(now, &self.queue);
             self.advance(now);
         }
-        if self.farm.has_guests() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
+        if self.farm.has_borrowed() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
             self.intake_state.last_borrowed = Some(now);
         }
         self.queue.set_muted(!self.own.config.tell_ends && !self.outbox.events.has_subscribers());
@@ -457,8 +457,8 @@ impl Node {
     }
 
     fn on_run_finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
-        match (CallKey::of_run(run), &mut self.worker) {
-            (Some(call), _) => self.calls.ended(call, None, outcome, now),
+        match (CallKey::from_run_id(run), &mut self.worker) {
+            (Some(call), _) => self.calls.on_result(call, None, outcome, now),
             (None, Some(worker)) => {
                 if !self.outbox.has_causes
                     && matches!(&outcome, Outcome::Failed { detail, .. } if sentences::is_terminated(detail))
@@ -589,11 +589,11 @@ impl Node {
             }
         }
         let running = self.worker.as_ref().map_or_else(|| self.queue.shown_running(), |worker| worker.running());
-        self.load.record_queue(self.queue.pending(), running, self.farm.workers(), now);
+        self.load.record_queue(self.queue.pending(), running, self.farm.worker_count(), now);
         self.demand().report_load(now);
         self.demand().start_borrowing_round(now);
         self.carry_out_effects(now);
-        if self.farm.has_guests() {
+        if self.farm.has_borrowed() {
             self.orphan_check.due.get_or_insert(now);
         }
         self.accountant().update_account(now);
@@ -635,8 +635,8 @@ impl Node {
             runner.on_link_closed(link);
         }
         self.jobs().set_reader_slow(link, false);
-        self.farm.closed(link, now);
-        self.calls.link_gone(link, reason, now);
+        self.farm.on_link_closed(link, now);
+        self.calls.on_link_closed(link, reason, now);
         self.searches.on_link_closed(link, now);
         self.waiters.on_link_closed(link);
         self.value_requests().on_link_closed(link);

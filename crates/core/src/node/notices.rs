@@ -68,17 +68,19 @@ impl Node {
         }
     }
 
-    pub(super) fn on_farm(&mut self, notice: farm::Notice, now: Time) {
-        use farm::Notice;
+    pub(super) fn on_farm(&mut self, notice: farm::FarmNotice, now: Time) {
+        use farm::FarmNotice;
         match notice {
-            Notice::WentAway { worker } => {
+            FarmNotice::MovedAway { worker } => {
                 if let Some(loans) = &mut self.loans {
                     loans.left(&worker, now);
                 }
             }
-            Notice::Call { worker, address, order } => self.lending().connect_to_worker(worker, address, *order, now),
-            Notice::HangUp { worker } => self.lending().disconnect_worker(worker, now),
-            Notice::Lost { attempt, worker, reason, loss } => {
+            FarmNotice::Connect { worker, address, order } => {
+                self.lending().connect_to_worker(worker, address, *order, now)
+            }
+            FarmNotice::Disconnect { worker } => self.lending().disconnect_worker(worker, now),
+            FarmNotice::Lost { attempt, worker, reason, loss } => {
                 self.assignments.may_assign = true;
                 if self.wait_if_unresponsive(&attempt, &worker, loss, now) {
                     return;
@@ -89,47 +91,47 @@ impl Node {
                     None => self.queue.on_attempt_lost(&attempt, loss, &reason, now),
                 }
             }
-            Notice::Claim { worker, attempt } => {
+            FarmNotice::Claim { worker, attempt } => {
                 let id = self.farm.id_of(worker).cloned();
                 let guest = self.slots.as_deref_mut().zip(id.as_ref());
                 if let Some(needs) = guest.and_then(|(slots, id)| slots.claim_guest(id, &attempt, now)) {
-                    return self.farm.keep_guest(worker, &attempt, &needs);
+                    return self.farm.resume_guest(worker, &attempt, &needs);
                 }
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
                 let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number));
-                self.farm.claimed(worker, &attempt, kept);
+                self.farm.resolve_claim(worker, &attempt, kept);
                 if let Some((class, ..)) = class.filter(|_| kept) {
-                    self.farm.book(worker, &attempt, self.queue.needs_of(class));
+                    self.farm.allocate(worker, &attempt, self.queue.needs_of(class));
                 }
             }
-            Notice::Unnamed { worker, attempt } => {
+            FarmNotice::UserNeeded { worker, attempt } => {
                 if let Some((class, ..)) =
                     self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number))
                 {
-                    self.farm.name_person(worker, &attempt, self.queue.owner_of(class));
+                    self.farm.set_attempt_user(worker, &attempt, self.queue.owner_of(class));
                 }
             }
-            Notice::Ordered { attempt } => self.queue.on_assignment_sent(&attempt, now),
-            Notice::Welcomed { worker, process } => self.on_worker_returned(&worker, process, now),
+            FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),
+            FarmNotice::Reconnected { worker, process } => self.on_worker_returned(&worker, process, now),
             // A third-party worker cannot report whether it was restarted, so nothing counts against its job.
-            Notice::ForeignJoined { worker } => self.on_worker_returned(&worker, Process::Same, now),
-            Notice::CallEnded { call, worker, outcome } => {
-                if let Some(call) = CallKey::of_job(&call) {
-                    self.calls.ended(call, Some(worker), outcome, now);
+            FarmNotice::ThirdPartyJoined { worker } => self.on_worker_returned(&worker, Process::Same, now),
+            FarmNotice::CallEnded { call, worker, outcome } => {
+                if let Some(call) = CallKey::from_job_id(&call) {
+                    self.calls.on_result(call, Some(worker), outcome, now);
                 }
             }
-            Notice::CallLost { call, reason } => {
-                if let Some(call) = CallKey::of_job(&call) {
-                    self.calls.lost(call, &reason, now);
+            FarmNotice::CallLost { call, reason } => {
+                if let Some(call) = CallKey::from_job_id(&call) {
+                    self.calls.on_lost(call, &reason, now);
                 }
             }
-            Notice::Printed(link, output) => {
+            FarmNotice::Output(link, output) => {
                 let lender = self.slots.as_deref_mut().zip(self.farm.worker_on(link));
                 if !lender.is_some_and(|(slots, worker)| slots.guest_printed(worker, &output, now)) {
                     self.jobs().on_output(link, &output);
                 }
             }
-            Notice::Gone { worker } => self.arrivals().on_worker_gone(&worker, now),
+            FarmNotice::WorkerRemoved { worker } => self.arrivals().on_worker_gone(&worker, now),
         }
     }
 
@@ -145,7 +147,7 @@ impl Node {
     }
 
     fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
-        if let Some(resources) = self.farm.stock_of(worker)
+        if let Some(resources) = self.farm.resources_of(worker)
             && self.farm.is_borrowed(worker) == Some(false)
         {
             let tag = resources.tag.clone().unwrap_or_default();
@@ -153,7 +155,7 @@ impl Node {
             self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
         }
         // A borrowed worker that sent a registration first reports its slots only now.
-        self.credit_storage.needs_recount |= self.farm.has_guests();
+        self.credit_storage.needs_recount |= self.farm.has_borrowed();
         self.assignments.may_assign |= self.queue.on_worker_returned(worker, process, now);
         if let Some(slots) = &mut self.slots {
             slots.stop_awaiting(Some(worker), now);
@@ -252,13 +254,13 @@ impl Node {
             Notice::Free { worker } => self.farm.reserve(&worker, false, now),
             Notice::Order { worker, order } | Notice::Release { worker, order } => {
                 let target = order.target.map(|target| self.directory().address_for_workers(target));
-                self.farm.send_off(&worker, WorkerMove { target, ..order }, now);
+                self.farm.move_worker(&worker, WorkerMove { target, ..order }, now);
             }
             Notice::TakeBack { worker, epoch, reason } => {
                 self.outbox.log(LogLevel::Info, format!("worker {} is not lent: {reason}", self.farm.name_of(&worker)));
-                self.farm.take_back(&worker, epoch, now);
+                self.farm.revoke_move(&worker, epoch, now);
             }
-            Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
+            Notice::Stop { worker, reason } => self.farm.stop_using(&worker, &reason, now),
             Notice::Changed { kind, worker, peer, loan, detail } => {
                 let Counts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");

@@ -71,14 +71,14 @@ impl Lending<'_> {
         match request.purpose {
             AnswerRecipient::Nobody => {}
             AnswerRecipient::Worker(worker) => match answer {
-                Ok(Body::StatusAck(_)) => self.farm.called(&worker, Ok(()), now),
-                Ok(_) => self.farm.called(&worker, Err("unexpected answer"), now),
+                Ok(Body::StatusAck(_)) => self.farm.on_connect_result(&worker, Ok(()), now),
+                Ok(_) => self.farm.on_connect_result(&worker, Err("unexpected answer"), now),
                 // Some workers read the move command and disconnect without answering, but still obey it.
                 Err((Unanswered::HungUp, _)) => {
                     loans.may_not_have_read(&worker, now);
-                    self.farm.called(&worker, Ok(()), now);
+                    self.farm.on_connect_result(&worker, Ok(()), now);
                 }
-                Err((_, reason)) => self.farm.called(&worker, Err(&reason), now),
+                Err((_, reason)) => self.farm.on_connect_result(&worker, Err(&reason), now),
             },
             AnswerRecipient::Loans(token) => match answer {
                 Ok(Body::LoanAnswer(answer)) => loans.answered(token, *answer, now),
@@ -141,7 +141,7 @@ impl Lending<'_> {
         let mut message = Message::plain(Body::Move(Box::new(order)));
         add_move_request_id(self.loans.as_deref_mut(), &mut message.id, &message.body);
         if let Err(why) = self.connect_and_send(AnswerRecipient::Worker(worker.clone()), address, message, now) {
-            self.farm.called(&worker, Err(why), now);
+            self.farm.on_connect_result(&worker, Err(why), now);
         }
     }
 
@@ -153,7 +153,7 @@ impl Lending<'_> {
         let was_written = link.is_some_and(|link| self.outbox.links.get(link).is_some());
         self.cancel_outgoing(&recipient, now);
         if was_written
-            && self.farm.order_unanswered(&worker, now)
+            && self.farm.on_move_unanswered(&worker, now)
             && let Some(loans) = &mut self.loans
         {
             loans.told(&worker, now);

@@ -26,7 +26,7 @@ pub(super) const ADOPTION_REQUEST: u64 = 1;
 impl Ownership<'_> {
     /// Returns orphans whose owner is back, and asks the group to adopt those whose owner is gone for good.
     pub(super) fn check_orphans(&mut self, (): (), now: Time) {
-        self.orphan_check.due = self.farm.has_guests().then(|| now + self.own.config.interval);
+        self.orphan_check.due = self.farm.has_borrowed().then(|| now + self.own.config.interval);
         self.return_drained(now);
         let mut orphans = Vec::new();
         for (worker, owner, epoch) in self.roster().orphans() {

@@ -193,7 +193,7 @@ impl CoreView<'_> {
             after = page.last().map(|view| view.worker.clone());
             has_more = more;
             for view in page.into_iter().filter(|view| view.status != WorkerState::Away && names.contains(&view.name)) {
-                let resources = self.node().farm.stock_of(&view.worker).cloned().unwrap_or_default();
+                let resources = self.node().farm.resources_of(&view.worker).cloned().unwrap_or_default();
                 let offers = PendingWorker {
                     slots: view.slots,
                     memory: resources.memory,

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use mutirao_farm::farm::{Demand, Farm, WorkerKey};
+use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_loans::slots::Slots;
 use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{AlternativeWorkers, FailureSite, FinishResult, JobClassId, Queue};
@@ -55,7 +55,7 @@ fn alternatives_for_class(
 /// The workers that could run the jobs of a class, each with its free slots.
 pub(super) fn free_slots(queue: &Queue, class: JobClassId, farm: &Farm) -> Vec<(ServerId, u32)> {
     let demand = requirements_of(queue, class);
-    let free = |id: &ServerId| farm.slots_of(id).unwrap_or(0).saturating_sub(farm.attempts_at(id) as u32);
+    let free = |id: &ServerId| farm.slots_of(id).unwrap_or(0).saturating_sub(farm.attempt_count(id) as u32);
     let able = farm.suitable(&demand).filter(|(id, _)| farm.could_take(Some(id), &demand));
     able.map(|(id, _)| (id.clone(), free(id))).collect()
 }
@@ -206,8 +206,11 @@ impl JobHandler<'_> {
             let (class, ..) = self.queue.class_of(number)?;
             let policy = TakeoverPolicy(self.queue, number, now);
             let filter = Some(Filter { admission: &policy, reach: class.scope() });
-            let demand =
-                Demand { filter, estimates: self.queue.estimates_for(number), ..requirements_of(self.queue, class) };
+            let demand = JobRequirements {
+                filter,
+                estimates: self.queue.estimates_for(number),
+                ..requirements_of(self.queue, class)
+            };
             Some((number, self.farm.pick_for(number, &demand, |_| false)?))
         })?;
         self.queue.revoke_attempt(number, now);

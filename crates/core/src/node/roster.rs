@@ -35,7 +35,7 @@ impl WorkerRoster<'_> {
 
     /// Counts the local, lent and borrowed workers, each exactly once.
     pub(super) fn counts(&self) -> Counts {
-        let (own, borrowed) = self.farm.own_and_borrowed();
+        let (own, borrowed) = self.farm.local_and_borrowed_counts();
         let leaving = self.lent().filter(|(worker, _)| self.farm.is_borrowed(worker) == Some(false)).count() as u64;
         Counts {
             local: own - leaving,
@@ -50,13 +50,13 @@ impl WorkerRoster<'_> {
         let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
         // Loans from third-party lenders have no id.
         let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_guest(worker));
-        self.farm.staying_guests().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
+        self.farm.active_borrowed().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
     }
 
     /// The worker counts for the report to the course's supervisor.
     pub(super) fn report(&self) -> WorkersReport {
         let away_from_home = self.on_loan().map(|(_, item)| item).collect();
-        WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.own.now) }
+        WorkersReport { home: self.counts().local, away_from_home, ..self.farm.workers_report(self.own.now) }
     }
 
     /// The master and worker names for the status report. Names that merely repeat an id are omitted.

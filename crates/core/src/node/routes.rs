@@ -60,7 +60,7 @@ impl Node {
                 self.sharing().on_slots_error(link, &error, now)
             }
             Body::Error(error) if self.registry.peer_of_link(link) => {
-                if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::of_id(id.as_str()).is_some()) {
+                if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::from_request_id(id.as_str()).is_some()) {
                     return self.call_handler().on_call_answer(id.as_ref(), Body::Error(error), now);
                 }
                 // The peer's text goes to logs and screens, so shorten it to one line.
@@ -118,9 +118,9 @@ impl Node {
             }
             Body::Version1(line) => self.dialects().on_version1_line(link, &line, now),
             Body::Piggyback(line) => self.dialects().on_piggyback_line(link, *line, now),
-            Body::JobOutput(output) => self.farm.printed(link, *output, now),
+            Body::JobOutput(output) => self.farm.on_output(link, *output, now),
             Body::Progress(progress) => self.jobs().on_progress(link, *progress, now),
-            Body::Pong { worker } => self.farm.pong(link, worker, now),
+            Body::Pong { worker } => self.farm.on_pong(link, worker, now),
             Body::ReleaseAnswer(answer) => self.lending().log_release_answer(link, id.as_ref(), &answer, now),
             Body::LoanAnswer(_) | Body::LoanDone(_) if link.is_outbound() => {
                 self.lending().log_late_answer(link, id.as_ref(), &body, now)
@@ -220,7 +220,7 @@ impl Node {
             Body::Broadcast(broadcast) => self.call_handler().broadcast(reply, &broadcast, now),
             Body::InnerCall(call) => self.call_handler().on_inner_call(reply, *call, now),
             Body::Withdrawal(withdrawal) if withdrawal.withdraw => {
-                self.calls.withdraw(&reply);
+                self.calls.cancel(&reply);
                 self.outbox.skip_answer(&reply);
             }
             Body::Calls => self.call_handler().list_instances(&reply),

@@ -3,7 +3,7 @@
 //! Once the node has dispatched jobs to its own workers, [`JobHandler::fill_borrowed_slots`] assigns the remaining jobs
 //! to borrowed slots. Any local slots that are still free are then offered to other masters.
 
-use mutirao_farm::farm::{Demand, Farm, WorkerKey};
+use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_state_machine::attempts::{Filter, Loss};
@@ -34,9 +34,9 @@ pub(super) fn queue_info_of(queue: &Queue, class: JobClassId) -> Lane {
 }
 
 /// What the jobs of a ready queue require of a worker. The queue must have jobs.
-pub(super) fn requirements_of_queue<'q>(queue: &'q Queue, ready_queue: &Lane) -> Demand<'q> {
+pub(super) fn requirements_of_queue<'q>(queue: &'q Queue, ready_queue: &Lane) -> JobRequirements<'q> {
     let class = JobClassId::new(ready_queue.number);
-    Demand { estimates: queue.estimates_for_class(class), ..requirements_of(queue, class) }
+    JobRequirements { estimates: queue.estimates_for_class(class), ..requirements_of(queue, class) }
 }
 
 pub(super) fn queue_info_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
@@ -119,8 +119,8 @@ impl JobHandler<'_> {
     pub(super) fn yield_to_fair_share(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> bool {
         let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_rivals()) else { return false };
         let next = self.queue.class_of(number).and_then(|(class, ..)| self.queue.user_share_of(class));
-        let Some((next, spare)) = next.zip(self.farm.spare(worker)) else { return false };
-        let healthy = if slots.policy().keep > 0 { self.farm.healthy() } else { 0 };
+        let Some((next, spare)) = next.zip(self.farm.spare_worker(worker)) else { return false };
+        let healthy = if slots.policy().keep > 0 { self.farm.healthy_count() } else { 0 };
         let is_retiring = self.maintenance.is_stopping() || self.drains.has_master(&self.own.identity.server_id);
         if is_retiring || !slots.cede(&spare, &next, healthy, now) {
             return false;
@@ -202,7 +202,7 @@ impl JobHandler<'_> {
             slots.waiting(waiting, now);
             let stopped = slots.make_room(
                 &|worker, guest, ready_queue| {
-                    self.farm.is_in_the_way(worker, guest, &requirements_of_queue(self.queue, ready_queue))
+                    self.farm.is_worth_preempting(worker, guest, &requirements_of_queue(self.queue, ready_queue))
                 },
                 now,
             );
@@ -210,7 +210,7 @@ impl JobHandler<'_> {
                 let is_in_queue =
                     |number: &JobNumber| queue_info_of_job(self.queue, *number).as_ref() == Some(&ready_queue);
                 if let Some(number) = self.queue.large_heads().into_iter().find(is_in_queue) {
-                    self.farm.hold_on(number, &ready_queue.needs, &worker);
+                    self.farm.move_reservation(number, &ready_queue.needs, &worker);
                 }
             }
         }
@@ -227,7 +227,7 @@ impl JobHandler<'_> {
                 }
             }
             Notice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
-            Notice::Raise { worker, limits } => _ = self.farm.raise(&worker, &limits),
+            Notice::Raise { worker, limits } => _ = self.farm.raise_limits(&worker, &limits),
             Notice::Taken { worker, taken } => {
                 if let Some(link) = self.farm.link_of(&worker) {
                     self.outbox.send(link, mutirao_wire::Message::plain(Body::OutputTaken(Box::new(taken))));
@@ -312,16 +312,16 @@ impl SlotSharing<'_> {
     fn lend_slots(&mut self, now: Time) {
         let is_retiring = self.availability().is_retiring();
         let Some(slots) = self.slots.as_deref_mut() else { return };
-        self.farm.settle_loose();
-        slots.set_withheld(self.farm.none_is_lent(), self.farm.lacks_cores());
+        self.farm.reindex_dirty();
+        slots.set_withheld(self.farm.why_none_lendable(), self.farm.lacks_cores());
         let has = |needs: &Needs| {
-            self.farm.misfits(needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
+            self.farm.software_mismatches(needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
         };
         slots.review_wants(&|needs| self.farm.why_unmet(needs), &has, &|worker, Want { method, needs, .. }| {
-            worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
+            worker.is_none_or(|worker| self.farm.why_not_lendable(worker).is_none())
                 && self.farm.could_take(
                     worker,
-                    &Demand {
+                    &JobRequirements {
                         service: &method.service,
                         method: &method.method,
                         needs,
@@ -329,17 +329,17 @@ impl SlotSharing<'_> {
                         time: Default::default(),
                         filter: None,
                         estimates: None,
-                        person: None,
+                        user: None,
                     },
                 )
         });
-        slots.review_terms(&|want, test| self.farm.any_lent_for(want, test));
+        slots.review_terms(&|want, test| self.farm.any_lendable_for(want, test));
         let has_free_slot = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
-        let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_free_slot);
-        let spares = if may_offer { self.farm.spares() } else { Vec::new() };
-        let healthy = if slots.policy().keep > 0 { self.farm.healthy() } else { 0 };
+        let may_offer = !is_retiring && self.farm.available_variants() > 0 && slots.wanted().any(has_free_slot);
+        let spares = if may_offer { self.farm.spare_workers() } else { Vec::new() };
+        let healthy = if slots.policy().keep > 0 { self.farm.healthy_count() } else { 0 };
         let is_member = |id: &ServerId| self.group.as_deref().is_some_and(|group| group.has_member(id));
-        slots.lend(&spares, (healthy, self.farm.has_whole_workers()), &is_member, now);
+        slots.lend(&spares, (healthy, self.farm.has_whole_only_workers()), &is_member, now);
     }
 
     /// Handles a message about slots.
@@ -386,7 +386,7 @@ impl SlotSharing<'_> {
 
 /// Why this master offers none of a worker's slots although its lending policy allows guests.
 pub(super) fn why_not_offered(slots: &Slots, farm: &Farm, worker: &ServerId, now: Time) -> Option<String> {
-    if farm.lend_slots(worker) == Some(0) {
+    if farm.lend_slot_limit(worker) == Some(0) {
         return Some("its owner lends no slots (--lend-slots 0)".to_owned());
     }
     let busy = if slots.has_confined_borrower() { farm.why_no_core(worker) } else { None };

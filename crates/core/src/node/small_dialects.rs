@@ -72,7 +72,7 @@ impl DialectHandler<'_> {
         };
         if let Some((_, due)) = self.version1.as_mut().and_then(|it| it.online.get_mut(&link)) {
             *due = now + OFFLINE_AFTER;
-            self.farm.pong(link, None, now);
+            self.farm.on_pong(link, None, now);
         }
         let id = self.course.stamper.id();
         let unix_ms = self.course.stamper.unix_ms(now);
@@ -127,7 +127,7 @@ impl DialectHandler<'_> {
         if !self.farm.enrol(link, host, (id.clone(), label.to_owned()), None, None, now) {
             return Err(("unavailable", "the farm is full; try again later"));
         }
-        self.farm.only_answer(id);
+        self.farm.mark_poll_only(id);
         Ok(())
     }
 
@@ -150,7 +150,7 @@ impl DialectHandler<'_> {
         let reply = self.outbox.links.take(link, None);
         let host = self.outbox.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
         match (line, link.is_outbound(), host) {
-            (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.polls(reply, host, worker, now),
+            (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.on_poll(reply, host, worker, now),
             (Piggyback::Heartbeat(_), false, None) => self.outbox.reply(&reply, Body::NoTask),
             (Piggyback::Result(worker, result), false, Some(_)) => {
                 let worker = Some(worker);

@@ -47,7 +47,7 @@ fn listed(versions: &SortedSet<String>) -> String {
 
 impl<'a> PythonMatcher<'a> {
     fn local_versions(&self, class: JobClassId) -> SortedSet<String> {
-        let mut versions = self.farm.usual_pythons(self.queue.needs_of(class));
+        let mut versions = self.farm.default_pythons(self.queue.needs_of(class));
         if versions.is_empty() && !self.queue.needs_of(class).is_large() {
             let in_lab = self.slots.offered_pythons().filter(|python| python.is_of_own_lab);
             versions = in_lab.map(|python| python.version.to_owned()).collect();
@@ -139,13 +139,13 @@ impl WaitExplainer<'_> {
                 ask_again: true,
             });
         }
-        for (has, names) in self.farm.misfits(needs) {
+        for (has, names) in self.farm.software_mismatches(needs) {
             notes.insert(match names.len() - 1 {
                 0 => format!("worker {} cannot help: it has {has}", names[0]),
                 more => format!("worker {} and {more} more cannot help: they have {has}", names[0]),
             });
         }
-        let mut versions = self.farm.usual_pythons(needs);
+        let mut versions = self.farm.default_pythons(needs);
         if let Some(slots) = self.slots.as_deref() {
             let matcher = PythonMatcher { queue: self.queue, farm: self.farm, slots };
             notes.extend(matcher.notes(class, number, now));

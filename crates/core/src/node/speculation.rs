@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mutirao_farm::farm::{Demand, Farm};
+use mutirao_farm::farm::{Farm, JobRequirements};
 use mutirao_queue::queue::Queue;
 use mutirao_state_machine::attempts::Gate;
 use mutirao_wire::ServerId;
@@ -26,11 +26,11 @@ impl JobHandler<'_> {
             return;
         }
         for number in self.queue.speculation_candidates(now) {
-            self.farm.settle_loose();
+            self.farm.reindex_dirty();
             let Some((class, ..)) = self.queue.class_of(number) else { continue };
             let ordinary = requirements_of(self.queue, class);
             let estimates = self.queue.estimates_for(number);
-            let demand = Demand { method: &isolated_method(), is_local: true, estimates, ..ordinary };
+            let demand = JobRequirements { method: &isolated_method(), is_local: true, estimates, ..ordinary };
             let Some(key) = self.farm.pick_for(number, &demand, |_| false) else { continue };
             let Some(worker) = self.farm.id_of(key) else { continue };
             // The farm may pick a worker that does not know the method, and so would not sandbox the command.
@@ -43,7 +43,7 @@ impl JobHandler<'_> {
             if self.queue.should_speculate(number, worker, slots.map(u64::from).sum(), now)
                 && let Some(order) = self.queue.speculate(number, worker, now)
             {
-                self.farm.assign_for(
+                self.farm.assign_for_user(
                     self.queue.owner_of(class),
                     key,
                     &Arc::new(order),

@@ -255,7 +255,7 @@ impl Startup {
         node.intake_state.replicates_by_default = self.default_copies > 1;
         if self.is_protected {
             node.own.protected = true;
-            node.farm.protect();
+            node.farm.mark_secured();
         }
         if let Some((settings, stored, entropy, seed)) = self.group {
             node.agree(settings, stored, entropy, seed, now)?;
@@ -442,7 +442,7 @@ impl Node {
             worker.enrol(settings.clone(), state.standing.clone(), (wall, now));
         }
         // Course protocol masters cannot host or return orphaned workers, so remove them from the failover list.
-        self.farm.limit_failover(|peer| !settings.speaks(peer));
+        self.farm.retain_failover(|peer| !settings.speaks(peer));
         self.course = Course::new(settings, state, seed);
         self.course.is_durable = is_durable;
         self.course.stamper.wall = (wall, now);

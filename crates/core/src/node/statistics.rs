@@ -153,7 +153,7 @@ impl StatusReporter<'_> {
                 view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
             }
         }
-        let resources = workers.iter().map(|view| self.farm.stock_of(&view.worker).cloned()).collect();
+        let resources = workers.iter().map(|view| self.farm.resources_of(&view.worker).cloned()).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
         self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(Extra::Stocks(resources)));
     }

@@ -308,12 +308,12 @@ impl<'a> CoreView<'a> {
 
     /// How many attempts hold a slot on this worker, including those whose assignment has not been sent yet.
     pub fn attempt_count(self, worker: &ServerId) -> usize {
-        self.node().farm.attempts_at(worker)
+        self.node().farm.attempt_count(worker)
     }
 
     /// Whether this worker is reserved for a job that needs it exclusively.
     pub fn has_exclusive_attempt(self, worker: &ServerId) -> bool {
-        self.node().farm.is_kept_for_one_job(worker)
+        self.node().farm.has_exclusive_attempt(worker)
     }
 
     /// The drained workers, including those that are off or belong to other masters.
@@ -336,7 +336,7 @@ impl<'a> CoreView<'a> {
     /// Per-method statistics of the calls that this node has answered.
     pub fn call_counts(
         self,
-    ) -> impl Iterator<Item = (&'a mutirao_farm::calls::Counted, &'a mutirao_farm::calls::Tally)> {
+    ) -> impl Iterator<Item = (&'a mutirao_farm::calls::CallStatsKey, &'a mutirao_farm::calls::CallStats)> {
         self.node().calls.counts()
     }
 
@@ -366,7 +366,7 @@ impl<'a> CoreView<'a> {
 
     /// The local workers that get no jobs because they are reserved for a borrower.
     pub fn reserved_workers(self) -> impl Iterator<Item = &'a ServerId> {
-        self.node().farm.spoken_for()
+        self.node().farm.reserved_workers()
     }
 
     /// A job's service and method, for checking tokens that are restricted to certain methods.

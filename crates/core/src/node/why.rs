@@ -205,7 +205,7 @@ impl Explainer<'_> {
     /// Resolves a worker's id or name to its id. The worker may be in the farm, on loan, or this node itself.
     fn resolve_worker(&self, worker: &ServerId) -> ServerId {
         let Identity { server_id, name } = &self.own.identity;
-        match self.farm.named(worker).or_else(|| self.slots.as_ref()?.named(worker.as_str()).cloned()) {
+        match self.farm.find_by_name(worker).or_else(|| self.slots.as_ref()?.named(worker.as_str()).cloned()) {
             Some(known) => known,
             None if self.worker.is_some() && worker.as_str() == name => server_id.clone(),
             None => worker.clone(),
@@ -217,7 +217,7 @@ impl Explainer<'_> {
             return Ok(machine.why(now));
         }
         let failing = self.queue.failing_workers(now).filter(|it| it.is_called(worker.as_str()));
-        let here = self.farm.reason_of(worker, now).into_iter().chain(failing.take(3).map(|it| it.reason));
+        let here = self.farm.describe_state(worker, now).into_iter().chain(failing.take(3).map(|it| it.reason));
         let here = here.reduce(|first, second| format!("{first}; {second}"));
         let lent = self.why_slots(worker, now).or_else(|| self.why_whole_loan(worker, now));
         match (here, lent) {
@@ -236,12 +236,12 @@ impl Explainer<'_> {
         let mut loans: Vec<String> = loans.map(|view| format!("{} on loan {}", view.reason, view.loan_id)).collect();
         let not_lendable = self
             .farm
-            .not_lent(worker)
+            .why_not_lendable(worker)
             .map(str::to_owned)
             .or_else(|| super::slots::why_not_offered(slots, self.farm, worker, now));
         loans.extend(not_lendable.map(|why| format!("not lent: {why}")));
         if !loans.is_empty() {
-            let limit = self.farm.lend_slots(worker).filter(|most| *most > 0);
+            let limit = self.farm.lend_slot_limit(worker).filter(|most| *most > 0);
             loans.extend(limit.map(|most| format!("its owner limits the slots that it lends (--lend-slots {most})")));
             return Some(loans.join("; "));
         }
@@ -261,7 +261,7 @@ impl Explainer<'_> {
 
     /// Explains why a worker is or is not lent as a whole.
     fn why_whole_loan(&self, worker: &ServerId, now: Time) -> Option<String> {
-        let own: Vec<_> = self.farm.own(&self.outbox.links).collect();
+        let own: Vec<_> = self.farm.lending_candidates(&self.outbox.links).collect();
         self.loans.as_ref()?.why(worker, &own, now)
     }
 

@@ -6,34 +6,35 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::histogram::Histogram;
 use mutirao_wire::{Call, Place, ServiceName};
 
-/// How many methods are counted apart. Callers choose the names where a service accepts any method.
+/// The maximum number of methods that are counted separately. It is needed because some services accept any method
+/// name.
 const MAX_METHODS: usize = 256;
 
-/// The calls of one method.
+/// Statistics on the calls of one method.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Tally {
-    /// How many of them were answered with an error.
+pub struct CallStats {
+    /// The number of calls that were answered with an error.
     pub errors: u64,
-    /// The time from the arrival of each to its answer.
-    pub took: Histogram,
+    /// The latency from each call's arrival to its answer.
+    pub latency: Histogram,
 }
 
-/// The service and the method, or `None` for all that came after the table was full; and who served them.
-pub type Counted = (Option<(ServiceName, ServiceName)>, Place);
+/// The service and method (`None` for all that arrived after the table was full), and where the calls were served.
+pub type CallStatsKey = (Option<(ServiceName, ServiceName)>, Place);
 
-/// The tallies since the start.
+/// The call statistics since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Counts(pub(super) SortedMap<Counted, Box<Tally>>);
+pub(super) struct CallStatsTable(pub(super) SortedMap<CallStatsKey, Box<CallStats>>);
 
-impl Counts {
+impl CallStatsTable {
     pub(super) fn add(&mut self, call: &Call, place: Place, is_error: bool, took: Duration) {
         let mut key = (Some((call.service.clone(), call.method.clone())), place);
         if self.0.len() >= MAX_METHODS && !self.0.contains_key(&key) {
             key.0 = None;
         }
-        let tally = self.0.entry(key).or_default();
-        tally.errors += u64::from(is_error);
-        tally.took.record(took);
+        let stats = self.0.entry(key).or_default();
+        stats.errors += u64::from(is_error);
+        stats.latency.record(took);
     }
 }
 
@@ -45,7 +46,7 @@ mod tests {
 
     #[test]
     fn methods_beyond_the_limit_are_counted_together() {
-        let mut counts = Counts::default();
+        let mut counts = CallStatsTable::default();
         for nth in (0..1000).chain([0]) {
             let method = ServiceName::new(format!("m{nth}")).unwrap();
             let timeout = Duration::ZERO;

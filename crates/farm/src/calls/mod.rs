@@ -1,27 +1,28 @@
-//! CALL runs a method at once, on one healthy instance. If that fails, another one is tried, but only if that is safe.
+//! Routes CALL requests, which run a method immediately on one healthy instance. A failed call is retried on another
+//! instance only if that is safe.
 //!
 //! ```text
-//!   asker ── CALL ──> Calls ── try ──> here, a worker, a peer
-//!                       │  <── ended ─── result: the asker has it
-//!                       │  <── ended ─── error: the asker has it, or the next is tried if the method is idempotent
-//!                       │  <── lost ──── the same
-//!                       └ time-out: the asker learns which instance did not answer
+//!   caller ─ CALL ─> router ── dispatch ──> this node, a worker or a peer
+//!                       │  <── result ── returned to the caller
+//!                       │  <── error ─── returned, or retried elsewhere if the method is idempotent
+//!                       │  <── lost ──── handled like an error
+//!                       └ timeout: the error names the instance that did not answer
 //! ```
 //!
-//! The executor, the farm and the registry know who offers a service. The node collects the candidates and passes them
-//! in. This state machine tracks the current calls, and the instances that failed recently.
+//! The node collects candidate instances from the executor, the farm and the registry, and passes them in. This state
+//! machine tracks the calls in progress and the instances that failed recently.
 //!
-//! An *inner* call is one that a service makes. Its errors have `RETRY` whenever another attempt may succeed, because
-//! whether that is safe is decided for the job or call in which it is nested.
+//! An *inner* call is one made by a service. Its errors set `RETRY` whenever a retry might succeed, because the
+//! enclosing job or call decides whether retrying is safe.
 
 mod breaker;
 mod broadcast;
 mod counts;
 
-use breaker::Breakers;
-use broadcast::Gathering;
-use counts::Counts;
-pub use counts::{Counted, Tally};
+use breaker::CircuitBreakers;
+use broadcast::PendingBroadcast;
+use counts::CallStatsTable;
+pub use counts::{CallStats, CallStatsKey};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, Outbox, Outcome, RunId, StateMachine};
@@ -31,16 +32,16 @@ use mutirao_wire::{Address, Attempt, Body, Broadcast, Call, CallAnswer, ErrorAns
 
 use super::farm::WorkerKey;
 
-/// Maximum number of calls at a time. Each holds its parameters in memory.
+/// The maximum number of concurrent calls. Each one keeps its parameters in memory.
 const MAX_CALLS: usize = 65_536;
 
 /// Maximum number of instances that one call tries.
 const MAX_TRIES: usize = 4;
 
-/// The bits of a key above these hold the depth of its call.
+/// The number of low bits in a call key that hold its sequence number. The bits above hold its nesting depth.
 const NUMBER_BITS: u32 = 56;
 
-/// Identifies a current call, and tells its depth. Keys are never reused.
+/// Identifies a call in progress, and encodes its nesting depth. Keys are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallKey(u64);
 
@@ -49,22 +50,22 @@ impl CallKey {
         CallKey(number | (u64::from(depth) << NUMBER_BITS))
     }
 
-    /// In how many jobs and calls this one is nested: 0 for that of a client.
+    /// The number of jobs and calls in which this call is nested; 0 for a client's call.
     pub fn depth(self) -> u32 {
         (self.0 >> NUMBER_BITS) as u32
     }
 
-    /// The run for this call on this node itself. It is odd; the runs of a worker's jobs are even.
-    pub fn run(self) -> RunId {
+    /// The run id for executing this call on this node. It is odd, whereas a worker's jobs have even run ids.
+    pub fn run_id(self) -> RunId {
         RunId(self.0 * 2 + 1)
     }
 
-    /// The call of a run. `None`: the run is not a call.
-    pub fn of_run(run: RunId) -> Option<CallKey> {
+    /// The call that a run id refers to, or `None` if the run is a job.
+    pub fn from_run_id(run: RunId) -> Option<CallKey> {
         (run.0 % 2 == 1).then_some(CallKey(run.0 / 2))
     }
 
-    /// The job id with which workers get this call: `call-<n>`, or `call-<n>.<depth>` for an inner call.
+    /// The job id under which this call is sent to a worker: `call-<n>`, or `call-<n>.<depth>` for a nested call.
     pub fn job_id(self) -> JobId {
         let id = match self.depth() {
             0 => format!("call-{}", self.0),
@@ -74,98 +75,100 @@ impl CallKey {
     }
 
     /// The call with this job id.
-    pub fn of_job(id: &JobId) -> Option<CallKey> {
+    pub fn from_job_id(id: &JobId) -> Option<CallKey> {
         let rest = id.as_str().strip_prefix("call-")?;
         let (number, depth) = rest.split_once('.').unwrap_or((rest, "0"));
         Some(CallKey::nested(number.parse().ok()?, depth.parse().ok()?))
     }
 
-    /// The `ID` with which a peer is asked: `c<n>`. The `ID`s of heartbeats are plain numbers.
-    pub fn id(self) -> String {
+    /// The request `ID` for forwarding this call to a peer: `c<n>`. The prefix distinguishes it from the numeric `ID`s
+    /// of heartbeats.
+    pub fn request_id(self) -> String {
         format!("c{}", self.0)
     }
 
     /// The call with this `ID`.
-    pub fn of_id(id: &str) -> Option<CallKey> {
+    pub fn from_request_id(id: &str) -> Option<CallKey> {
         id.strip_prefix('c')?.parse().ok().map(CallKey)
     }
 }
 
 /// An instance that can serve a call.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Candidate {
+pub struct CallCandidate {
     pub server_id: ServerId,
-    pub at: Place,
-    /// The instance says that the method is idempotent, so it may run twice.
+    pub route: CallRoute,
+    /// Whether the instance declares the method idempotent, so that it is safe to run twice.
     pub idempotent: bool,
 }
 
 /// How an instance is reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Place {
-    Here,
+pub enum CallRoute {
+    Local,
     Worker(WorkerKey),
-    /// A native peer, on the registry's link to it. For an inner call at a worker: its master, on their session.
+    /// A native peer, reached over the registry's link. A worker also uses this to send its services' calls to its
+    /// master.
     Peer(LinkId),
-    /// A master that only gossip knows, on a connection for this call alone.
+    /// A master that is known only through gossip, reached over a connection opened for this call.
     Distant(Box<Address>),
 }
 
-/// What [`Calls`] tells the rest of the node.
+/// Requests from [`CallRouter`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
-    /// Send the call to this instance. The node reports the result with [`Calls::ended`], [`Calls::lost`] or
-    /// [`Calls::refused`].
-    Try { call: CallKey, at: Place, request: Call },
-    /// Pass a broadcast on to this master. The node reports its answer with [`Calls::gathered`], and failures
-    /// like those of a call.
-    Pass { call: CallKey, at: Place, request: Broadcast },
-    /// Stop the call, because nobody waits for it any more.
-    Stop { call: CallKey, at: Place },
+pub enum CallNotice {
+    /// Send the call to this instance. The node reports the result with [`CallRouter::on_result`],
+    /// [`CallRouter::on_lost`] or [`CallRouter::on_refusal`].
+    Dispatch { call: CallKey, route: CallRoute, request: Call },
+    /// Forward a broadcast to this master. The node reports the answer with [`CallRouter::on_peer_results`], and
+    /// failures as for a call.
+    Forward { call: CallKey, route: CallRoute, request: Broadcast },
+    /// Stop the call, because the caller is no longer waiting.
+    Stop { call: CallKey, route: CallRoute },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Pending {
+struct PendingCall {
     reply: Reply,
     request: Call,
-    /// For an inner call at a worker: the order of its master in which it is nested.
+    /// For an inner call on a worker, the attempt in which it is nested.
     origin: Option<Attempt>,
-    begun: Time,
+    started: Time,
     deadline: Time,
-    /// The instance that has the call now.
-    at: Candidate,
+    /// The instance that is currently serving the call.
+    current: CallCandidate,
     /// The instances to try next, best first.
-    next: Vec<Candidate>,
+    fallbacks: Vec<CallCandidate>,
     tries: usize,
 }
 
-/// The current calls.
+/// The state machine that routes calls and broadcasts, and tracks those in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Calls {
-    pending: SortedMap<CallKey, Box<Pending>>,
-    agenda: SortedSet<(Time, CallKey)>,
-    /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
-    on_links: SortedSet<(LinkId, CallKey)>,
-    breakers: Breakers,
-    counts: Counts,
-    broadcasts: Vec<Gathering>,
+pub struct CallRouter {
+    pending: SortedMap<CallKey, Box<PendingCall>>,
+    deadlines: SortedSet<(Time, CallKey)>,
+    /// An index of calls by client link and instance link, for cleaning up when a link closes.
+    by_link: SortedSet<(LinkId, CallKey)>,
+    breakers: CircuitBreakers,
+    counts: CallStatsTable,
+    broadcasts: Vec<PendingBroadcast>,
     next: u64,
-    out: Outbox<Notice>,
+    out: Outbox<CallNotice>,
 }
 
-impl Calls {
-    /// Starts a call. `candidates`: the instances that offer the method, best first. `missing`: explains why there are
-    /// none.
-    pub fn begin(&mut self, reply: Reply, request: Call, candidates: Vec<Candidate>, missing: String, now: Time) {
+impl CallRouter {
+    /// Starts a call. `candidates` are the instances that offer the method, best first, and `missing` is the error
+    /// message if there are none.
+    pub fn begin(&mut self, reply: Reply, request: Call, candidates: Vec<CallCandidate>, missing: String, now: Time) {
         self.admit(reply, request, 0, candidates, missing, now);
     }
 
-    /// Like [`Calls::begin`], for the call of a service.
+    /// Like [`CallRouter::begin`], for a nested call made by a service.
     pub fn begin_inner(
         &mut self,
         reply: Reply,
         mut request: InnerCall,
-        candidates: Vec<Candidate>,
+        candidates: Vec<CallCandidate>,
         missing: String,
         now: Time,
     ) {
@@ -187,37 +190,37 @@ impl Calls {
         self.out.error(reply, ErrorAnswer { retry: false, ..ErrorAnswer::new("CALL", ErrorCode::Failed, refusal) });
     }
 
-    /// The order of this worker's master in which an inner call is nested.
+    /// The attempt, assigned by this worker's master, in which an inner call is nested.
     pub fn origin(&self, call: CallKey) -> Option<&Attempt> {
         self.pending.get(&call)?.origin.as_ref()
     }
 
-    /// Stops the call that came with the same link and `ID` as this request, and answers it.
-    pub fn withdraw(&mut self, like: &Reply) {
-        let range = (like.link, CallKey(0))..=(like.link, CallKey(u64::MAX));
-        let found = self.on_links.range(range).find_map(|(_, call)| {
+    /// Cancels and answers the pending call that has the same link and `ID` as this request.
+    pub fn cancel(&mut self, request_reply: &Reply) {
+        let range = (request_reply.link, CallKey(0))..=(request_reply.link, CallKey(u64::MAX));
+        let found = self.by_link.range(range).find_map(|(_, call)| {
             let reply = &self.pending.get(call)?.reply;
-            (reply.link == like.link && reply.id == like.id).then(|| (*call, reply.clone()))
+            (reply.link == request_reply.link && reply.id == request_reply.id).then(|| (*call, reply.clone()))
         });
         if let Some((call, reply)) = found {
-            self.give_up(call);
+            self.abandon(call);
             let error = ErrorAnswer::new("CALL", ErrorCode::Failed, "stopped, because nobody waits for its result");
             self.out.error(reply, ErrorAnswer { retry: true, ..error });
         }
     }
 
-    /// The answered calls of each method since the start.
-    pub fn counts(&self) -> impl Iterator<Item = (&Counted, &Tally)> {
-        self.counts.0.iter().map(|(counted, tally)| (counted, &**tally))
+    /// Per-method statistics of the calls answered since startup.
+    pub fn counts(&self) -> impl Iterator<Item = (&CallStatsKey, &CallStats)> {
+        self.counts.0.iter().map(|(counted, stats)| (counted, &**stats))
     }
 
-    /// Starts a call, or answers why it cannot.
+    /// Starts a call, or answers with an error if it cannot be started.
     fn admit(
         &mut self,
         reply: Reply,
         request: Call,
         depth: u32,
-        candidates: Vec<Candidate>,
+        candidates: Vec<CallCandidate>,
         missing: String,
         now: Time,
     ) -> Option<CallKey> {
@@ -230,56 +233,57 @@ impl Calls {
             self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::NoService, missing));
             return None;
         }
-        // Instances that failed recently are tried last. If all did, they are still better than none.
-        let (mut order, failing): (Vec<Candidate>, Vec<Candidate>) =
-            candidates.into_iter().partition(|who| self.breakers.is_closed(&who.server_id, now));
+        // Try recently failed instances last, but keep them as a fallback.
+        let (mut order, failing): (Vec<CallCandidate>, Vec<CallCandidate>) =
+            candidates.into_iter().partition(|instance| self.breakers.is_closed(&instance.server_id, now));
         order.extend(failing);
         order.truncate(MAX_TRIES);
-        let at = order.remove(0);
+        let current = order.remove(0);
         let call = CallKey::nested(self.new_key().0, depth);
         let deadline = now + request.timeout;
-        self.out.notice(Notice::Try { call, at: at.at.clone(), request: request.clone() });
-        self.agenda.insert((deadline, call));
-        self.on_links.insert((reply.link, call));
-        if let Place::Peer(link) = at.at {
-            self.on_links.insert((link, call));
+        self.out.notice(CallNotice::Dispatch { call, route: current.route.clone(), request: request.clone() });
+        self.deadlines.insert((deadline, call));
+        self.by_link.insert((reply.link, call));
+        if let CallRoute::Peer(link) = current.route {
+            self.by_link.insert((link, call));
         }
-        let pending = Pending { reply, request, origin: None, begun: now, deadline, at, next: order, tries: 1 };
+        let pending =
+            PendingCall { reply, request, origin: None, started: now, deadline, current, fallbacks: order, tries: 1 };
         self.pending.insert(call, Box::new(pending));
         Some(call)
     }
 
-    /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
-    pub fn ended(&mut self, call: CallKey, by: Option<ServerId>, outcome: Outcome, now: Time) {
+    /// Handles an instance's answer. If the call was forwarded, `by` is the instance that actually served it.
+    pub fn on_result(&mut self, call: CallKey, by: Option<ServerId>, outcome: Outcome, now: Time) {
         if matches!(outcome, Outcome::Failed { .. }) && self.time_out_if_due(call, now) {
             return;
         }
         let Some(pending) = self.pending.get(&call) else {
             return match outcome {
-                Outcome::Ok(result) => self.part_ended(call, Ok(result)),
-                Outcome::Failed { detail, .. } => self.part_ended(call, Err(&detail)),
+                Outcome::Ok(result) => self.on_part_ended(call, Ok(result)),
+                Outcome::Failed { detail, .. } => self.on_part_ended(call, Err(&detail)),
             };
         };
         match outcome {
             Outcome::Ok(result) => {
-                self.breakers.succeeded(&pending.at.server_id);
-                let Some(pending) = self.conclude(call, false, now) else { return };
-                let served_by = by.unwrap_or(pending.at.server_id);
+                self.breakers.record_success(&pending.current.server_id);
+                let Some(pending) = self.complete(call, false, now) else { return };
+                let served_by = by.unwrap_or(pending.current.server_id);
                 let answer = CallAnswer { result, served_by, reason: pending.request.ignored };
                 self.out.answer(pending.reply, Body::CallAnswer(Box::new(answer)));
             }
             Outcome::Failed { detail, retry, .. } => {
                 if retry {
-                    self.breakers.failed(&pending.at.server_id, now);
+                    self.breakers.record_failure(&pending.current.server_id, now);
                 }
-                if retry && pending.at.idempotent && self.try_next(call, now) {
+                if retry && pending.current.idempotent && self.try_next(call, now) {
                     return;
                 }
-                let Some(pending) = self.conclude(call, true, now) else { return };
-                // A field that was ignored may be the cause.
+                let Some(pending) = self.complete(call, true, now) else { return };
+                // Mention any ignored request fields, since they may explain the failure.
                 let ignored = pending.request.ignored.map(|ignored| format!("; {ignored}")).unwrap_or_default();
                 let mut error = ErrorAnswer::new("CALL", ErrorCode::Failed, detail + &ignored);
-                error.retry = retry && (pending.at.idempotent || call.depth() > 0);
+                error.retry = retry && (pending.current.idempotent || call.depth() > 0);
                 self.out.error(pending.reply, error);
             }
         }
@@ -287,50 +291,50 @@ impl Calls {
 
     /// Handles a refusal: the instance did not run the call, because it is full, is stopping or does not offer the
     /// method any more. So it is safe to try another one.
-    pub fn refused(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
+    pub fn on_refusal(&mut self, call: CallKey, error: ErrorAnswer, now: Time) {
         let Some(pending) = self.pending.get(&call) else {
             return match error.code {
-                ErrorCode::UnknownTask => self.part_ended(call, Err("not called: it is too old to know BROADCAST")),
-                _ => self.part_ended(call, Err(&format!("not called: {}", error.detail))),
+                ErrorCode::UnknownTask => self.on_part_ended(call, Err("not called: it is too old to know BROADCAST")),
+                _ => self.on_part_ended(call, Err(&format!("not called: {}", error.detail))),
             };
         };
-        self.breakers.failed(&pending.at.server_id, now);
+        self.breakers.record_failure(&pending.current.server_id, now);
         if self.try_next(call, now) {
             return;
         }
-        let Some(pending) = self.conclude(call, true, now) else { return };
+        let Some(pending) = self.complete(call, true, now) else { return };
         self.out.error(pending.reply, ErrorAnswer { task: "CALL".to_owned(), ..error });
     }
 
-    /// The instance is lost. The call may have been carried out.
-    pub fn lost(&mut self, call: CallKey, reason: &str, now: Time) {
+    /// Handles the loss of the instance that was serving a call. The call may have been executed.
+    pub fn on_lost(&mut self, call: CallKey, reason: &str, now: Time) {
         if self.time_out_if_due(call, now) {
             return;
         }
         let Some(pending) = self.pending.get(&call) else {
-            return self.part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
+            return self.on_part_ended(call, Err(&format!("lost during the call, which may have run: {reason}")));
         };
-        self.breakers.failed(&pending.at.server_id, now);
-        if pending.at.idempotent && self.try_next(call, now) {
+        self.breakers.record_failure(&pending.current.server_id, now);
+        if pending.current.idempotent && self.try_next(call, now) {
             return;
         }
-        let Some(pending) = self.conclude(call, true, now) else { return };
-        let detail = format!("{} was lost while it served the call: {reason}", pending.at.server_id.tag());
+        let Some(pending) = self.complete(call, true, now) else { return };
+        let detail = format!("{} was lost while it served the call: {reason}", pending.current.server_id.tag());
         let mut error = ErrorAnswer::new("CALL", ErrorCode::Lost, detail);
-        error.retry = pending.at.idempotent || call.depth() > 0;
+        error.retry = pending.current.idempotent || call.depth() > 0;
         self.out.error(pending.reply, error);
     }
 
-    /// Handles the end of a link. Calls that were sent on it are lost, and calls that came on it are stopped.
-    pub fn link_gone(&mut self, link: LinkId, reason: &str, now: Time) {
+    /// Handles a closed link. Calls forwarded over it are treated as lost, and calls received on it are stopped.
+    pub fn on_link_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         let range = (link, CallKey(0))..=(link, CallKey(u64::MAX));
         let mut keys = self.unlink_broadcasts(link);
-        keys.extend(self.on_links.range(range).map(|(_, key)| *key));
+        keys.extend(self.by_link.range(range).map(|(_, key)| *key));
         for key in keys {
             if self.pending.get(&key).is_some_and(|pending| pending.reply.link == link) {
-                self.give_up(key);
+                self.abandon(key);
             } else {
-                self.lost(key, reason, now);
+                self.on_lost(key, reason, now);
             }
         }
     }
@@ -342,82 +346,83 @@ impl Calls {
 
     fn try_next(&mut self, call: CallKey, now: Time) -> bool {
         let Some(pending) = self.pending.get_mut(&call) else { return false };
-        if pending.next.is_empty() || pending.deadline <= now {
+        if pending.fallbacks.is_empty() || pending.deadline <= now {
             return false;
         }
-        if let Place::Peer(link) = pending.at.at
+        if let CallRoute::Peer(link) = pending.current.route
             && link != pending.reply.link
         {
-            self.on_links.remove(&(link, call));
+            self.by_link.remove(&(link, call));
         }
-        pending.at = pending.next.remove(0);
-        if let Place::Peer(link) = pending.at.at {
-            self.on_links.insert((link, call));
+        pending.current = pending.fallbacks.remove(0);
+        if let CallRoute::Peer(link) = pending.current.route {
+            self.by_link.insert((link, call));
         }
         pending.tries += 1;
         let mut request = pending.request.clone();
         request.timeout = pending.deadline.since(now);
-        self.out.notice(Notice::Try { call, at: pending.at.at.clone(), request });
+        self.out.notice(CallNotice::Dispatch { call, route: pending.current.route.clone(), request });
         true
     }
 
-    /// Ends a call whose time is over, and returns whether it was. The instance gives up at the same deadline, rounded
-    /// down to a millisecond, so its failure can arrive before the tick. The caller gets `TIMED_OUT` in either order.
+    /// Fails a call if its deadline has passed, and returns whether it has. The instance uses the same deadline,
+    /// rounded down to a millisecond, so its failure can arrive before the tick. The caller gets `TIMED_OUT` either
+    /// way.
     fn time_out_if_due(&mut self, call: CallKey, now: Time) -> bool {
         let due = now + std::time::Duration::from_millis(1);
         let Some(pending) = self.pending.get(&call).filter(|pending| pending.deadline <= due) else { return false };
-        self.breakers.failed(&pending.at.server_id, now);
-        let waited = Seconds(now.since(pending.begun));
-        let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
-        let Some(pending) = self.conclude(call, true, now) else { return false };
-        self.out.notice(Notice::Stop { call, at: pending.at.at });
+        self.breakers.record_failure(&pending.current.server_id, now);
+        let waited = Seconds(now.since(pending.started));
+        let detail = format!("no answer from {} within {waited} s", pending.current.server_id.tag());
+        let Some(pending) = self.complete(call, true, now) else { return false };
+        self.out.notice(CallNotice::Stop { call, route: pending.current.route });
         let mut error = ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail);
         error.retry |= call.depth() > 0;
         self.out.error(pending.reply, error);
         true
     }
 
-    fn give_up(&mut self, call: CallKey) {
-        if let Some(pending) = self.finish(call) {
-            self.out.notice(Notice::Stop { call, at: pending.at.at });
+    fn abandon(&mut self, call: CallKey) {
+        if let Some(pending) = self.remove(call) {
+            self.out.notice(CallNotice::Stop { call, route: pending.current.route });
         }
     }
 
-    /// Removes and counts a call that is about to be answered.
-    fn conclude(&mut self, call: CallKey, is_error: bool, now: Time) -> Option<Box<Pending>> {
-        let pending = self.finish(call)?;
-        let place = match pending.at.at {
-            Place::Here => mutirao_wire::Place::Here,
-            Place::Worker(_) => mutirao_wire::Place::Worker,
-            Place::Peer(_) | Place::Distant(_) => mutirao_wire::Place::Peer,
+    /// Removes a call that is about to be answered, and records it in the statistics.
+    fn complete(&mut self, call: CallKey, is_error: bool, now: Time) -> Option<Box<PendingCall>> {
+        let pending = self.remove(call)?;
+        let place = match pending.current.route {
+            CallRoute::Local => mutirao_wire::Place::Here,
+            CallRoute::Worker(_) => mutirao_wire::Place::Worker,
+            CallRoute::Peer(_) | CallRoute::Distant(_) => mutirao_wire::Place::Peer,
         };
-        self.counts.add(&pending.request, place, is_error, now.since(pending.begun));
+        self.counts.add(&pending.request, place, is_error, now.since(pending.started));
         Some(pending)
     }
 
-    fn finish(&mut self, call: CallKey) -> Option<Box<Pending>> {
+    fn remove(&mut self, call: CallKey) -> Option<Box<PendingCall>> {
         let pending = self.pending.remove(&call)?;
-        self.agenda.remove(&(pending.deadline, call));
-        self.on_links.remove(&(pending.reply.link, call));
-        if let Place::Peer(link) = pending.at.at {
-            self.on_links.remove(&(link, call));
+        self.deadlines.remove(&(pending.deadline, call));
+        self.by_link.remove(&(pending.reply.link, call));
+        if let CallRoute::Peer(link) = pending.current.route {
+            self.by_link.remove(&(link, call));
         }
         Some(pending)
     }
 }
 
-impl StateMachine for Calls {
-    type Notice = Notice;
+impl StateMachine for CallRouter {
+    type Notice = CallNotice;
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
-        let broadcasts = self.broadcasts.iter().map(|gathering| gathering.deadline);
-        broadcasts.chain(self.agenda.first().map(|(due, _)| *due)).min()
+        let broadcasts = self.broadcasts.iter().map(|pending| pending.deadline);
+        broadcasts.chain(self.deadlines.first().map(|(due, _)| *due)).min()
     }
 
     fn tick(&mut self, now: Time) {
         self.expire_broadcasts(now);
-        while let Some(&(_, call)) = self.agenda.first().filter(|(due, _)| *due <= now) {
+        while let Some(&(_, call)) = self.deadlines.first().filter(|(due, _)| *due <= now) {
             if !self.time_out_if_due(call, now) {
                 break;
             }
@@ -425,12 +430,12 @@ impl StateMachine for Calls {
     }
 
     fn check_invariants(&self) {
-        assert_eq!(self.agenda.len(), self.pending.len(), "each call has its deadline once");
-        assert!(self.on_links.len() <= 2 * self.pending.len(), "ended calls are removed from `on_links`");
+        assert_eq!(self.deadlines.len(), self.pending.len(), "each call has its deadline once");
+        assert!(self.by_link.len() <= 2 * self.pending.len(), "ended calls are removed from `on_links`");
         for (call, pending) in self.pending.iter().take(64) {
-            assert!(self.agenda.contains(&(pending.deadline, *call)));
+            assert!(self.deadlines.contains(&(pending.deadline, *call)));
             assert!(pending.tries <= MAX_TRIES);
-            assert!(self.on_links.contains(&(pending.reply.link, *call)));
+            assert!(self.by_link.contains(&(pending.reply.link, *call)));
         }
     }
 

@@ -1,27 +1,31 @@
-//! Desktops: workers whose terms cover the jobs of everybody but their owners.
+//! Desktops: workers whose lending policy applies to the jobs of all users except the machine's owners.
 //!
-//! The worker enforces its terms. The farm tells it whose each job is, and sends it none that it would refuse.
+//! The worker enforces its own policy. The farm tells it which user submitted each job, and sends it no job that it
+//! would refuse.
 
 use mutirao_wire::needs::JobNeeds;
 use mutirao_wire::{Attempt, Body, Message};
 
 use super::state_machine::Farm;
-use super::worker::Worker;
-use super::{Demand, Notice, WorkerKey};
+use super::worker::FarmWorker;
+use super::{FarmNotice, JobRequirements, WorkerKey};
 
-impl Worker {
-    /// Whether its terms keep these jobs away now.
+impl FarmWorker {
+    /// Whether the worker's lending policy currently excludes these jobs.
     #[inline]
-    pub(super) fn is_closed_to(&self, demand: &Demand<'_>) -> bool {
-        self.stock().zip(demand.person).is_some_and(|(stock, person)| stock.not_lent.is_some() && stock.covers(person))
+    pub(super) fn policy_excludes(&self, demand: &JobRequirements<'_>) -> bool {
+        self.resources()
+            .zip(demand.user)
+            .is_some_and(|(resources, user)| resources.not_lent.is_some() && resources.covers(user))
     }
 
-    /// What it must know about an attempt besides the order, if anything.
-    pub(super) fn announcement(&self, attempt: &Attempt) -> Option<Message> {
+    /// The message with an attempt's needs, user and guest status, if the worker requires one in addition to the
+    /// assignment.
+    pub(super) fn needs_message(&self, attempt: &Attempt) -> Option<Message> {
         let needs = self.needs_of(attempt);
-        let is_guest = self.wants_mark(attempt);
+        let is_guest = self.needs_guest_flag(attempt);
         let running = self.running.get(attempt)?;
-        let user = running.person.as_deref().map(str::to_owned);
+        let user = running.user.as_deref().map(str::to_owned);
         let circle = running.circle.as_deref().map(str::to_owned);
         (is_guest || needs.is_large() || user.is_some() && self.is_desktop()).then(|| {
             Message::plain(Body::JobNeeds(Box::new(JobNeeds {
@@ -36,41 +40,43 @@ impl Worker {
     }
 
     pub(super) fn is_desktop(&self) -> bool {
-        self.stock().is_some_and(|stock| stock.owners.is_some())
+        self.resources().is_some_and(|resources| resources.owners.is_some())
     }
 }
 
 impl Farm {
-    /// Whether this worker must be told whose its jobs are.
+    /// Whether this worker must be told which user submitted each job.
     #[inline]
     pub fn is_desktop(&self, key: WorkerKey) -> bool {
-        self.workers.get(&key).is_some_and(Worker::is_desktop)
+        self.workers.get(&key).is_some_and(FarmWorker::is_desktop)
     }
 
-    /// Tells a worker whose an attempt is: with its order, or at once if that was sent.
-    pub fn name_person(&mut self, key: WorkerKey, attempt: &Attempt, person: &str) {
+    /// Tells a worker which user submitted an attempt: along with the assignment, or immediately if that was already
+    /// sent.
+    pub fn set_attempt_user(&mut self, key: WorkerKey, attempt: &Attempt, user: &str) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(running) = worker.running.get_mut(attempt) else { return };
-        running.person = Some(person.into());
+        running.user = Some(user.into());
         if running.gate.is_none()
-            && let Some((link, message)) = worker.link.zip(worker.announcement(attempt))
+            && let Some((link, message)) = worker.link.zip(worker.needs_message(attempt))
         {
             self.out.send(link, message);
         }
     }
 
-    /// A worker may have become a desktop while its jobs ran.
-    pub(super) fn ask_for_people(&mut self, key: WorkerKey) {
+    /// Asks the node for the users of a desktop's attempts, because the worker may have become a desktop while they
+    /// were running.
+    pub(super) fn request_attempt_users(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get(&key).filter(|worker| worker.is_desktop()) else { return };
         for (attempt, _) in worker.running.iter().filter(|(_, running)| !running.is_guest) {
-            self.out.notice(Notice::Unnamed { worker: key, attempt: attempt.clone() });
+            self.out.notice(FarmNotice::UserNeeded { worker: key, attempt: attempt.clone() });
         }
     }
 
-    /// The names of the workers that only their terms keep from these jobs, each with its reason.
-    pub fn closed_to(&self, demand: &Demand<'_>) -> impl Iterator<Item = (&str, &str)> {
-        let closed = self.workers.values().filter(|worker| worker.is_closed_to(demand));
-        let able = closed.filter(|worker| worker.could_take(&Demand { person: None, ..*demand }));
-        able.filter_map(|worker| Some((worker.name.as_str(), worker.not_lent()?)))
+    /// The workers that could run these jobs if their lending policy allowed it, as names with reasons.
+    pub fn excluded_by_policy(&self, demand: &JobRequirements<'_>) -> impl Iterator<Item = (&str, &str)> {
+        let closed = self.workers.values().filter(|worker| worker.policy_excludes(demand));
+        let able = closed.filter(|worker| worker.could_take(&JobRequirements { user: None, ..*demand }));
+        able.filter_map(|worker| Some((worker.name.as_str(), worker.why_not_lendable()?)))
     }
 }

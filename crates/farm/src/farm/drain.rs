@@ -1,4 +1,5 @@
-//! Workers that an operator has drained. The mark belongs to the id, so it outlasts the worker's connections.
+//! Tracks the workers that an operator has drained. The drained state is keyed by worker id, so it survives
+//! reconnections.
 
 use mutirao_wire::{ServerId, ServiceName};
 
@@ -6,7 +7,7 @@ use super::MAX_WORKERS;
 use super::state_machine::Farm;
 
 impl Farm {
-    /// Drains a worker, or undoes that. The worker need not be here.
+    /// Sets whether a worker is drained. The worker does not have to be in the farm.
     pub fn set_drained(&mut self, id: &ServerId, drained: bool) {
         self.drained.remove(id);
         self.drained_everywhere.remove(id);
@@ -20,11 +21,11 @@ impl Farm {
         self.remember_name(id);
         if let Some(key) = self.key_of(id) {
             self.workers.entry(key).and_modify(|worker| worker.drained = drained);
-            self.settle(key);
+            self.reindex(key);
         }
     }
 
-    /// Drains a worker of which all masters know that. It may never have been here.
+    /// Drains a worker cluster-wide. It need never have connected to this master.
     pub fn drain_everywhere(&mut self, id: &ServerId, name: &str) {
         self.set_drained(id, true);
         self.drained_everywhere.insert(id.clone());
@@ -39,34 +40,36 @@ impl Farm {
         self.drained_everywhere.contains(id)
     }
 
-    /// How many jobs and calls a worker runs. `None`: it is not here.
-    pub fn runs_of(&self, id: &ServerId) -> Option<usize> {
+    /// How many jobs and calls a worker is running. `None` if it is not in the farm.
+    pub fn running_count(&self, id: &ServerId) -> Option<usize> {
         self.get(id).map(|worker| worker.running.len() + worker.native().map_or(0, |native| native.calls.len()))
     }
 
-    /// Whether a worker here offers this service and takes jobs.
+    /// Whether any worker in the farm offers this service and is accepting jobs.
     pub fn serves(&self, service: &ServiceName) -> bool {
-        let mut serving = self.workers.values().filter(|worker| !worker.is_draining() && !worker.is_left_behind());
+        let mut serving = self.workers.values().filter(|worker| !worker.is_draining() && !worker.is_dormant());
         serving.any(|worker| worker.services.iter().any(|offer| offer.name == *service))
     }
 
-    /// The connected native workers of this master that could work elsewhere, each with whether it has its order to go.
+    /// This master's connected native workers that could move elsewhere, and whether each has already been told to
+    /// move.
     pub fn movable(&self) -> impl Iterator<Item = (&ServerId, bool)> {
         let own = self.workers.values().filter(|it| it.owner.is_none() && it.link.is_some() && it.native().is_some());
-        own.filter(|worker| worker.goes() || !(worker.is_draining() || worker.reserved)).map(|it| (&it.id, it.goes()))
+        own.filter(|worker| worker.is_leaving() || !(worker.is_draining() || worker.reserved))
+            .map(|it| (&it.id, it.is_leaving()))
     }
 
-    /// The drained workers, including those that are not here.
+    /// The drained workers, including those that are not in the farm.
     pub fn drained(&self) -> impl Iterator<Item = &ServerId> {
         self.drained.iter()
     }
 
-    /// The workers that are here.
+    /// The ids of all workers in the farm.
     pub fn ids(&self) -> impl Iterator<Item = &ServerId> {
         self.by_id.keys()
     }
 
-    /// The name of a worker that is here, was drained or was lent. For any other one, its id.
+    /// The name of a worker that is in the farm, or was drained or lent. Falls back to the id.
     pub fn name_of<'a>(&'a self, id: &'a ServerId) -> &'a str {
         self.get(id).map(|worker| &worker.name).or_else(|| self.names.get(id)).map_or(id.as_str(), String::as_str)
     }

@@ -1,16 +1,16 @@
-//! Native workers: they get as many jobs as they have slots, and resume their jobs after a link was cut.
+//! The protocol with native workers, which run one job per slot and keep their jobs across reconnections.
 //!
 //! ```text
-//!   ALIVE on a new link, JOBS [a, b, c]       a runs here as well      both go on
-//!                                             b is not known           Claim: kept, or DROP in the welcome
-//!                                             c ended, not recorded    neither: its STATUS comes again, then ACK
-//!                                             d runs here, not there   the same process never got it: it is sent again
+//!   ALIVE on a new link, JOBS [a, b, c]       a is assigned here too   it continues
+//!                                             b is unknown             Claim: kept, or DROP in the welcome
+//!                                             c ended, not recorded    its STATUS is resent, then acknowledged
+//!                                             d is assigned, unlisted  same process: it never arrived, and is resent
 //!                                                                      another process: the attempt is lost
 //! ```
 //!
-//! A link that stays open loses nothing. An attempt that is missing in JOBS on such a link is still on its way.
+//! No messages are lost on an open link, so an attempt that is missing from JOBS on such a link is still in transit.
 //!
-//! The `ID` of an ALIVE is the id of the last master that has welcomed this process. A new process sends none.
+//! The `ID` of an ALIVE is the id of the last master that welcomed the worker process. A new process sends none.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,41 +26,43 @@ use mutirao_wire::{
     Terms, WorkerWelcome, quote,
 };
 
-use super::state_machine::{Ended, Farm, ending, told};
-use super::worker::{Kind, Native, Running, Welcome};
-use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
+use super::state_machine::{Farm, FinishedAttempt, describe_attempt, describe_outcome};
+use super::worker::{AssignedAttempt, NativeState, PendingWelcome, WorkerKind};
+use super::{FarmEffect, FarmNotice, MAX_CALLS, MAX_WORKERS, WorkerKey};
 
-/// Resumptions of a worker within this time are logged as one. A master that was suspended finds every connection that
-/// the worker has opened meanwhile.
-const ONE_RESUMPTION: std::time::Duration = std::time::Duration::from_secs(2);
+/// Reconnections of a worker within this window are logged only once. A master that wakes from suspension accepts every
+/// connection that the worker opened in the meantime.
+const RESUME_LOG_WINDOW: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The `ID` with which a worker of an older version resumes. It does not name the master.
-const OLDER_RESUME: &str = "alive";
+/// The `ID` that older workers send when reconnecting, instead of the master's id.
+const LEGACY_RESUME_ID: &str = "alive";
 
 impl Farm {
-    /// Handles an ALIVE from a native worker that is new, refreshes its data, or resumes.
-    pub(super) fn native_alive(
+    /// Handles an ALIVE from a native worker, which may be joining, refreshing its state or reconnecting.
+    pub(super) fn on_native_alive(
         &mut self,
         reply: Reply,
         host: IpAddr,
         id: ServerId,
         owner: Option<String>,
-        mut said: NativeWorker,
+        mut reported: NativeWorker,
         terms: Option<Terms>,
     ) {
-        let mut stock = said.take_stock().map(Box::new);
-        if let Some(stock) = &mut stock
-            && std::mem::take(&mut stock.is_only_limited)
+        let mut resources = reported.take_stock().map(Box::new);
+        if let Some(resources) = &mut resources
+            && std::mem::take(&mut resources.is_only_limited)
         {
-            stock.not_lent = None;
+            resources.not_lent = None;
         }
-        if let Some(why) = stock.as_mut().and_then(|stock| stock.not_lent.as_mut()) {
+        if let Some(why) = resources.as_mut().and_then(|resources| resources.not_lent.as_mut()) {
             *why = quote(why, 80);
         }
-        let NativeWorker { name, slots, services, jobs, epoch, loan_id } = said;
-        let slots = stock.as_mut().and_then(|stock| stock.owner_slots.take()).unwrap_or(slots);
+        let NativeWorker { name, slots, services, jobs, epoch, loan_id } = reported;
+        let slots = resources.as_mut().and_then(|resources| resources.owner_slots.take()).unwrap_or(slots);
         let mut known = self.key_of(&id);
-        if let Some(key) = known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.foreign().is_some())) {
+        if let Some(key) =
+            known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.third_party().is_some()))
+        {
             self.remove(key, None, "it came back as a native worker");
             known = None;
         }
@@ -69,11 +71,11 @@ impl Farm {
             // A late message from before the worker reconnected. Links are numbered in the order in which they were
             // accepted.
             let link = reply.link;
-            self.out.push(Effect::Unanswered { reply });
+            self.out.push(FarmEffect::Unanswered { reply });
             return self.close(link);
         }
         let joined = known.is_none();
-        let kind = Kind::Native(Native { slots, ..Native::default() });
+        let kind = WorkerKind::Native(NativeState { slots, ..NativeState::default() });
         let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, kind)) else {
             let detail = format!("this master has {MAX_WORKERS} workers, and takes no more");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
@@ -84,44 +86,44 @@ impl Farm {
         }
         let resumes = self.key_on(reply.link) != Some(key);
         self.relink(key, reply.link);
-        self.offer(key, services);
+        self.set_services(key, services);
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let was_guest = worker.owner.is_some();
+        let was_borrowed = worker.owner.is_some();
         worker.name = name;
         worker.owner = owner;
         worker.host = host;
-        let pause = self.now.since(worker.seen);
-        worker.seen = self.now;
-        worker.has_seen(epoch, loan_id.as_ref(), terms.as_ref().map(|terms| terms.epoch));
+        let pause = self.now.since(worker.last_seen);
+        worker.last_seen = self.now;
+        worker.drop_stale_move(epoch, loan_id.as_ref(), terms.as_ref().map(|terms| terms.epoch));
         if let Some(terms) = &terms {
             worker.bind(&self.server_id, &terms.owner, terms.epoch);
         }
-        self.note_guest(key);
+        self.update_borrowed(key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        if was_guest && worker.owner.is_none() {
-            // It belongs to this master now: it was adopted, or its process was restarted and has forgotten its owner.
-            // So it may be used again, and would not obey an order to return.
+        if was_borrowed && worker.owner.is_none() {
+            // The worker now belongs to this master: it was adopted, or was restarted and has forgotten its owner. It
+            // can therefore be used again, and would ignore a command to return.
             worker.reserved = false;
-            worker.ordered.take_if(|ordered| ordered.order.kind == MoveKind::Return);
+            worker.pending_move.take_if(|ordered| ordered.command.kind == MoveKind::Return);
         }
         let jobs: SortedSet<Attempt> = jobs.into_iter().collect();
         let unknown = |attempt: &&Attempt| {
-            // An attempt that has ended is acknowledged after it is recorded. If the worker dropped it earlier, a crash
-            // could lose the result.
-            worker.running.get(attempt).is_none() && !self.ended.contains_key(*attempt)
+            // Do not treat a finished attempt as unknown. The worker must keep its result until it is persisted and
+            // acknowledged, or a crash could lose it.
+            worker.running.get(attempt).is_none() && !self.pending_acks.contains_key(*attempt)
         };
         let claims: SortedSet<Attempt> = jobs.iter().filter(unknown).cloned().collect();
-        let brought = counted(jobs.len() as u64, "job");
+        let job_count = counted(jobs.len() as u64, "job");
         let Some(native) = worker.native_mut() else { return };
         let is_repeated = !resumes && native.slots == slots && pause <= self.timeout / 2;
         native.slots = slots;
-        native.delivering.retain(|attempt| jobs.contains(attempt));
-        if let Some(time) = stock.as_ref().and_then(|stock| stock.time) {
+        native.uploading.retain(|attempt| jobs.contains(attempt));
+        if let Some(time) = resources.as_ref().and_then(|resources| resources.time) {
             native.ends_at = self.now + time.left;
-            self.next_count = self.now;
+            self.next_countdown = self.now;
         }
-        // A change of the terms alone takes no job away.
-        if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
+        // A change of the lending policy alone does not revoke any job.
+        if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
             self.changed |= std::mem::replace(&mut old.lend_slots, new.lend_slots) != new.lend_slots;
             self.changed |= old.trusted_circles != new.trusted_circles;
@@ -130,104 +132,105 @@ impl Farm {
             self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
             self.changed |= std::mem::replace(&mut old.time, new.time) != new.time;
         }
-        // A long list of names follows the first ALIVE. The orders that fitted without it still do.
-        if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref())
+        // The long list of named resources arrives after the first ALIVE. Assignments that fitted without it still fit.
+        if let Some((old, new)) = native.resources.as_mut().zip(resources.as_ref())
             && old.named == Default::default()
         {
             self.changed |= old.named != new.named;
             old.named = new.named.clone();
         }
-        self.changed |= native.stock.is_none() && stock.is_some();
-        let has_other_stock = native.stock.is_some() && native.stock != stock;
-        native.stock = stock;
+        self.changed |= native.resources.is_none() && resources.is_some();
+        let resources_changed = native.resources.is_some() && native.resources != resources;
+        native.resources = resources;
         let before = native.welcome.take();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
-            Some(id) if id == self.server_id.as_str() || id == OLDER_RESUME => Process::Same,
+            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => Process::Same,
             Some(_) => Process::Moved,
             None => Process::New,
         };
-        native.sends_heartbeats |= is_repeated || process == Process::Same || native.stock.is_some();
+        native.sends_heartbeats |= is_repeated || process == Process::Same || native.resources.is_some();
         let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
-        let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < ONE_RESUMPTION);
+        let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < RESUME_LOG_WINDOW);
         if resumes && !joined {
             native.resumed_at = Some(self.now);
         }
         let terms = terms.map(Box::new);
-        native.welcome = Some(Welcome { reply, jobs, resumed, claims: claims.clone(), drop: Vec::new(), terms });
+        native.welcome = Some(PendingWelcome { reply, jobs, resumed, claims: claims.clone(), drop: Vec::new(), terms });
         if joined {
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let names: Vec<&str> = worker.services.iter().take(8).map(|offer| offer.name.as_str()).collect();
             let names = if worker.services.len() > 8 { names.join(", ") + ", ..." } else { names.join(", ") };
             let slots = counted(slots.into(), "slot");
-            let detail = format!("{} from {host}: {slots} for {names}; brings {brought}{borrowed}", worker.name);
+            let detail = format!("{} from {host}: {slots} for {names}; brings {job_count}{borrowed}", worker.name);
             self.out.event(EventKind::WorkerJoined, Some(id), detail);
         } else if resumed.is_some() {
-            let text = format!("worker {} resumes; it has {brought}", worker.called());
+            let text = format!("worker {} resumes; it has {job_count}", worker.display_name());
             self.out.log(if is_repeated { LogLevel::Debug } else { LogLevel::Info }, text);
         }
         if let Some(before) = before {
-            self.out.push(Effect::Unanswered { reply: before.reply });
+            self.out.push(FarmEffect::Unanswered { reply: before.reply });
         }
-        if has_other_stock {
-            self.restocked(key);
+        if resources_changed {
+            self.on_resources_changed(key);
         }
         for attempt in claims {
-            self.out.notice(Notice::Claim { worker: key, attempt });
+            self.out.notice(FarmNotice::Claim { worker: key, attempt });
         }
-        self.welcome(key);
-        self.settle(key);
+        self.try_send_welcome(key);
+        self.reindex(key);
     }
 
-    /// Answers a [`Notice::Claim`]. `kept`: the worker may continue this attempt.
-    pub fn claimed(&mut self, worker: WorkerKey, attempt: &Attempt, kept: bool) {
+    /// Resolves a [`FarmNotice::Claim`]. `kept` means that the worker may continue the attempt.
+    pub fn resolve_claim(&mut self, worker: WorkerKey, attempt: &Attempt, kept: bool) {
         let Some(claimant) = self.workers.get_mut(&worker) else { return };
         let Some(welcome) = claimant.native_mut().and_then(|native| native.welcome.as_mut()) else { return };
         if !welcome.claims.remove(attempt) {
             return;
         }
         if kept {
-            let running = || Running {
-                order: None,
-                begun: self.now,
+            let running = || AssignedAttempt {
+                assignment: None,
+                started: self.now,
                 unwanted: false,
                 gate: None,
                 is_guest: false,
-                person: None,
+                user: None,
                 circle: None,
             };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());
         }
-        self.welcome(worker);
-        self.settle(worker);
+        self.try_send_welcome(worker);
+        self.reindex(worker);
     }
 
-    /// Welcomes a worker when all its claims are answered, and resends attempts that were lost on the way.
-    fn welcome(&mut self, key: WorkerKey) {
+    /// Sends a worker its welcome once all its claims are resolved, and resends assignments that were lost in transit.
+    fn try_send_welcome(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let id = worker.id.clone();
         let link = worker.link;
         let Some(native) = worker.native_mut() else { return };
         let Some(welcome) = native.welcome.take_if(|welcome| welcome.claims.is_empty()) else { return };
         let mut lost = Vec::new();
-        let mut again = Vec::new();
+        let mut to_resend = Vec::new();
         let mut waiting = Vec::new();
-        let ordered = if worker.awaits_disk() { None } else { worker.unseen_order() };
+        let ordered = if worker.awaits_disk() { None } else { worker.undelivered_move() };
         let down = worker.loss_if_down();
-        // Other workers need list their attempts only on a new link.
+        // Only a worker that sends this master's id lists its attempts in every ALIVE; others need do so only on a new
+        // link.
         let lists_always = welcome.reply.id.as_ref().is_some_and(|id| id.as_str() == self.server_id.as_str());
         for (attempt, running) in worker.running.iter_mut().filter(|(attempt, _)| !welcome.jobs.contains(attempt)) {
-            match (&running.order, welcome.resumed) {
+            match (&running.assignment, welcome.resumed) {
                 _ if running.gate.is_some() => waiting.push(attempt.clone()),
                 (_, None) if !lists_always => {}
                 (_, Some(Process::New)) => lost.push((attempt.clone(), down, "was restarted")),
                 (_, Some(Process::Moved)) => lost.push((attempt.clone(), down, "is back without it")),
-                // The worker brought this attempt along, and has given it up since.
+                // The worker claimed this attempt when it connected, and has since dropped it.
                 (None, _) => lost.push((attempt.clone(), Loss::HandedBack, "does not have it any more")),
                 (Some(order), Some(Process::Same)) => {
-                    running.begun = self.now;
-                    again.push(order.clone());
+                    running.started = self.now;
+                    to_resend.push(order.clone());
                 }
                 (Some(_), None) => {}
             }
@@ -241,96 +244,111 @@ impl Farm {
             timeout: self.timeout,
             failover: self.failover.clone(),
             drop: welcome.drop,
-            open: Some(self.open),
+            open: Some(self.is_exposed),
             terms: welcome.terms,
         }));
         self.out.answer(welcome.reply, body);
         if let Some(process) = welcome.resumed {
-            self.out.notice(Notice::Welcomed { worker: id.clone(), process });
+            self.out.notice(FarmNotice::Reconnected { worker: id.clone(), process });
         }
         if let (Some(link), Some(order)) = (link, ordered) {
-            self.send_order(link, order);
+            self.send_move(link, order);
         }
-        self.ask_for_people(key);
-        for order in again {
+        self.request_attempt_users(key);
+        for order in to_resend {
             if let Some(link) = link {
                 self.send_job(key, link, order);
             }
         }
         for attempt in waiting.iter() {
-            self.pass_gate(key, attempt);
+            self.try_send_gated(key, attempt);
         }
         for (attempt, loss, why) in lost {
             let reason = format!("worker {id} {why}");
-            self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, loss });
+            self.out.notice(FarmNotice::Lost { attempt, worker: id.clone(), reason, loss });
         }
     }
 
-    /// Tells a worker to stop an attempt or a call. A worker that is away learns this when it resumes.
-    pub(super) fn native_stop(&mut self, key: WorkerKey, attempt: Attempt, reason: String) {
+    /// Tells a worker to stop an attempt or call. A disconnected worker finds out when it reconnects.
+    pub(super) fn send_stop(&mut self, key: WorkerKey, attempt: Attempt, reason: String) {
         if let Some(link) = self.workers.get(&key).and_then(|worker| worker.link) {
             let body = Body::JobStop(Box::new(JobStop { attempt, reason }));
             self.out.send(link, Message::plain(body));
         }
     }
 
-    /// Handles a result that names its attempt. The worker and the attempt may both be unknown here.
+    /// Handles a result that carries an attempt id. Both the worker and the attempt may be unknown to this master.
     #[inline]
-    pub(super) fn native_status(&mut self, key: Option<WorkerKey>, ended: Ended, cause: Cause) -> Option<Ended> {
-        let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.unless_repeated(ended) };
+    pub(super) fn on_native_status(
+        &mut self,
+        key: Option<WorkerKey>,
+        ended: FinishedAttempt,
+        cause: Cause,
+    ) -> Option<FinishedAttempt> {
+        let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.dedup_result(ended) };
         let key = worker.key;
-        let Ended { attempt, outcome, .. } = &ended;
+        let FinishedAttempt { attempt, outcome, .. } = &ended;
         if let Some(running) = worker.running.remove(attempt) {
-            // The log names the jobs of borrowed workers. For other workers the end of the job is logged anyway.
+            // Log this only for borrowed workers. For the others, the job's completion is logged elsewhere.
             if worker.owner.is_some() {
-                let text = format!("worker {} has finished {}: {}", worker.called(), told(attempt), ending(outcome));
+                let text = format!(
+                    "worker {} has finished {}: {}",
+                    worker.display_name(),
+                    describe_attempt(attempt),
+                    describe_outcome(outcome)
+                );
                 self.out.log(LogLevel::Debug, text);
             }
             if !matches!(cause, Cause::NoGuests | Cause::TimeUp | Cause::Outlasted) {
-                self.judge(key, &running, outcome);
+                self.record_outcome(key, &running, outcome);
             }
         } else if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {
-            let Ended { attempt, outcome, ack } = ended;
+            let FinishedAttempt { attempt, outcome, ack } = ended;
             self.calls.remove(&attempt.job_id);
-            self.out.notice(Notice::CallEnded { call: attempt.job_id.clone(), worker: ack.worker.clone(), outcome });
+            self.out.notice(FarmNotice::CallEnded {
+                call: attempt.job_id.clone(),
+                worker: ack.worker.clone(),
+                outcome,
+            });
             self.acknowledge(attempt, ack);
-            self.settle(key);
+            self.reindex(key);
             return None;
         }
-        self.settle_later(key);
-        self.unless_repeated(ended)
+        self.mark_dirty(key);
+        self.dedup_result(ended)
     }
 
-    /// Gives a call to a worker if it has room for one.
-    pub(super) fn native_call(&mut self, key: WorkerKey, call: JobOrder) -> bool {
-        self.given += 1;
+    /// Sends a call to a worker if it is below its call limit.
+    pub(super) fn send_call(&mut self, key: WorkerKey, call: JobOrder) -> bool {
+        self.dispatch_seq += 1;
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         let Some(link) = worker.link else { return false };
         let Some(native) = worker.native_mut().filter(|native| native.calls.len() < MAX_CALLS) else { return false };
         if self.calls.contains_key(&call.attempt.job_id) {
             return false;
         }
-        native.called = self.given;
+        native.last_call_seq = self.dispatch_seq;
         native.calls.insert(call.attempt.job_id.clone());
         self.calls.insert(call.attempt.job_id.clone(), key);
         self.out.send(link, Message::plain(Body::Job(Arc::new(call))));
         true
     }
 
-    /// The link of a worker is closed. Its attempts stay, its calls are lost, and it needs no welcome any more.
-    pub(super) fn native_unlinked(&mut self, key: WorkerKey) {
+    /// Handles a native worker losing its link: its attempts stay, its calls are lost, and any pending welcome is
+    /// dropped.
+    pub(super) fn on_native_unlinked(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let id = worker.id.clone();
         let Some(native) = worker.native_mut() else { return };
         let calls = std::mem::take(&mut native.calls);
         let welcome = native.welcome.take();
         if let Some(welcome) = welcome {
-            self.out.push(Effect::Unanswered { reply: welcome.reply });
+            self.out.push(FarmEffect::Unanswered { reply: welcome.reply });
         }
         for call in calls {
             self.calls.remove(&call);
             let reason = format!("the link to worker {id} is gone");
-            self.out.notice(Notice::CallLost { call, reason });
+            self.out.notice(FarmNotice::CallLost { call, reason });
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Compares the software of the workers with what jobs need.
+//! Checks the software installed on workers against job requirements.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::room::Room;
@@ -6,31 +6,36 @@ use mutirao_wire::Needs;
 use mutirao_wire::software::{misfit, usual_python};
 
 use super::state_machine::Farm;
-use super::worker::Worker;
+use super::worker::FarmWorker;
 
 impl Farm {
-    /// The names of the workers that run commands but lack the software for these, by what they have instead.
-    pub fn misfits(&self, needs: &Needs) -> SortedMap<String, Vec<&str>> {
-        let mut misfits: SortedMap<String, Vec<&str>> = SortedMap::new();
+    /// The names of the workers that run commands but lack the software in `needs`, grouped by what they have instead.
+    pub fn software_mismatches(&self, needs: &Needs) -> SortedMap<String, Vec<&str>> {
+        let mut mismatches: SortedMap<String, Vec<&str>> = SortedMap::new();
         for worker in self.workers.values() {
             let runs_commands = worker.services.iter().any(|offer| offer.name.as_str() == "shell");
-            // A recent worker tells its names only after its first message.
-            let is_new_here = worker.stock().is_some_and(|stock| stock.checkpoints && stock.named.all().is_empty());
+            // Recent versions report their named resources only after their first message.
+            let is_unreported =
+                worker.resources().is_some_and(|resources| resources.checkpoints && resources.named.all().is_empty());
             if runs_commands
-                && !is_new_here
-                && let Some(has) = misfit(worker.stock(), needs)
+                && !is_unreported
+                && let Some(has) = misfit(worker.resources(), needs)
             {
-                misfits.entry(has).or_default().push(&worker.name);
+                mismatches.entry(has).or_default().push(&worker.name);
             }
         }
-        misfits
+        mismatches
     }
 
-    /// The versions of `python3` on the workers that have these needs, even if they take no jobs now.
-    pub fn usual_pythons(&self, needs: &Needs) -> SortedSet<String> {
-        let version = |worker: &Worker| {
+    /// The versions of `python3` on the workers that satisfy `needs`, even if they currently take no jobs.
+    pub fn default_pythons(&self, needs: &Needs) -> SortedSet<String> {
+        let version = |worker: &FarmWorker| {
             let slots = worker.native().map(|native| native.slots).filter(|slots| *slots > 0).unwrap_or(u32::MAX);
-            if Room::new(slots, worker.stock()).fits(needs) { usual_python(worker.stock()?, false) } else { None }
+            if Room::new(slots, worker.resources()).fits(needs) {
+                usual_python(worker.resources()?, false)
+            } else {
+                None
+            }
         };
         self.workers.values().filter_map(version).collect()
     }

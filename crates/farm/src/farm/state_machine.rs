@@ -1,4 +1,4 @@
-//! The state machine of the farm: its inputs, and what native and foreign workers have in common.
+//! The farm's state machine: its inputs, and the logic shared by native and third-party workers.
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -18,12 +18,12 @@ use mutirao_wire::{
     WorkerView, quote,
 };
 
-use super::index::Index;
-use super::quarantine::Successes;
-use super::worker::{Foreign, Kind, Running, Stage, Worker};
-use super::{Census, Effect, FORGET_AFTER, MAX_CANDIDATES, Notice, WorkerKey};
+use super::index::ServiceIndex;
+use super::quarantine::RecentSuccesses;
+use super::worker::{AssignedAttempt, FarmWorker, ThirdPartyStage, ThirdPartyState, WorkerKind};
+use super::{FORGET_AFTER_TIMEOUTS, FarmEffect, FarmNotice, MAX_CANDIDATES, ServiceWorkerCounts, WorkerKey};
 
-/// The workers of a master.
+/// The state machine that tracks a master's workers and their assigned attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Farm {
     pub(super) server_id: ServerId,
@@ -31,163 +31,168 @@ pub struct Farm {
     pub(super) timeout: Duration,
     pub(super) failover: Vec<Address>,
     /// Whether this master is reachable from other machines.
-    pub(super) open: bool,
-    pub(super) workers: SortedMap<WorkerKey, Worker>,
+    pub(super) is_exposed: bool,
+    pub(super) workers: SortedMap<WorkerKey, FarmWorker>,
     pub(super) by_id: SortedMap<ServerId, WorkerKey>,
     pub(super) by_link: SortedMap<LinkId, WorkerKey>,
-    pub(super) index: Index,
-    /// Links on which foreign workers of this master were pushed an order to go, each with the worker and its host. The
-    /// links are still open, and nothing has arrived on them since.
-    pub(super) pushed: SortedMap<LinkId, (ServerId, IpAddr)>,
-    /// How many NOK without a job each open link has brought.
-    pub(super) strays: SortedMap<LinkId, u8>,
-    /// The addresses that foreign workers gave in heartbeats.
-    pub(super) listening: SortedMap<ServerId, Address>,
-    /// Foreign workers that asked for work in the current input and have no answer yet.
-    pub(super) asking: SortedSet<WorkerKey>,
-    /// The worker of each call.
+    pub(super) index: ServiceIndex,
+    /// The links on which a move command was pushed to one of this master's third-party workers, with the worker and
+    /// its host. They are still open, and nothing has arrived on them since.
+    pub(super) pushed_moves: SortedMap<LinkId, (ServerId, IpAddr)>,
+    /// The number of NOK reports without a job that were received on each open link.
+    pub(super) stray_noks: SortedMap<LinkId, u8>,
+    /// The addresses that third-party workers advertised in heartbeats.
+    pub(super) listen_addresses: SortedMap<ServerId, Address>,
+    /// Third-party workers that asked for work in the current input and have no answer yet.
+    pub(super) awaiting_work: SortedSet<WorkerKey>,
+    /// The worker that is serving each call.
     pub(super) calls: SortedMap<JobId, WorkerKey>,
-    /// Attempts that have ended but are not recorded yet, with the workers that wait for an ACK.
-    pub(super) ended: SortedMap<Attempt, Vec<Ack>>,
-    /// The attempts in `ended` by the link of their reply.
+    /// Finished attempts whose results are not durable yet, with the ACKs owed for them.
+    pub(super) pending_acks: SortedMap<Attempt, Vec<PendingAck>>,
+    /// An index of `pending_acks` by link.
     pub(super) ack_links: SortedMap<LinkId, SortedSet<Attempt>>,
-    pub(super) successes: Successes,
-    /// The services whose last successful job here was slow.
-    pub(super) slow: SortedSet<ServiceName>,
+    pub(super) successes: RecentSuccesses,
+    /// The services whose most recent successful job was slow.
+    pub(super) slow_services: SortedSet<ServiceName>,
     /// Workers that belong to other masters.
-    pub(super) guests: SortedSet<WorkerKey>,
-    /// Workers that an operator has drained, here or not.
+    pub(super) borrowed: SortedSet<WorkerKey>,
+    /// The workers that an operator has drained, including those not currently in the farm.
     pub(super) drained: SortedSet<ServerId>,
-    /// Those of them whose owners know of it, so that it outlasts a loan.
+    /// The drained workers whose owners know of the drain, so that it outlasts a loan.
     pub(super) drained_everywhere: SortedSet<ServerId>,
-    /// The names of workers that were drained or sent away, so that an operator can still use them.
+    /// The names of drained or moved workers, so that an operator can still refer to them by name.
     pub(super) names: SortedMap<ServerId, String>,
-    /// The room that is kept for large jobs, in the order in which they have asked for it.
-    pub(super) holds: Vec<super::needs::Hold>,
+    /// The capacity reserved for large jobs, in order of reservation.
+    pub(super) reservations: Vec<super::needs::JobReservation>,
     pub(super) timers: SortedSet<(Time, WorkerKey)>,
-    /// Foreign workers without a link and a job, by host, sorted by their last message.
-    pub(super) left_behind: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
-    pub(super) out: Outbox<Notice>,
-    /// Workers whose tables are out of date. They are updated together before the tables are read next.
-    pub(super) loose: Vec<WorkerKey>,
+    /// Third-party workers with neither a link nor a job, by host, ordered by their last message.
+    pub(super) dormant: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
+    pub(super) out: Outbox<FarmNotice>,
+    /// Workers whose index entries are out of date. They are updated together before the indexes are next read.
+    pub(super) dirty: Vec<WorkerKey>,
     pub(super) next_key: u64,
-    /// Counts jobs and calls that were given to workers.
-    pub(super) given: u64,
+    /// A sequence number, incremented for each job or call sent to a worker.
+    pub(super) dispatch_seq: u64,
     pub(super) changed: bool,
-    /// When [`Farm::count_down`] next has something to do.
-    pub(super) next_count: Time,
+    /// When the workers' remaining lifetimes next need updating by [`Farm::update_lifetimes`].
+    pub(super) next_countdown: Time,
     /// The latest `now` that was passed in.
     pub(super) now: Time,
 }
 
-/// A worker that waits until an attempt is recorded.
+/// An ACK that is owed to a worker once its attempt's result is recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Ack {
+pub struct PendingAck {
     pub reply: Reply,
     pub worker: ServerId,
-    /// Whether the ACK names the attempt.
+    /// Whether the worker is native, in which case the ACK includes the attempt id.
     pub native: bool,
 }
 
-/// An attempt that has ended. The node lets the queue record it, and acknowledges it. If the record is not durable
-/// yet, it leaves that to [`Farm::await_record`].
+/// A finished attempt. The node records its result in the queue, and then acknowledges it, using [`Farm::defer_ack`] if
+/// the result is not durable yet.
 #[derive(Debug)]
-pub struct Ended {
+pub struct FinishedAttempt {
     pub attempt: Attempt,
     pub outcome: Outcome,
-    pub ack: Ack,
+    pub ack: PendingAck,
 }
 
 impl Farm {
-    /// An empty farm. Native workers are lost after [`lost_after`] the timeout, and try the first 16 peers when this
-    /// master is gone.
+    /// Creates an empty farm. [`lost_after`] derives the worker timeout from the configured one. The first 16 peers
+    /// become the workers' failover list.
     pub fn new(identity: &Identity, config: &Config) -> Farm {
         Farm {
             server_id: identity.server_id.clone(),
             name: identity.name.clone(),
             timeout: config.timeout,
             failover: config.peers.iter().take(16).cloned().collect(),
-            open: config.is_open(),
+            is_exposed: config.is_open(),
             workers: SortedMap::new(),
             by_id: SortedMap::new(),
             by_link: SortedMap::new(),
-            index: Index::default(),
-            pushed: SortedMap::new(),
-            strays: SortedMap::new(),
-            listening: SortedMap::new(),
-            asking: SortedSet::new(),
+            index: ServiceIndex::default(),
+            pushed_moves: SortedMap::new(),
+            stray_noks: SortedMap::new(),
+            listen_addresses: SortedMap::new(),
+            awaiting_work: SortedSet::new(),
             calls: SortedMap::new(),
-            ended: SortedMap::new(),
+            pending_acks: SortedMap::new(),
             ack_links: SortedMap::new(),
-            successes: Successes::default(),
-            slow: SortedSet::new(),
-            guests: SortedSet::new(),
+            successes: RecentSuccesses::default(),
+            slow_services: SortedSet::new(),
+            borrowed: SortedSet::new(),
             drained: SortedSet::new(),
             drained_everywhere: SortedSet::new(),
             names: SortedMap::new(),
-            holds: Vec::new(),
+            reservations: Vec::new(),
             timers: SortedSet::new(),
-            left_behind: SortedMap::new(),
+            dormant: SortedMap::new(),
             out: Outbox::default(),
-            loose: Vec::new(),
+            dirty: Vec::new(),
             next_key: 0,
-            given: 0,
+            dispatch_seq: 0,
             changed: false,
-            next_count: Time::FAR,
+            next_countdown: Time::FAR,
             now: Time::ZERO,
         }
     }
 
-    /// Keeps only these peers as places to which workers go when this master is gone.
-    pub fn limit_failover(&mut self, keep: impl FnMut(&Address) -> bool) {
+    /// Filters the list of peers to which workers fail over when this master is gone.
+    pub fn retain_failover(&mut self, keep: impl FnMut(&Address) -> bool) {
         self.failover.retain(keep);
     }
 
-    /// Stops telling workers that anybody may submit jobs here.
-    pub fn protect(&mut self) {
-        self.open = false;
+    /// Marks this master as secured, so that it no longer tells workers that anyone may submit jobs.
+    pub fn mark_secured(&mut self) {
+        self.is_exposed = false;
     }
 
     /// Handles an ALIVE from a worker at `host`.
     #[cfg(test)]
     pub(crate) fn alive(&mut self, reply: Reply, host: IpAddr, alive: WorkerAlive, now: Time) {
-        self.alive_with(reply, host, alive, None, now);
+        self.on_alive(reply, host, alive, None, now);
     }
 
-    /// Handles an ALIVE. `terms`: what the welcome tells a native worker about its owner and loan. If the worker says
-    /// where it listens, this master may connect to it.
-    pub fn alive_with(&mut self, reply: Reply, host: IpAddr, alive: WorkerAlive, terms: Option<Terms>, now: Time) {
+    /// Handles a worker's ALIVE. `terms` are the owner and loan details for a native worker's welcome. If the worker
+    /// advertises a listening address, this master may connect to it.
+    pub fn on_alive(&mut self, reply: Reply, host: IpAddr, alive: WorkerAlive, terms: Option<Terms>, now: Time) {
         self.advance(now);
         let WorkerAlive { worker, owner, native, listens } = alive;
         match native {
-            Some(native) => self.native_alive(reply, host, worker, owner, *native, terms),
+            Some(native) => self.on_native_alive(reply, host, worker, owner, *native, terms),
             None => {
                 let at = |Listens { host: at, port }| Address { host: at.unwrap_or(Host::Ip(host)), port };
-                self.foreign_alive(reply, host, worker, owner, listens.map(at));
+                self.on_third_party_alive(reply, host, worker, owner, listens.map(at));
             }
         }
     }
 
-    /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is
-    /// recorded.
+    /// Handles a result from a worker. Duplicate reports that arrive before the result is durable return `None`.
     #[inline]
-    pub fn status(&mut self, reply: Reply, mut status: WorkerStatus, cause: Cause, now: Time) -> Option<Ended> {
+    pub fn on_status(
+        &mut self,
+        reply: Reply,
+        mut status: WorkerStatus,
+        cause: Cause,
+        now: Time,
+    ) -> Option<FinishedAttempt> {
         self.advance(now);
         let key = status.worker.as_ref().map_or_else(|| self.key_on(reply.link), |id| self.key_of(id));
         let known = key.and_then(|key| self.workers.get_mut(&key));
         let id = status.worker.take().or_else(|| known.as_ref().map(|worker| worker.id.clone()));
         match known {
-            // The worker is settled later, once for all changes.
-            Some(worker) if worker.native().is_some() && status.attempt.is_some() => worker.seen = self.now,
+            // The worker is reindexed later, once for all changes.
+            Some(worker) if worker.native().is_some() && status.attempt.is_some() => worker.last_seen = self.now,
             Some(worker) => {
                 let key = worker.key;
-                let works = worker.foreign().is_some() && !worker.running.is_empty();
-                self.note_word(key);
-                if works {
-                    return self.foreign_status(key, reply, status);
+                let is_working = worker.third_party().is_some() && !worker.running.is_empty();
+                self.touch(key);
+                if is_working {
+                    return self.on_third_party_status(key, reply, status);
                 }
-                if self.objects(key, &reply, &status) {
-                    self.out.push(Effect::Unanswered { reply });
+                if self.on_jobless_status(key, &reply, &status) {
+                    self.out.push(FarmEffect::Unanswered { reply });
                     return None;
                 }
             }
@@ -195,18 +200,22 @@ impl Farm {
         }
         match (id, status.attempt.take()) {
             (Some(worker), Some(attempt)) => {
-                let ack = Ack { reply, worker, native: true };
+                let ack = PendingAck { reply, worker, native: true };
                 let retry = status.retry;
-                return self.native_status(key, Ended { attempt, outcome: outcome(status, "null", retry), ack }, cause);
+                return self.on_native_status(
+                    key,
+                    FinishedAttempt { attempt, outcome: outcome(status, "null", retry), ack },
+                    cause,
+                );
             }
             (None, Some(attempt)) => {
-                // Not acknowledged, because the sender would then forget the result.
-                let text = format!("a sender without an id has finished {}: ignored", told(&attempt));
+                // Send no ACK, because the sender would then discard the result.
+                let text = format!("a sender without an id has finished {}: ignored", describe_attempt(&attempt));
                 self.out.log_limited(LogLevel::Warn, "STATUS of a sender without an id", text);
-                self.out.push(Effect::Unanswered { reply });
+                self.out.push(FarmEffect::Unanswered { reply });
             }
-            (_, None) if !status.ok && !self.acknowledges_stray(reply.link) => {
-                self.out.push(Effect::Unanswered { reply })
+            (_, None) if !status.ok && !self.should_ack_stray_nok(reply.link) => {
+                self.out.push(FarmEffect::Unanswered { reply })
             }
             (id, None) => {
                 let who = id.as_ref().map_or("a worker without WORKER_UUID", ServerId::as_str);
@@ -218,49 +227,50 @@ impl Farm {
         None
     }
 
-    /// Returns the end of an attempt, unless an earlier report of it waits to be recorded. Then this one waits, too.
+    /// Passes a finished attempt through, unless an earlier report of it is waiting to be recorded, in which case this
+    /// one waits too.
     #[inline]
-    pub(super) fn unless_repeated(&mut self, ended: Ended) -> Option<Ended> {
-        if !self.ended.contains_key(&ended.attempt) {
+    pub(super) fn dedup_result(&mut self, ended: FinishedAttempt) -> Option<FinishedAttempt> {
+        if !self.pending_acks.contains_key(&ended.attempt) {
             return Some(ended);
         }
-        self.await_record(ended.attempt, ended.ack);
+        self.defer_ack(ended.attempt, ended.ack);
         None
     }
 
-    /// Handles output that a native worker has passed on.
-    pub fn printed(&mut self, link: LinkId, output: JobOutput, now: Time) {
+    /// Handles console output forwarded by a native worker.
+    pub fn on_output(&mut self, link: LinkId, output: JobOutput, now: Time) {
         self.advance(now);
         let Some(key) = self.key_on(link) else { return };
-        self.note_word(key);
+        self.touch(key);
         let attempt = Attempt { job_id: output.job_id.clone(), attempt: output.attempt };
-        let its = self.workers.get(&key).is_some_and(|worker| {
+        let is_assigned = self.workers.get(&key).is_some_and(|worker| {
             worker.running.get(&attempt).is_some()
                 || worker.native().is_some_and(|native| native.calls.contains(&attempt.job_id))
         });
-        if its {
-            self.out.notice(Notice::Printed(link, output));
+        if is_assigned {
+            self.out.notice(FarmNotice::Output(link, output));
         }
     }
 
     /// Handles the answer to a KEEPALIVE.
-    pub fn pong(&mut self, link: LinkId, worker: Option<ServerId>, now: Time) {
+    pub fn on_pong(&mut self, link: LinkId, worker: Option<ServerId>, now: Time) {
         self.advance(now);
         if let Some(key) = worker.map_or(self.key_on(link), |id| self.key_of(&id)) {
-            self.note_word(key);
+            self.touch(key);
         }
     }
 
-    /// Notes that a native worker is alive, on any link.
-    pub fn heard(&mut self, worker: &ServerId, now: Time) {
+    /// Refreshes a native worker's liveness, whichever link its message arrived on.
+    pub fn mark_alive(&mut self, worker: &ServerId, now: Time) {
         self.advance(now);
         if let Some(key) = self.key_of(worker) {
-            self.note_word(key);
+            self.touch(key);
         }
     }
 
-    /// Handles the goodbye of a worker.
-    pub fn left(&mut self, worker: &ServerId, now: Time) {
+    /// Handles a worker's announcement that it is leaving.
+    pub fn on_leave(&mut self, worker: &ServerId, now: Time) {
         self.advance(now);
         if let Some(key) = self.key_of(worker) {
             self.remove(key, Some(EventKind::WorkerLeft), "it left");
@@ -268,44 +278,44 @@ impl Farm {
     }
 
     /// Handles the end of a connection.
-    pub fn closed(&mut self, link: LinkId, now: Time) {
+    pub fn on_link_closed(&mut self, link: LinkId, now: Time) {
         self.advance(now);
-        self.give_back(link);
-        self.strays.remove(&link);
-        if let Some((worker, _)) = self.pushed.remove(&link) {
-            self.out.notice(Notice::WentAway { worker });
+        self.release_replies(link);
+        self.stray_noks.remove(&link);
+        if let Some((worker, _)) = self.pushed_moves.remove(&link) {
+            self.out.notice(FarmNotice::MovedAway { worker });
         }
-        self.vacate(link, false);
+        self.detach_link(link, false);
     }
 
-    /// Ends an input: workers that asked for work and got none are told so.
+    /// Finishes processing an input, by answering the workers that asked for work and were assigned none.
     pub fn end_of_input(&mut self, now: Time) {
         self.advance(now);
-        self.settle_loose();
-        while let Some(key) = self.asking.first().copied() {
-            self.decline(key);
-            self.settle(key);
+        self.reindex_dirty();
+        while let Some(key) = self.awaiting_work.first().copied() {
+            self.answer_no_work(key);
+            self.reindex(key);
         }
     }
 
-    /// Gives an attempt to a worker that was picked since the last input. For a native worker, returns the link on
-    /// which the node must send the order.
+    /// Assigns an attempt to a worker that was picked since the last input. For a native worker, returns the link on
+    /// which the node must send the assignment.
     pub fn assign(&mut self, worker: WorkerKey, order: &Arc<JobOrder>, now: Time) -> Option<LinkId> {
         self.advance(now);
-        self.given += 1;
+        self.dispatch_seq += 1;
         let Some(picked) = self.workers.get_mut(&worker) else {
             debug_assert!(false, "a worker that is gone was not picked");
             return None;
         };
         let had = picked.running.len();
-        if picked.has_room(now) {
-            let running = || Running {
-                order: Some(order.clone()),
-                begun: now,
+        if picked.can_take_job(now) {
+            let running = || AssignedAttempt {
+                assignment: Some(order.clone()),
+                started: now,
                 unwanted: false,
                 gate: None,
                 is_guest: false,
-                person: None,
+                user: None,
                 circle: None,
             };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
@@ -314,23 +324,24 @@ impl Farm {
             let attempt = order.attempt.clone();
             let worker = picked.id.clone();
             let reason = "the worker had no free slot".to_owned();
-            self.out.notice(Notice::Lost { attempt, worker, reason, loss: Loss::TakenAway });
+            self.out.notice(FarmNotice::Lost { attempt, worker, reason, loss: Loss::TakenAway });
             return None;
         }
-        picked.given = self.given;
-        if picked.foreign().is_some() {
-            self.foreign_order(worker, order);
-            self.settle(worker);
+        picked.last_job_seq = self.dispatch_seq;
+        if picked.third_party().is_some() {
+            self.assign_to_third_party(worker, order);
+            self.reindex(worker);
             return None;
         }
         let link = picked.link;
-        self.settle_later(worker);
+        self.mark_dirty(worker);
         link
     }
 
-    /// The end of this attempt is durable, or not needed by anybody. The worker gets its ACK and may forget the result.
-    pub fn recorded(&mut self, attempt: &Attempt) {
-        for ack in self.ended.remove(attempt).unwrap_or_default() {
+    /// Sends the ACKs for an attempt whose result is now durable or no longer needed, so that the worker can discard
+    /// it.
+    pub fn on_recorded(&mut self, attempt: &Attempt) {
+        for ack in self.pending_acks.remove(attempt).unwrap_or_default() {
             if let Some(attempts) = self.ack_links.get_mut(&ack.reply.link) {
                 attempts.remove(attempt);
                 if attempts.is_empty() {
@@ -341,36 +352,38 @@ impl Farm {
         }
     }
 
-    /// Tells a worker that it may forget the result of an attempt.
-    pub fn acknowledge(&mut self, attempt: Attempt, ack: Ack) {
-        let Ack { reply, worker, native } = ack;
+    /// Acknowledges an attempt's result, so that the worker can discard it.
+    pub fn acknowledge(&mut self, attempt: Attempt, ack: PendingAck) {
+        let PendingAck { reply, worker, native } = ack;
         let key = if native { None } else { self.key_of(&worker) };
-        let objects = key.and_then(|key| self.workers.get(&key)?.foreign()).is_some_and(|foreign| foreign.objects);
+        let rejects_acks = key
+            .and_then(|key| self.workers.get(&key)?.third_party())
+            .is_some_and(|third_party| third_party.rejects_acks);
         let ack = StatusAck { worker: Some(worker), attempt: native.then_some(attempt) };
-        self.out.push(match objects {
-            true => Effect::Unanswered { reply },
-            false => Effect::Answer { reply, body: Body::StatusAck(Box::new(ack)) },
+        self.out.push(match rejects_acks {
+            true => FarmEffect::Unanswered { reply },
+            false => FarmEffect::Answer { reply, body: Body::StatusAck(Box::new(ack)) },
         });
         if let Some(key) = key {
-            self.foreign_acknowledged(key);
-            self.settle(key);
+            self.on_third_party_acked(key);
+            self.reindex(key);
         }
     }
 
-    /// Stops an attempt that nobody waits for any more: it was cancelled, is overdue, or another one finished first.
-    pub fn unwanted(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
+    /// Stops an attempt that is no longer needed because it was cancelled, timed out, or lost to another attempt.
+    pub fn stop_attempt(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return };
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(running) = worker.running.get_mut(attempt).filter(|running| !running.unwanted) else { return };
         worker.failed += 1;
-        if matches!(worker.kind, Kind::Foreign(_)) {
+        if matches!(worker.kind, WorkerKind::ThirdParty(_)) {
             running.unwanted = true;
         } else {
             worker.running.remove(attempt);
-            self.native_stop(key, attempt.clone(), reason);
+            self.send_stop(key, attempt.clone(), reason);
         }
-        self.settle(key);
+        self.reindex(key);
     }
 
     /// Connected native workers that offer this method, the one with the fewest calls first.
@@ -386,23 +399,23 @@ impl Farm {
         found.map(|(key, worker)| (*key, worker.id.clone())).collect()
     }
 
-    /// Gives a call to a worker. Returns false if the worker is gone or has too many calls.
+    /// Sends a call to a worker. Returns false if the worker is disconnected or at its call limit.
     pub fn call(&mut self, worker: WorkerKey, call: JobOrder, now: Time) -> bool {
         self.advance(now);
-        let given = self.native_call(worker, call);
-        self.settle(worker);
+        let given = self.send_call(worker, call);
+        self.reindex(worker);
         given
     }
 
-    /// Stops a call that nobody waits for any more.
-    pub fn call_stop(&mut self, call: &JobId) {
+    /// Stops a call whose result is no longer needed.
+    pub fn stop_call(&mut self, call: &JobId) {
         let Some(key) = self.calls.remove(call) else { return };
-        if let Some(native) = self.workers.get_mut(&key).and_then(Worker::native_mut) {
+        if let Some(native) = self.workers.get_mut(&key).and_then(FarmWorker::native_mut) {
             native.calls.remove(call);
         }
         let attempt = Attempt { job_id: call.clone(), attempt: 1 };
-        self.native_stop(key, attempt, "nobody waits for this call any more".to_owned());
-        self.settle(key);
+        self.send_stop(key, attempt, "nobody waits for this call any more".to_owned());
+        self.reindex(key);
     }
 
     /// The services that can be called, merged by name, at most [`mutirao_wire::MAX_SERVICES`]. Only connected native
@@ -413,7 +426,7 @@ impl Farm {
 
     /// The connected native workers, sorted by id, at most [`INSTANCES_PAGE`].
     pub fn instances(&self) -> Vec<Instance> {
-        let linked = self.by_id.values().filter_map(|key| self.workers.get(key)).filter(|w| w.filed.standing.linked);
+        let linked = self.by_id.values().filter_map(|key| self.workers.get(key)).filter(|w| w.indexed.status.linked);
         linked
             .take(INSTANCES_PAGE)
             .map(|worker| Instance {
@@ -425,7 +438,7 @@ impl Farm {
             .collect()
     }
 
-    /// The workers after this one, sorted by id, at most [`WORKERS_PAGE`], and whether there are more.
+    /// One page of up to [`WORKERS_PAGE`] workers with ids above `after`, and whether more follow.
     pub fn view(&self, after: Option<&ServerId>, now: Time) -> (Vec<WorkerView>, bool) {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self.by_id.range::<ServerId, _>((from, Bound::Unbounded));
@@ -434,19 +447,19 @@ impl Farm {
         (views, rest.next().is_some())
     }
 
-    /// Counts the workers for a job.
-    pub fn census(&self, service: &ServiceName, method: &ServiceName) -> Census {
-        self.index.census(service, method)
+    /// Counts the workers that offer a service and method, by state.
+    pub fn worker_counts(&self, service: &ServiceName, method: &ServiceName) -> ServiceWorkerCounts {
+        self.index.worker_counts(service, method)
     }
 
-    /// The number of known workers, including those that are away but not lost.
-    pub fn workers(&self) -> u64 {
+    /// The number of workers, including those that are disconnected but have not timed out.
+    pub fn worker_count(&self) -> u64 {
         self.workers.len() as u64
     }
 
     /// Whether a worker may have become free since the last call.
-    pub fn changed(&mut self) -> bool {
-        self.settle_loose();
+    pub fn take_changed(&mut self) -> bool {
+        self.reindex_dirty();
         std::mem::take(&mut self.changed)
     }
 
@@ -454,34 +467,36 @@ impl Farm {
         self.now = self.now.max(now);
     }
 
-    /// Keeps the ACK of an attempt until [`Farm::recorded`].
-    pub fn await_record(&mut self, attempt: Attempt, ack: Ack) {
+    /// Defers an attempt's ACK until [`Farm::on_recorded`] is called.
+    pub fn defer_ack(&mut self, attempt: Attempt, ack: PendingAck) {
         self.ack_links.entry(ack.reply.link).or_default().insert(attempt.clone());
-        self.ended.entry(attempt).or_default().push(ack);
+        self.pending_acks.entry(attempt).or_default().push(ack);
     }
 
-    /// Counts how an attempt has ended, and puts the worker into quarantine if necessary.
-    pub(super) fn judge(&mut self, key: WorkerKey, running: &Running, outcome: &Outcome) {
+    /// Updates a worker's statistics with an attempt's outcome, and quarantines it if necessary.
+    pub(super) fn record_outcome(&mut self, key: WorkerKey, running: &AssignedAttempt, outcome: &Outcome) {
         let now = self.now;
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let service = running.order.as_ref().map(|order| &order.service);
+        let service = running.assignment.as_ref().map(|order| &order.service);
         match outcome {
             Outcome::Ok(_) => {
                 worker.done += u64::from(!running.unwanted);
                 if let Some(service) = service {
-                    worker.conduct.succeeded(service);
-                    self.successes.note(service, key, now);
-                    self.note_duration(service, now.since(running.begun));
+                    worker.failure_stats.record_success(service);
+                    self.successes.record(service, key, now);
+                    self.record_duration(service, now.since(running.started));
                 }
             }
 
             Outcome::Failed { retry, .. } => {
                 worker.failed += u64::from(!running.unwanted);
-                let Some(service) = service.filter(|_| *retry && !running.is_guest && worker.has_one_purpose()) else {
+                let Some(service) = service.filter(|_| *retry && !running.is_guest && worker.is_single_purpose())
+                else {
                     return;
                 };
-                let proved = self.successes.by_another(service, key, now);
-                let begun = worker.conduct.failed(service, now.since(running.begun), proved, now);
+                let works_elsewhere = self.successes.succeeded_elsewhere(service, key, now);
+                let begun =
+                    worker.failure_stats.record_failure(service, now.since(running.started), works_elsewhere, now);
                 let Some(quarantine) = begun else { return };
                 let detail = quarantine.reason.clone();
                 let worker = worker.id.clone();
@@ -492,22 +507,21 @@ impl Farm {
     }
 }
 
-/// The outcome of a status. `nothing`: the result of an OK that has none.
-pub(super) fn outcome(status: WorkerStatus, nothing: &str, retry: bool) -> Outcome {
+/// Converts a worker's status to an outcome. `default_result` is used for an OK without a result.
+pub(super) fn outcome(status: WorkerStatus, default_result: &str, retry: bool) -> Outcome {
     if status.ok {
-        return Outcome::Ok(status.result.unwrap_or_else(|| Json::trusted(nothing)));
+        return Outcome::Ok(status.result.unwrap_or_else(|| Json::trusted(default_result)));
     }
     let detail = status.detail.unwrap_or_else(|| "the worker answered NOK".to_owned());
     Outcome::Failed { detail, result: status.result, retry }
 }
 
-/// An attempt, for display.
-pub(super) fn told(attempt: &Attempt) -> String {
+pub(super) fn describe_attempt(attempt: &Attempt) -> String {
     format!("job {}, attempt {}", attempt.job_id, attempt.attempt)
 }
 
-/// An outcome, for a line of the log.
-pub(super) fn ending(outcome: &Outcome) -> String {
+/// Formats an outcome for the log.
+pub(super) fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Ok(_) => "OK".to_owned(),
         Outcome::Failed { detail, .. } => format!("NOK, {}", quote(detail, MAX_QUOTE)),
@@ -515,7 +529,7 @@ pub(super) fn ending(outcome: &Outcome) -> String {
 }
 
 impl StateMachine for Farm {
-    type Notice = Notice;
+    type Notice = FarmNotice;
 
     fn deadline(&self) -> Option<Time> {
         self.timers.first().map(|(due, _)| *due)
@@ -523,8 +537,8 @@ impl StateMachine for Farm {
 
     fn tick(&mut self, now: Time) {
         self.advance(now);
-        self.settle_loose();
-        // Handle each timer only once. A timer that is due again at once would otherwise block everything else.
+        self.reindex_dirty();
+        // Collect the due timers first, so that one that is immediately due again cannot cause an endless loop.
         let due: Vec<_> = self.timers.iter().take_while(|(due, _)| *due <= self.now).copied().collect();
         for timer in due {
             if !self.timers.remove(&timer) {
@@ -532,22 +546,22 @@ impl StateMachine for Farm {
             }
             let (_, key) = timer;
             let Some(worker) = self.workers.get_mut(&key) else { continue };
-            worker.filed.due = None;
-            worker.conduct.lift(self.now);
-            self.call_unanswered(key);
-            self.give_up_report(key);
-            if self.push_order(key) {
+            worker.indexed.due = None;
+            worker.failure_stats.lift(self.now);
+            self.expire_move_connection(key);
+            self.expire_report(key);
+            if self.push_move(key) {
                 continue;
             }
             let Some(worker) = self.workers.get_mut(&key) else { continue };
-            let silent = self.now.since(worker.seen);
+            let silent = self.now.since(worker.last_seen);
             if worker.native().is_some() && silent >= lost_after(self.timeout) {
-                self.native_timed_out(key);
-            } else if worker.is_left_behind() && silent >= self.timeout * FORGET_AFTER {
+                self.on_native_timeout(key);
+            } else if worker.is_dormant() && silent >= self.timeout * FORGET_AFTER_TIMEOUTS {
                 let reason = format!("no message for {} s", Seconds(silent));
                 self.remove(key, Some(EventKind::WorkerLost), &reason);
             } else {
-                self.settle(key);
+                self.reindex(key);
             }
         }
     }
@@ -557,15 +571,15 @@ impl StateMachine for Farm {
         let keys: Vec<WorkerKey> = self.workers.keys().copied().collect();
         for key in keys {
             if let Some(worker) = self.workers.get_mut(&key) {
-                worker.seen = (worker.seen + lost).min(now);
-                if let Some(Foreign { stage: Stage::Quiet { since }, .. }) = worker.foreign_mut() {
+                worker.last_seen = (worker.last_seen + lost).min(now);
+                if let Some(ThirdPartyState { stage: ThirdPartyStage::Idle { since }, .. }) = worker.third_party_mut() {
                     *since = (*since + lost).min(now);
                 }
-                if let Some(Foreign { gone: Some(gone), .. }) = worker.foreign_mut() {
+                if let Some(ThirdPartyState { disconnected_at: Some(gone), .. }) = worker.third_party_mut() {
                     *gone = (*gone + lost).min(now);
                 }
             }
-            self.settle(key);
+            self.reindex(key);
         }
     }
 

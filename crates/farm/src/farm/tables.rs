@@ -1,6 +1,6 @@
-//! The tables of the farm: workers by id and by link, and their place in the index.
+//! The farm's tables: workers by id and by link, and their entries in the service index.
 //!
-//! Every change of a worker must end with [`Farm::settle`], which updates the worker's place in all tables.
+//! Every change to a worker must end with [`Farm::reindex`], which updates its entries in all tables.
 
 use std::net::IpAddr;
 
@@ -10,18 +10,18 @@ use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
-use super::index::{Standing, by_name};
-use super::quarantine::Conduct;
-use super::state_machine::{Ack, Farm};
-use super::worker::{Call, Filed, Kind, Stage, Worker};
-use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, Notice, WorkerKey};
+use super::index::{IndexedStatus, merge_by_name};
+use super::quarantine::WorkerFailureStats;
+use super::state_machine::{Farm, PendingAck};
+use super::worker::{FarmWorker, IndexedState, MoveConnection, ThirdPartyStage, WorkerKind};
+use super::{FarmEffect, FarmNotice, MAX_DORMANT_PER_HOST, MAX_WORKERS, WorkerKey};
 
 impl Farm {
     pub(super) fn key_of(&self, id: &ServerId) -> Option<WorkerKey> {
         self.by_id.get(id).copied()
     }
 
-    pub(super) fn get(&self, id: &ServerId) -> Option<&Worker> {
+    pub(super) fn get(&self, id: &ServerId) -> Option<&FarmWorker> {
         self.workers.get(self.by_id.get(id)?)
     }
 
@@ -29,34 +29,34 @@ impl Farm {
         self.by_link.get(&link).copied()
     }
 
-    /// Notes that a worker is alive.
-    pub(super) fn note_word(&mut self, key: WorkerKey) {
+    /// Updates a worker's last-seen time.
+    pub(super) fn touch(&mut self, key: WorkerKey) {
         if let Some(worker) = self.workers.get_mut(&key) {
-            worker.seen = self.now;
+            worker.last_seen = self.now;
         }
-        self.settle(key);
+        self.reindex(key);
     }
 
-    /// Adds a worker without a link. `None`: the farm is full.
+    /// Adds a worker, initially without a link. Returns `None` if the farm is full.
     pub(super) fn join(
         &mut self,
         id: ServerId,
         name: String,
         owner: Option<String>,
         host: IpAddr,
-        kind: Kind,
+        kind: WorkerKind,
     ) -> Option<WorkerKey> {
         if self.workers.len() >= MAX_WORKERS {
-            // If the farm is full, a worker that is connected replaces one that is not.
-            let crowd = self.left_behind.values().max_by_key(|crowd| crowd.len());
-            let longest_silent = crowd.and_then(|crowd| crowd.first()).map(|(_, key)| *key);
+            // The farm is full, so evict a dormant worker to make space.
+            let same_host = self.dormant.values().max_by_key(|same_host| same_host.len());
+            let longest_silent = same_host.and_then(|same_host| same_host.first()).map(|(_, key)| *key);
             self.remove(longest_silent?, None, "the farm is full");
         }
-        // A worker that says something has not left, or is back.
-        self.pushed.retain(|_, (pushed, _)| *pushed != id);
+        // A worker that sends a message has not left, or has returned.
+        self.pushed_moves.retain(|_, (pushed, _)| *pushed != id);
         let key = WorkerKey(self.next_key);
         self.next_key += 1;
-        let worker = Worker {
+        let worker = FarmWorker {
             key,
             id: id.clone(),
             name,
@@ -65,33 +65,33 @@ impl Farm {
             link: None,
             services: Vec::new(),
             variants: Vec::new(),
-            seen: self.now,
+            last_seen: self.now,
             done: 0,
             failed: 0,
-            given: 0,
+            last_job_seq: 0,
             running: RingMap::default(),
-            conduct: Conduct::default(),
+            failure_stats: WorkerFailureStats::default(),
             kind,
             reserved: false,
             drained: self.drained.contains(&id),
-            ordered: None,
-            filed: Filed::default(),
-            loose: false,
+            pending_move: None,
+            indexed: IndexedState::default(),
+            is_dirty: false,
         };
         self.by_id.insert(id, key);
         self.workers.insert(key, worker);
         Some(key)
     }
 
-    /// Sets the services of a worker.
-    pub(super) fn offer(&mut self, key: WorkerKey, services: Vec<ServiceOffer>) {
-        let services = by_name(services);
+    pub(super) fn set_services(&mut self, key: WorkerKey, services: Vec<ServiceOffer>) {
+        let services = merge_by_name(services);
         let Some(worker) = self.workers.get_mut(&key).filter(|worker| worker.services != services) else { return };
-        let entered = self.index.enter(&services);
-        self.index.place(&worker.variants, &worker.filed.standing, &Standing::default());
-        self.index.leave(&worker.variants);
-        // The default means that the worker is in no table. Settling it later adds it, and reports its free slots.
-        worker.filed.standing = Standing::default();
+        let entered = self.index.add_worker(&services);
+        self.index.update_status(&worker.variants, &worker.indexed.status, &IndexedStatus::default());
+        self.index.remove_worker(&worker.variants);
+        // The default status means that the worker is in no table. Reindexing adds it later, and reports its free
+        // slots.
+        worker.indexed.status = IndexedStatus::default();
         worker.variants = entered;
         worker.services = services;
     }
@@ -101,50 +101,50 @@ impl Farm {
         if self.by_link.get(&link) == Some(&key) {
             return;
         }
-        self.vacate(link, true);
+        self.detach_link(link, true);
         self.unlink(key, true);
         if let Some(worker) = self.workers.get_mut(&key) {
             worker.link = Some(link);
-            if let Some(foreign) = worker.foreign_mut() {
-                foreign.gone = None;
+            if let Some(third_party) = worker.third_party_mut() {
+                third_party.disconnected_at = None;
             }
             self.by_link.insert(link, key);
         }
     }
 
-    /// Takes this link from its worker, if it has one. `stands`: the link itself is still open.
-    pub(super) fn vacate(&mut self, link: LinkId, stands: bool) {
+    /// Detaches this link from its worker, if it has one. `is_still_open` refers to the link.
+    pub(super) fn detach_link(&mut self, link: LinkId, is_still_open: bool) {
         if let Some(key) = self.key_on(link) {
-            self.unlink(key, stands);
-            self.settle(key);
+            self.unlink(key, is_still_open);
+            self.reindex(key);
         }
     }
 
-    /// Takes the link from this worker. `stands`: the link itself is still open.
-    fn unlink(&mut self, key: WorkerKey, stands: bool) {
+    /// Detaches this worker from its link. `is_still_open` refers to the link.
+    fn unlink(&mut self, key: WorkerKey, is_still_open: bool) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let Some(link) = worker.link.take() else { return };
         self.by_link.remove(&link);
         match worker.kind {
-            Kind::Native(_) => self.native_unlinked(key),
-            Kind::Foreign(_) => self.foreign_unlinked(key, stands),
+            WorkerKind::Native(_) => self.on_native_unlinked(key),
+            WorkerKind::ThirdParty(_) => self.on_third_party_unlinked(key, is_still_open),
         }
     }
 
     /// Closes a link that is not needed any more.
     pub(super) fn close(&mut self, link: LinkId) {
-        self.give_back(link);
-        self.vacate(link, false);
-        self.out.push(Effect::Close { link });
+        self.release_replies(link);
+        self.detach_link(link, false);
+        self.out.push(FarmEffect::Close { link });
     }
 
-    /// Gives back the replies of a closed link.
-    pub(super) fn give_back(&mut self, link: LinkId) {
+    /// Drops the pending ACK replies of a closed link.
+    pub(super) fn release_replies(&mut self, link: LinkId) {
         for attempt in self.ack_links.remove(&link).unwrap_or_default() {
-            // The attempt stays in the table until it is recorded.
-            let Some(acks) = self.ended.get_mut(&attempt) else { continue };
+            // Keep the attempt's entry until its result is durable.
+            let Some(acks) = self.pending_acks.get_mut(&attempt) else { continue };
             for ack in acks.extract_if(.., |ack| ack.reply.link == link) {
-                self.out.push(Effect::Unanswered { reply: ack.reply });
+                self.out.push(FarmEffect::Unanswered { reply: ack.reply });
             }
         }
     }
@@ -154,14 +154,17 @@ impl Farm {
         self.unlink(key, true);
         let Some(worker) = self.workers.remove(&key) else { return };
         self.by_id.remove(&worker.id);
-        self.asking.remove(&key);
-        self.guests.remove(&key);
-        if worker.foreign().is_some_and(|foreign| matches!(foreign.call, Call::UnderWay { .. })) {
-            self.out.notice(Notice::HangUp { worker: worker.id.clone() });
+        self.awaiting_work.remove(&key);
+        self.borrowed.remove(&key);
+        if worker
+            .third_party()
+            .is_some_and(|third_party| matches!(third_party.move_connection, MoveConnection::InProgress { .. }))
+        {
+            self.out.notice(FarmNotice::Disconnect { worker: worker.id.clone() });
         }
-        self.index.place(&worker.variants, &worker.filed.standing, &Standing::default());
-        self.index.leave(&worker.variants);
-        self.refile(key, &worker.filed, &Filed::default());
+        self.index.update_status(&worker.variants, &worker.indexed.status, &IndexedStatus::default());
+        self.index.remove_worker(&worker.variants);
+        self.update_timers(key, &worker.indexed, &IndexedState::default());
         if let Some(kind) = event {
             let had = match worker.running.len() {
                 0 => String::new(),
@@ -170,12 +173,12 @@ impl Farm {
             };
             let borrowed = worker.owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
             let detail = format!("{}: {reason}{had}{borrowed}", worker.name);
-            self.out.notice(Notice::Gone { worker: worker.id.clone() });
+            self.out.notice(FarmNotice::WorkerRemoved { worker: worker.id.clone() });
             self.out.event(kind, Some(worker.id.clone()), detail);
         }
         let loss = match event {
-            // The worker is a guest that left as it was told.
-            _ if worker.owner.is_some() && worker.goes() => Loss::TakenAway,
+            // A borrowed worker has left as ordered.
+            _ if worker.owner.is_some() && worker.is_leaving() => Loss::TakenAway,
             Some(EventKind::WorkerLeft) => Loss::HandedBack,
             _ => worker.loss_if_down(),
         };
@@ -183,81 +186,81 @@ impl Farm {
             let loss = if running.gate.is_some() { Loss::TakenAway } else { loss };
             let reason = format!("worker {}: {reason}", worker.id);
             let worker = worker.id.clone();
-            self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, loss });
+            self.out.notice(FarmNotice::Lost { attempt: attempt.clone(), worker, reason, loss });
         }
     }
 
-    /// Updates the place of a changed worker in all tables.
-    pub(super) fn settle(&mut self, key: WorkerKey) {
-        self.follow_lone_attempt(key);
+    /// Updates all table entries of a worker that has changed.
+    pub(super) fn reindex(&mut self, key: WorkerKey) {
+        self.update_exclusive_attempt(key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let filed = Filed {
-            standing: worker.standing(self.now),
-            due: worker.due(self.timeout, self.now),
-            left_behind: worker.is_left_behind().then_some((worker.host, worker.seen)),
+        let indexed = IndexedState {
+            status: worker.index_status(self.now),
+            due: worker.next_deadline(self.timeout, self.now),
+            dormant: worker.is_dormant().then_some((worker.host, worker.last_seen)),
         };
-        if worker.filed == filed {
+        if worker.indexed == indexed {
             return;
         }
-        let old = std::mem::replace(&mut worker.filed, filed.clone());
-        if old.standing != filed.standing {
-            self.index.place(&worker.variants, &old.standing, &filed.standing);
-            self.changed |= match (old.standing.idle, filed.standing.idle) {
-                // A large job may fit now, although the worker had a free slot before.
-                (Some((before, ..)), Some((busy, ..))) => busy < before && worker.stock().is_some(),
+        let old = std::mem::replace(&mut worker.indexed, indexed.clone());
+        if old.status != indexed.status {
+            self.index.update_status(&worker.variants, &old.status, &indexed.status);
+            self.changed |= match (old.status.idle, indexed.status.idle) {
+                // Even if the worker already had a free slot, a large job may fit only now.
+                (Some((before, ..)), Some((busy, ..))) => busy < before && worker.resources().is_some(),
                 (_, idle) => idle.is_some(),
             };
         }
-        self.refile(key, &old, &filed);
-        let Some((host, _)) = filed.left_behind else { return };
-        let crowd = self.left_behind.get(&host).filter(|crowd| crowd.len() > MAX_LEFT_BEHIND);
-        if let Some((_, longest_silent)) = crowd.and_then(SortedSet::first).copied() {
+        self.update_timers(key, &old, &indexed);
+        let Some((host, _)) = indexed.dormant else { return };
+        let same_host = self.dormant.get(&host).filter(|same_host| same_host.len() > MAX_DORMANT_PER_HOST);
+        if let Some((_, longest_silent)) = same_host.and_then(SortedSet::first).copied() {
             self.remove(longest_silent, None, "too many names from its host");
         }
     }
 
-    /// Postpones this until the tables are read or the input ends, because attempts often come in rows.
-    pub(super) fn settle_later(&mut self, key: WorkerKey) {
+    /// Defers reindexing a worker until the tables are read or the input ends, because attempts often arrive in bursts.
+    pub(super) fn mark_dirty(&mut self, key: WorkerKey) {
         if let Some(worker) = self.workers.get_mut(&key)
-            && !std::mem::replace(&mut worker.loose, true)
+            && !std::mem::replace(&mut worker.is_dirty, true)
         {
-            self.loose.push(key);
+            self.dirty.push(key);
         }
     }
 
-    /// Settles all postponed workers.
-    pub fn settle_loose(&mut self) {
-        while let Some(key) = self.loose.pop() {
+    /// Reindexes all workers that are marked dirty.
+    pub fn reindex_dirty(&mut self) {
+        while let Some(key) = self.dirty.pop() {
             if let Some(worker) = self.workers.get_mut(&key) {
-                worker.loose = false;
-                self.settle(key);
+                worker.is_dirty = false;
+                self.reindex(key);
             }
         }
     }
 
-    fn refile(&mut self, key: WorkerKey, old: &Filed, new: &Filed) {
+    fn update_timers(&mut self, key: WorkerKey, old: &IndexedState, new: &IndexedState) {
         if old.due != new.due {
             if let Some(due) = old.due {
                 self.timers.remove(&(due, key));
             }
             self.timers.extend(new.due.map(|due| (due, key)));
         }
-        if old.left_behind != new.left_behind {
-            if let Some((host, seen)) = old.left_behind
-                && let Some(crowd) = self.left_behind.get_mut(&host)
+        if old.dormant != new.dormant {
+            if let Some((host, seen)) = old.dormant
+                && let Some(same_host) = self.dormant.get_mut(&host)
             {
-                crowd.remove(&(seen, key));
-                if crowd.is_empty() {
-                    self.left_behind.remove(&host);
+                same_host.remove(&(seen, key));
+                if same_host.is_empty() {
+                    self.dormant.remove(&host);
                 }
             }
-            if let Some((host, seen)) = new.left_behind {
-                self.left_behind.entry(host).or_default().insert((seen, key));
+            if let Some((host, seen)) = new.dormant {
+                self.dormant.entry(host).or_default().insert((seen, key));
             }
         }
     }
 
-    /// Panics if the tables contradict each other.
+    /// Panics if the tables are inconsistent.
     pub(super) fn check_tables(&self) {
         self.index.check_invariants();
         assert!(self.workers.len() <= MAX_WORKERS);
@@ -267,42 +270,46 @@ impl Farm {
         for (key, worker) in &self.workers {
             assert_eq!(self.by_id.get(&worker.id), Some(key));
             assert!(worker.link.is_none_or(|link| self.by_link.get(&link) == Some(key)), "{worker:?}");
-            // An overdue change is only applied at the next tick.
-            assert!(!worker.loose || self.loose.contains(key), "the worker would never be settled");
-            if !worker.loose && worker.filed.due.is_none_or(|due| due > self.now) {
-                assert_eq!(worker.filed.standing, worker.standing(self.now), "the tables are out of date: {worker:?}");
-                assert_eq!(worker.filed.due, worker.due(self.timeout, self.now), "{worker:?}");
+            // A worker whose timer has expired is reindexed only at the next tick, so its entries may be stale.
+            assert!(!worker.is_dirty || self.dirty.contains(key), "the worker would never be settled");
+            if !worker.is_dirty && worker.indexed.due.is_none_or(|due| due > self.now) {
+                assert_eq!(
+                    worker.indexed.status,
+                    worker.index_status(self.now),
+                    "the tables are out of date: {worker:?}"
+                );
+                assert_eq!(worker.indexed.due, worker.next_deadline(self.timeout, self.now), "{worker:?}");
             }
-            assert!(worker.filed.due.is_none_or(|due| self.timers.contains(&(due, *key))));
+            assert!(worker.indexed.due.is_none_or(|due| self.timers.contains(&(due, *key))));
             assert!(worker.variants.len() == worker.services.len());
             match &worker.kind {
-                Kind::Native(native) => {
+                WorkerKind::Native(native) => {
                     assert!(worker.running.values().all(|running| !running.unwanted), "its slot is freed at once");
                     assert!(native.calls.iter().all(|call| self.calls.get(call) == Some(key)));
                     assert!(worker.link.is_some() || (native.calls.is_empty() && native.welcome.is_none()));
                     calls += native.calls.len();
                 }
-                Kind::Foreign(foreign) => {
-                    let working = matches!(foreign.stage, Stage::Working { .. });
+                WorkerKind::ThirdParty(third_party) => {
+                    let working = matches!(third_party.stage, ThirdPartyStage::Working { .. });
                     assert_eq!(worker.running.len(), usize::from(working), "one job while it works: {worker:?}");
-                    let asking =
-                        matches!(&foreign.stage, Stage::Asking { reply, .. } if worker.link == Some(reply.link));
-                    assert_eq!(self.asking.contains(key), asking);
-                    assert!(asking || !matches!(foreign.stage, Stage::Asking { .. }));
+                    let asking = matches!(&third_party.stage, ThirdPartyStage::Requesting { reply, .. } if worker.link == Some(reply.link));
+                    assert_eq!(self.awaiting_work.contains(key), asking);
+                    assert!(asking || !matches!(third_party.stage, ThirdPartyStage::Requesting { .. }));
                 }
             }
         }
         assert_eq!(self.calls.len(), calls);
         assert!(
-            self.pushed.values().all(|(worker, _)| !self.by_id.contains_key(worker)),
+            self.pushed_moves.values().all(|(worker, _)| !self.by_id.contains_key(worker)),
             "a worker that was sent away is still here"
         );
-        assert!(self.asking.iter().all(|key| self.workers.contains_key(key)));
-        assert_eq!(self.timers.len(), self.workers.values().filter(|worker| worker.filed.due.is_some()).count());
-        let crowds: usize = self.left_behind.values().map(SortedSet::len).sum();
-        assert_eq!(crowds, self.workers.values().filter(|worker| worker.is_left_behind()).count());
-        for (attempt, acks) in &self.ended {
-            let linked = |ack: &Ack| self.ack_links.get(&ack.reply.link).is_some_and(|all| all.contains(attempt));
+        assert!(self.awaiting_work.iter().all(|key| self.workers.contains_key(key)));
+        assert_eq!(self.timers.len(), self.workers.values().filter(|worker| worker.indexed.due.is_some()).count());
+        let dormant_count: usize = self.dormant.values().map(SortedSet::len).sum();
+        assert_eq!(dormant_count, self.workers.values().filter(|worker| worker.is_dormant()).count());
+        for (attempt, acks) in &self.pending_acks {
+            let linked =
+                |ack: &PendingAck| self.ack_links.get(&ack.reply.link).is_some_and(|all| all.contains(attempt));
             assert!(acks.iter().all(linked), "closing the link would not return the reply");
         }
     }

@@ -1,11 +1,11 @@
-//! Tests of the farm: single conversations, and random inputs.
+//! Tests of the farm: scripted message exchanges, and random inputs.
 
-mod calls;
 mod classroom;
 mod losses;
+mod move_commands;
 mod native;
 mod random;
-mod silence;
+mod timeouts;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use mutirao_wire::{
     Watch, WorkerAlive, WorkerState, WorkerStatus, WorkerView, WorkerWelcome,
 };
 
-use super::{Effect, Ended, Farm, Notice, WorkerKey};
+use super::{Farm, FarmEffect, FarmNotice, FinishedAttempt, WorkerKey};
 
 const TIMEOUT: Duration = Duration::from_secs(6);
 
@@ -41,7 +41,7 @@ fn attempt(job: &str, attempt: u32) -> Attempt {
     Attempt { job_id: JobId::new(job).unwrap(), attempt }
 }
 
-fn order(job: &str, of: &str, params: &str) -> JobOrder {
+fn assignment(job: &str, of: &str, params: &str) -> JobOrder {
     JobOrder {
         call: false,
         attempt: attempt(job, 1),
@@ -58,59 +58,62 @@ fn query(user: &str) -> Body {
 }
 
 /// A farm with a simplified node, which keeps track of replies and carries out the effects.
-struct World {
+struct FarmHarness {
     farm: Farm,
     now: Time,
     turn: u64,
-    /// The master for which native workers say that their process has worked.
+    /// The master that native workers report having last worked for.
     last_master: Option<mutirao_wire::RequestId>,
-    /// Replies that the farm has not given back yet.
-    held: SortedSet<Reply>,
-    /// The attempt that the last STATUS has ended.
+    /// Requests that the farm has neither answered nor dropped yet.
+    pending_replies: SortedSet<Reply>,
+    /// The attempt finished by the most recent STATUS.
     ended: Option<(Attempt, ServerId, Outcome)>,
 }
 
-impl World {
-    fn new() -> World {
+impl FarmHarness {
+    fn new() -> FarmHarness {
         let farm = Farm::new(
             &Identity { server_id: id("master"), name: "m".to_owned() },
             &Config { timeout: TIMEOUT, ..Config::default() },
         );
         let last_master = mutirao_wire::RequestId::new("master");
-        World { farm, last_master, now: Time::ZERO, turn: 0, held: SortedSet::new(), ended: None }
+        FarmHarness { farm, last_master, now: Time::ZERO, turn: 0, pending_replies: SortedSet::new(), ended: None }
     }
 
     fn reply(&mut self, link: u64) -> Reply {
         self.turn += 1;
         let reply = Reply { link: LinkId(link), id: None, turn: Turn::new(self.turn) };
-        self.held.insert(reply.clone());
+        self.pending_replies.insert(reply.clone());
         reply
     }
 
     /// The effects so far, without events and log lines.
-    fn effects(&mut self) -> Vec<Effect> {
+    fn effects(&mut self) -> Vec<FarmEffect> {
         let all = self.all_effects();
         all.into_iter()
             .filter(|effect| {
-                !matches!(effect, Effect::Event { .. } | Effect::Output(Output::Log { .. }) | Effect::LogLimited { .. })
+                !matches!(
+                    effect,
+                    FarmEffect::Event { .. } | FarmEffect::Output(Output::Log { .. }) | FarmEffect::LogLimited { .. }
+                )
             })
             .filter(|effect| {
                 !matches!(
                     effect,
-                    Effect::Decision { .. }
-                        | Effect::Notice(Notice::Gone { .. })
-                        | Effect::Notice(Notice::ForeignJoined { .. })
+                    FarmEffect::Decision { .. }
+                        | FarmEffect::Notice(FarmNotice::WorkerRemoved { .. })
+                        | FarmEffect::Notice(FarmNotice::ThirdPartyJoined { .. })
                 )
             })
             .collect()
     }
 
-    fn all_effects(&mut self) -> Vec<Effect> {
+    fn all_effects(&mut self) -> Vec<FarmEffect> {
         self.farm.check_invariants();
-        let effects: Vec<Effect> = std::iter::from_fn(|| self.farm.poll_effect()).collect();
+        let effects: Vec<FarmEffect> = std::iter::from_fn(|| self.farm.poll_effect()).collect();
         for effect in &effects {
-            if let Effect::Answer { reply, .. } | Effect::Unanswered { reply } = effect {
-                assert!(self.held.remove(reply), "a reply came back twice, or was never given: {effect:?}");
+            if let FarmEffect::Answer { reply, .. } | FarmEffect::Unanswered { reply } = effect {
+                assert!(self.pending_replies.remove(reply), "a reply came back twice, or was never given: {effect:?}");
             }
         }
         effects
@@ -128,28 +131,28 @@ impl World {
         self.farm.alive(reply, host, alive, self.now);
     }
 
-    /// An ALIVE from a foreign worker that gets no job.
-    fn alive(&mut self, link: u64, worker: &str) -> Vec<Effect> {
-        self.alive_from(here(), link, worker, None);
+    /// Sends an ALIVE from a third-party worker that gets no job.
+    fn alive(&mut self, link: u64, worker: &str) -> Vec<FarmEffect> {
+        self.alive_from(localhost(), link, worker, None);
         self.end()
     }
 
-    fn end(&mut self) -> Vec<Effect> {
+    fn end(&mut self) -> Vec<FarmEffect> {
         self.farm.end_of_input(self.now);
         self.effects()
     }
 
     fn request(&mut self, link: u64, worker: Option<&str>) {
         let reply = self.reply(link);
-        self.farm.request(reply, here(), worker.map(id), self.now);
+        self.farm.on_task_request(reply, localhost(), worker.map(id), self.now);
     }
 
-    fn native(&mut self, link: u64, worker: &str, slots: u32, services: &[&str], jobs: &[Attempt]) -> Vec<Effect> {
+    fn native(&mut self, link: u64, worker: &str, slots: u32, services: &[&str], jobs: &[Attempt]) -> Vec<FarmEffect> {
         let reply = Reply { link: LinkId(link), id: self.last_master.clone(), turn: Turn::new(self.turn + 1) };
         self.turn += 1;
-        self.held.insert(reply.clone());
+        self.pending_replies.insert(reply.clone());
         let services = services.iter().map(|text| offer(text)).collect();
-        let said = NativeWorker {
+        let reported = NativeWorker {
             name: format!("{worker}!"),
             slots,
             services,
@@ -157,34 +160,36 @@ impl World {
             epoch: None,
             loan_id: None,
         };
-        let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native: Some(Box::new(said)) };
-        self.farm.alive(reply, here(), alive, self.now);
+        let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native: Some(Box::new(reported)) };
+        self.farm.alive(reply, localhost(), alive, self.now);
         self.effects()
     }
 
-    fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<Effect> {
+    fn status(&mut self, link: u64, worker: Option<&str>, attempt: Option<Attempt>, ok: bool) -> Vec<FarmEffect> {
         let reply = self.reply(link);
         let status = WorkerStatus { worker: worker.map(id), attempt, ok, result: None, detail: None, retry: true };
         self.report(reply, status);
         self.effects()
     }
 
-    /// Passes a STATUS to the farm, as a node does whose disk takes some time.
+    /// Passes a STATUS to the farm and defers its ACK, like a node that is waiting for its disk.
     fn report(&mut self, reply: Reply, status: WorkerStatus) {
-        self.ended = self.farm.status(reply, status, Cause::Other, self.now).map(|Ended { attempt, outcome, ack }| {
-            let worker = ack.worker.clone();
-            self.farm.await_record(attempt.clone(), ack);
-            (attempt, worker, outcome)
-        });
+        self.ended = self.farm.on_status(reply, status, Cause::Other, self.now).map(
+            |FinishedAttempt { attempt, outcome, ack }| {
+                let worker = ack.worker.clone();
+                self.farm.defer_ack(attempt.clone(), ack);
+                (attempt, worker, outcome)
+            },
+        );
     }
 
     fn ended(&self) -> Vec<(&Attempt, &str, &Outcome)> {
         self.ended.iter().map(|(attempt, worker, outcome)| (attempt, worker.as_str(), outcome)).collect()
     }
 
-    /// Picks a worker for this order and assigns it, as the node does.
-    fn give(&mut self, order: JobOrder) -> Option<WorkerKey> {
-        self.farm.settle_loose();
+    /// Picks a worker for this job and assigns it, as the node does.
+    fn assign(&mut self, order: JobOrder) -> Option<WorkerKey> {
+        self.farm.reindex_dirty();
         let worker = self.farm.pick(&order.service, &order.method)?;
         let order = Arc::new(order);
         if let Some(link) = self.farm.assign(worker, &order, self.now) {
@@ -193,13 +198,13 @@ impl World {
         Some(worker)
     }
 
-    fn recorded(&mut self, job: &str) -> Vec<Effect> {
-        self.farm.recorded(&attempt(job, 1));
+    fn recorded(&mut self, job: &str) -> Vec<FarmEffect> {
+        self.farm.on_recorded(&attempt(job, 1));
         self.effects()
     }
 
-    fn closed(&mut self, link: u64) -> Vec<Effect> {
-        self.farm.closed(LinkId(link), self.now);
+    fn closed(&mut self, link: u64) -> Vec<FarmEffect> {
+        self.farm.on_link_closed(LinkId(link), self.now);
         self.effects()
     }
 
@@ -209,28 +214,28 @@ impl World {
     }
 }
 
-fn here() -> IpAddr {
+fn localhost() -> IpAddr {
     IpAddr::V4(Ipv4Addr::LOCALHOST)
 }
 
-/// All answers and messages in order. `None`: a reply that was given back without an answer.
-fn said(effects: &[Effect]) -> Vec<Option<&Body>> {
+/// All answers and messages in order, with `None` for a request that was dropped without an answer.
+fn sent_bodies(effects: &[FarmEffect]) -> Vec<Option<&Body>> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Answer { body, .. } => Some(Some(body)),
-            Effect::Output(Output::Send { message, .. }) => Some(Some(&message.body)),
-            Effect::Unanswered { .. } => Some(None),
+            FarmEffect::Answer { body, .. } => Some(Some(body)),
+            FarmEffect::Output(Output::Send { message, .. }) => Some(Some(&message.body)),
+            FarmEffect::Unanswered { .. } => Some(None),
             _ => None,
         })
         .collect()
 }
 
-fn lost(effects: &[Effect]) -> Vec<&Attempt> {
+fn lost(effects: &[FarmEffect]) -> Vec<&Attempt> {
     effects
         .iter()
         .filter_map(|effect| match effect {
-            Effect::Notice(Notice::Lost { attempt, .. }) => Some(attempt),
+            FarmEffect::Notice(FarmNotice::Lost { attempt, .. }) => Some(attempt),
             _ => None,
         })
         .collect()

@@ -1,42 +1,42 @@
-//! Counts down the time of workers that have an end, between their reports of it.
+//! Counts down the remaining lifetime of time-limited workers between their reports.
 
 use std::time::Duration;
 
 use mutirao_wire::time::Time;
 
-use super::Demand;
+use super::JobRequirements;
 use super::state_machine::Farm;
-use super::worker::Worker;
+use super::worker::FarmWorker;
 
-/// How old the counted times may be. Each count visits all workers.
-const COUNT_EVERY: Duration = Duration::from_millis(100);
+/// How stale the remaining lifetimes may get. Each update visits all workers.
+const COUNTDOWN_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Worker {
+impl FarmWorker {
     #[inline]
-    pub(super) fn has_time_for(&self, demand: &Demand<'_>) -> bool {
-        demand.time.fits(self.stock().and_then(|stock| stock.time))
+    pub(super) fn has_time_for(&self, demand: &JobRequirements<'_>) -> bool {
+        demand.time.fits(self.resources().and_then(|resources| resources.time))
     }
 }
 
 impl Farm {
-    /// Brings the times up to date. Call it before jobs are placed or slots are offered.
+    /// Updates the workers' remaining lifetimes. Call it before placing jobs or offering slots.
     #[inline]
-    pub fn count_down(&mut self, now: Time) {
-        if now < self.next_count {
+    pub fn update_lifetimes(&mut self, now: Time) {
+        if now < self.next_countdown {
             return;
         }
-        self.next_count = Time::FAR;
+        self.next_countdown = Time::FAR;
         for native in self.workers.values_mut().filter_map(|worker| worker.native_mut()) {
-            if let Some(time) = native.stock.as_mut().and_then(|stock| stock.time.as_mut()) {
+            if let Some(time) = native.resources.as_mut().and_then(|resources| resources.time.as_mut()) {
                 time.left = native.ends_at.since(now);
-                self.next_count = now + COUNT_EVERY;
+                self.next_countdown = now + COUNTDOWN_INTERVAL;
             }
         }
     }
 
-    /// Whether some worker would start such jobs if it had more time.
-    pub fn lacks_time_for(&self, demand: &Demand<'_>) -> bool {
-        let timeless = Demand { time: Default::default(), ..*demand };
-        self.workers.values().any(|worker| !worker.has_time_for(demand) && worker.could_take(&timeless))
+    /// Whether some worker could start these jobs if it had more lifetime left.
+    pub fn lacks_time_for(&self, demand: &JobRequirements<'_>) -> bool {
+        let without_time = JobRequirements { time: Default::default(), ..*demand };
+        self.workers.values().any(|worker| !worker.has_time_for(demand) && worker.could_take(&without_time))
     }
 }

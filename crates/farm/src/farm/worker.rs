@@ -1,4 +1,4 @@
-//! What the farm knows about a single worker, and what follows from it.
+//! The farm's record of a single worker, and the properties derived from it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,238 +18,242 @@ use mutirao_wire::{
     WorkerView, quote,
 };
 
-use super::index::{Rank, Standing, Variant};
-use super::ownership::Ordered;
-use super::quarantine::Conduct;
+use super::index::{IndexedStatus, VariantId, WorkerRank};
+use super::ownership::PendingMove;
+use super::quarantine::WorkerFailureStats;
 use super::{
-    FORGET_AFTER, MAX_CALLS, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, REPORTS_WITHIN_TIMES, WAITS_FOR_PUSH, WorkerKey,
+    FORGET_AFTER_TIMEOUTS, MAX_CALLS, PUSH_AFTER_IDLE, PUSH_DELAY, REPORT_TIMEOUT, REPORT_TIMEOUT_FACTOR, WorkerKey,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Worker {
+pub(super) struct FarmWorker {
     pub(super) key: WorkerKey,
     pub(super) id: ServerId,
     pub(super) name: String,
-    /// The owner of a borrowed worker, as the worker names it.
+    /// For a borrowed worker, the owner that it reported.
     pub(super) owner: Option<String>,
-    /// The host of its last message.
+    /// The host from which the worker's last message came.
     pub(super) host: IpAddr,
-    /// The link on which it is reached. Each worker has at most one link, and each link at most one worker.
+    /// The worker's current link. A worker has at most one link, and a link has at most one worker.
     pub(super) link: Option<LinkId>,
-    /// The services that it offers, each named once.
+    /// The worker's services, with no duplicate names.
     pub(super) services: Vec<ServiceOffer>,
-    /// The same services as variants of the index.
-    pub(super) variants: Vec<Variant>,
-    /// When its last message arrived.
-    pub(super) seen: Time,
+    /// The ids of `services` in the service index.
+    pub(super) variants: Vec<VariantId>,
+    /// When the worker's last message arrived.
+    pub(super) last_seen: Time,
     pub(super) done: u64,
     pub(super) failed: u64,
-    /// The counter value of the last job that it got.
-    pub(super) given: u64,
-    pub(super) running: RingMap<Attempt, Running>,
-    pub(super) conduct: Conduct,
-    pub(super) kind: Kind,
-    /// It is reserved for another master and gets no new jobs.
+    /// The sequence number of the last job assigned to this worker.
+    pub(super) last_job_seq: u64,
+    pub(super) running: RingMap<Attempt, AssignedAttempt>,
+    pub(super) failure_stats: WorkerFailureStats,
+    pub(super) kind: WorkerKind,
+    /// The worker is reserved for another master and gets no new jobs.
     pub(super) reserved: bool,
-    /// An operator has drained it.
+    /// An operator has drained the worker.
     pub(super) drained: bool,
-    /// An order that it may not have seen, or that it will follow soon.
-    pub(super) ordered: Option<Box<Ordered>>,
-    /// Its place in the farm's tables.
-    pub(super) filed: Filed,
-    /// `filed` may be out of date.
-    pub(super) loose: bool,
+    /// A move command that the worker may not have received yet, or is about to follow.
+    pub(super) pending_move: Option<Box<PendingMove>>,
+    /// The state under which the worker is currently listed in the farm's tables.
+    pub(super) indexed: IndexedState,
+    /// `indexed` may be out of date.
+    pub(super) is_dirty: bool,
 }
 
-/// An attempt that a worker has.
+/// An attempt assigned to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Running {
-    /// The order for it. `None`: the worker brought the attempt along.
-    pub(super) order: Option<Arc<JobOrder>>,
-    pub(super) begun: Time,
-    /// Nobody waits for the result any more, but a foreign worker cannot be told.
+pub(super) struct AssignedAttempt {
+    /// The attempt's assignment. `None` if the worker was already running it when it connected.
+    pub(super) assignment: Option<Arc<JobOrder>>,
+    pub(super) started: Time,
+    /// The result is no longer wanted, but a third-party worker cannot be told to stop.
     pub(super) unwanted: bool,
-    /// What its order waits for. `None`: the order was sent.
+    /// The conditions that the assignment is waiting for. `None` once it has been sent.
     pub(super) gate: Option<Gate>,
-    /// It is an attempt of another master.
+    /// The attempt belongs to another master.
     pub(super) is_guest: bool,
-    /// Whose job it is, if its worker is to be told.
-    pub(super) person: Option<Box<str>>,
-    /// The circle of the neighbour whose job it is.
+    /// The user who submitted the job, if the worker needs to know.
+    pub(super) user: Option<Box<str>>,
+    /// For a guest job, the circle (federation of labs) of the neighbour that sent it.
     pub(super) circle: Option<Box<str>>,
 }
 
 /// The kind of worker, with the data for that kind.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::large_enum_variant, reason = "most workers are native, and each of their jobs reads this")]
-pub(super) enum Kind {
-    Native(Native),
-    Foreign(Foreign),
+pub(super) enum WorkerKind {
+    Native(NativeState),
+    ThirdParty(ThirdPartyState),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Native {
-    /// When its time for jobs is up, if its stock has one.
+pub(super) struct NativeState {
+    /// When the worker's lifetime expires, if it has reported one.
     pub(super) ends_at: Time,
-    /// How many jobs it can run at a time. 0: it is draining.
+    /// How many jobs the worker can run at a time; 0 while it is draining.
     pub(super) slots: u32,
-    /// What else it has. `None` for an older worker.
-    pub(super) stock: Option<Box<Stock>>,
-    /// The needs of its large attempts. An entry counts only while its attempt is in [`Worker::running`].
-    pub(super) booked: Vec<(Attempt, Needs)>,
-    /// The attempts that only deliver outputs, and take no slot. An entry counts as long as one of `booked` does.
-    pub(super) delivering: Vec<Attempt>,
-    /// For how many jobs of other masters it is offered, and the needs of those that have any.
+    /// The worker's resources other than slots. `None` for an older worker.
+    pub(super) resources: Option<Box<Stock>>,
+    /// The needs of the worker's large attempts. An entry counts only while its attempt is in [`FarmWorker::running`].
+    pub(super) allocations: Vec<(Attempt, Needs)>,
+    /// The attempts that are only uploading outputs, and take no slot. An entry counts only while its attempt is
+    /// running.
+    pub(super) uploading: Vec<Attempt>,
+    /// The number of guest jobs for which capacity has been offered to borrowers, and their resource needs, if any.
     pub(super) offered: u32,
-    pub(super) offered_for: Vec<Needs>,
+    pub(super) offered_needs: Vec<Needs>,
     pub(super) calls: SortedSet<JobId>,
-    /// The counter value of the last call that it got.
-    pub(super) called: u64,
-    /// The welcome that waits until all claims are answered. The worker gets no jobs until then.
-    pub(super) welcome: Option<Welcome>,
-    /// When it last came back on a new link.
+    /// The sequence number of the last call sent to this worker.
+    pub(super) last_call_seq: u64,
+    /// The answer to the worker's ALIVE, deferred until all its claims are resolved. The worker gets no jobs in the
+    /// meantime.
+    pub(super) welcome: Option<PendingWelcome>,
+    /// When the worker last reconnected.
     pub(super) resumed_at: Option<Time>,
-    /// The epoch that it was last told.
+    /// The epoch that was last sent to the worker.
     pub(super) epoch: Epoch,
-    /// The attempt that needs this worker for itself. The worker gets no other until it has ended.
-    pub(super) alone: Option<Attempt>,
-    /// It has shown that it repeats its ALIVE, so it is no person who types.
+    /// The attempt that needs exclusive use of this worker. The worker gets no other until it has finished.
+    pub(super) exclusive: Option<Attempt>,
+    /// The worker is known to repeat its ALIVE, so it is not a person typing the protocol by hand.
     pub(super) sends_heartbeats: bool,
-    /// Its silence is not checked again before this time. See [`super::silence`].
-    pub(super) stays_until: Time,
+    /// The worker's timeout is not checked again before this time. See [`super::timeouts`].
+    pub(super) next_timeout_check: Time,
 }
 
-/// The answer to a native ALIVE that is being prepared.
+/// A deferred answer to a native worker's ALIVE.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Welcome {
+pub(super) struct PendingWelcome {
     pub(super) reply: Reply,
-    /// The attempts that the worker has.
+    /// The attempts that the worker listed in its ALIVE.
     pub(super) jobs: SortedSet<Attempt>,
-    /// On a new link, what the worker says about its process.
+    /// On a new link, whether the worker is the same process as before, has restarted, or has worked for another
+    /// master.
     pub(super) resumed: Option<Process>,
-    /// Claims that are not answered yet.
+    /// The claimed attempts that the node has not accepted or rejected yet.
     pub(super) claims: SortedSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
-    /// What the worker is told about its owner and loan.
+    /// The owner and loan terms to send to the worker.
     pub(super) terms: Option<Box<Terms>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Foreign {
-    pub(super) stage: Stage,
-    /// It has registered, and is never pushed anything.
+pub(super) struct ThirdPartyState {
+    pub(super) stage: ThirdPartyStage,
+    /// The worker has registered as in generation 2026/2, and is never sent unsolicited messages.
     pub(super) is_enrolled: bool,
-    /// It understands only answers, so it is neither pushed a job nor lent.
-    pub(super) only_asks: bool,
-    /// It sends TASK REQUEST, so its ALIVE is answered with ACK.
-    pub(super) requests: bool,
-    /// It has finished a pushed job and has not asked for work since, so it waits for the next push.
-    pub(super) waits: bool,
-    /// The address at which it accepts orders to go.
-    pub(super) listens: Option<Address>,
-    /// The state of the connection that orders it to go.
-    pub(super) call: Call,
-    /// It answers NO_TASK and ACK with NOK. So it gets neither of them.
-    pub(super) objects: bool,
-    /// When its connection closed, if it has a job.
-    pub(super) gone: Option<Time>,
-    /// The longest time so far between its order and a report on another connection.
-    pub(super) slowest: Duration,
-    /// How often its job was sent again.
-    pub(super) repeats: u8,
-    /// When it joined the farm.
-    pub(super) joined: Time,
+    /// The worker understands only answers to its requests, so it is never pushed a job or lent.
+    pub(super) is_poll_only: bool,
+    /// The worker sends TASK REQUEST, so its ALIVE is answered with ACK.
+    pub(super) sends_task_requests: bool,
+    /// The worker has finished a pushed job and has not asked for work since, so it is waiting for the next push.
+    pub(super) awaits_push: bool,
+    /// The address at which the worker accepts move commands.
+    pub(super) listen_address: Option<Address>,
+    /// The state of the connection that delivers a move command.
+    pub(super) move_connection: MoveConnection,
+    /// The worker answers NO_TASK and ACK with NOK, so it is sent neither.
+    pub(super) rejects_acks: bool,
+    /// When the worker's connection closed, if it has a job.
+    pub(super) disconnected_at: Option<Time>,
+    /// The longest time so far between an assignment and its report on another connection.
+    pub(super) slowest_report: Duration,
+    /// How often the current job has been resent.
+    pub(super) resends: u8,
+    /// When the worker joined the farm.
+    pub(super) joined_at: Time,
 }
 
-/// A connection from this master to a foreign worker.
+/// The state of a connection that this master opens to send a third-party worker a move command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Call {
-    /// None was tried.
+pub(super) enum MoveConnection {
+    /// No connection has been attempted.
     None,
-    /// It is under way. The worker must answer before `until`.
-    UnderWay { until: Time },
-    /// The worker could not be reached. It gets its order when it asks for work.
+    /// The connection is in progress. The worker must answer before `until`.
+    InProgress { until: Time },
+    /// The worker could not be reached. It gets the command when it next asks for work.
     Failed,
-    /// The worker was sent its order and did not answer. It gets the order again if it asks for work before `until`.
-    /// Otherwise it has gone.
+    /// The command was sent but not answered. It is resent if the worker asks for work before `until`; otherwise the
+    /// worker is assumed to have left.
     Unanswered { until: Time },
 }
 
-impl Foreign {
-    pub(super) fn new(now: Time) -> Foreign {
-        Foreign {
-            stage: Stage::Quiet { since: now },
+impl ThirdPartyState {
+    pub(super) fn new(now: Time) -> ThirdPartyState {
+        ThirdPartyState {
+            stage: ThirdPartyStage::Idle { since: now },
             is_enrolled: false,
-            only_asks: false,
-            requests: false,
-            waits: false,
-            listens: None,
-            call: Call::None,
-            objects: false,
-            gone: None,
-            slowest: Duration::ZERO,
-            repeats: 0,
-            joined: now,
+            is_poll_only: false,
+            sends_task_requests: false,
+            awaits_push: false,
+            listen_address: None,
+            move_connection: MoveConnection::None,
+            rejects_acks: false,
+            disconnected_at: None,
+            slowest_report: Duration::ZERO,
+            resends: 0,
+            joined_at: now,
         }
     }
 
-    /// From when on it may be pushed a job if it stays silent.
-    pub(super) fn pushable(&self) -> Option<Time> {
+    /// The time from which a job may be pushed to the worker if it sends nothing.
+    pub(super) fn pushable_from(&self) -> Option<Time> {
         match self.stage {
-            _ if self.is_enrolled || self.only_asks => None,
-            Stage::Quiet { since } if self.waits || self.objects => Some(since + PAUSE_BEFORE_PUSH),
-            Stage::Quiet { since } => Some(since + WAITS_FOR_PUSH),
+            _ if self.is_enrolled || self.is_poll_only => None,
+            ThirdPartyStage::Idle { since } if self.awaits_push || self.rejects_acks => Some(since + PUSH_DELAY),
+            ThirdPartyStage::Idle { since } => Some(since + PUSH_AFTER_IDLE),
             _ => None,
         }
     }
 
-    /// When its job goes to another worker, if its connection is closed and it does not report.
-    pub(super) fn reports_until(&self) -> Option<Time> {
-        Some(self.gone? + REPORTS_WITHIN.max(self.slowest * REPORTS_WITHIN_TIMES))
+    /// The time at which a disconnected worker's job is reassigned, unless it reports first.
+    pub(super) fn report_deadline(&self) -> Option<Time> {
+        Some(self.disconnected_at? + REPORT_TIMEOUT.max(self.slowest_report * REPORT_TIMEOUT_FACTOR))
     }
 }
 
-/// The stage of the conversation with a foreign worker.
+/// The protocol state of a third-party worker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Stage {
-    /// It has asked for work. It is answered at the end of the input at the latest.
-    Asking { reply: Reply, requested: bool },
-    /// It was answered at `since`, and will ask again or wait to be pushed.
-    Quiet { since: Time },
-    /// It has reported a result. It gets an ACK when that is recorded.
+pub(super) enum ThirdPartyStage {
+    /// The worker has asked for work, and is answered by the end of the current input.
+    Requesting { reply: Reply, requested: bool },
+    /// The worker was answered at `since`, and will either ask again or wait for a push.
+    Idle { since: Time },
+    /// The worker has reported a result, and gets an ACK once that is recorded.
     Reported,
-    /// It has its only attempt. `pushed`: the attempt was pushed on this link, and nothing has arrived since.
+    /// The worker is running an attempt. `pushed`: the attempt was pushed on this link, and nothing has arrived since.
     Working { pushed: Option<LinkId> },
 }
 
-/// The place of a worker in the tables of the farm.
+/// The keys under which a worker is listed in the farm's tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Filed {
-    pub(super) standing: Standing,
+pub(super) struct IndexedState {
+    pub(super) status: IndexedStatus,
     pub(super) due: Option<Time>,
-    pub(super) left_behind: Option<(IpAddr, Time)>,
+    pub(super) dormant: Option<(IpAddr, Time)>,
 }
 
-impl Worker {
-    /// The order that it may not have seen. A draining worker has seen its order to go.
-    pub(super) fn unseen_order(&self) -> Option<WorkerMove> {
+impl FarmWorker {
+    /// The move command that the worker may not have received. A worker that reports zero slots has received its
+    /// command to leave.
+    pub(super) fn undelivered_move(&self) -> Option<WorkerMove> {
         let drains = self.native().is_some_and(|native| native.slots == 0);
-        let unseen = self.ordered.as_ref().filter(|ordered| !(ordered.goes && drains));
-        unseen.map(|ordered| ordered.order.clone())
+        let unseen = self.pending_move.as_ref().filter(|pending| !(pending.is_leaving && drains));
+        unseen.map(|pending| pending.command.clone())
     }
 
-    /// Whether it was ordered to go to another master.
-    pub(super) fn goes(&self) -> bool {
-        self.ordered.as_ref().is_some_and(|ordered| ordered.goes)
+    /// Whether the worker has been ordered to move to another master.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.pending_move.as_ref().is_some_and(|pending| pending.is_leaving)
     }
 
-    /// Whether it takes no new jobs any more.
+    /// Whether the worker has stopped taking new jobs.
     pub(super) fn is_draining(&self) -> bool {
-        self.drained || self.goes() || self.native().is_some_and(|native| native.slots == 0)
+        self.drained || self.is_leaving() || self.native().is_some_and(|native| native.slots == 0)
     }
 
-    /// The worker for display, such as `W-B1, borrowed from SERVER_2`.
-    pub(super) fn called(&self) -> String {
+    /// The worker's display name, such as `W-B1, borrowed from SERVER_2`.
+    pub(super) fn display_name(&self) -> String {
         let tag = self.id.tag();
         let worker = match self.native() {
             Some(_) if self.name != tag => format!("{} ({tag})", self.name),
@@ -261,140 +265,145 @@ impl Worker {
         }
     }
 
-    pub(super) fn native(&self) -> Option<&Native> {
+    pub(super) fn native(&self) -> Option<&NativeState> {
         match &self.kind {
-            Kind::Native(native) => Some(native),
-            Kind::Foreign(_) => None,
+            WorkerKind::Native(native) => Some(native),
+            WorkerKind::ThirdParty(_) => None,
         }
     }
 
-    pub(super) fn native_mut(&mut self) -> Option<&mut Native> {
+    pub(super) fn native_mut(&mut self) -> Option<&mut NativeState> {
         match &mut self.kind {
-            Kind::Native(native) => Some(native),
-            Kind::Foreign(_) => None,
+            WorkerKind::Native(native) => Some(native),
+            WorkerKind::ThirdParty(_) => None,
         }
     }
 
-    pub(super) fn foreign(&self) -> Option<&Foreign> {
+    pub(super) fn third_party(&self) -> Option<&ThirdPartyState> {
         match &self.kind {
-            Kind::Foreign(foreign) => Some(foreign),
-            Kind::Native(_) => None,
+            WorkerKind::ThirdParty(third_party) => Some(third_party),
+            WorkerKind::Native(_) => None,
         }
     }
 
-    pub(super) fn foreign_mut(&mut self) -> Option<&mut Foreign> {
+    pub(super) fn third_party_mut(&mut self) -> Option<&mut ThirdPartyState> {
         match &mut self.kind {
-            Kind::Foreign(foreign) => Some(foreign),
-            Kind::Native(_) => None,
+            WorkerKind::ThirdParty(third_party) => Some(third_party),
+            WorkerKind::Native(_) => None,
         }
     }
 
-    /// Whether it has an attempt that somebody waits for.
-    pub(super) fn is_awaited(&self) -> bool {
+    /// Whether the worker has an attempt whose result is still wanted.
+    pub(super) fn has_wanted_attempt(&self) -> bool {
         self.running.values().any(|running| !running.unwanted)
     }
 
-    /// Whether an order for it only waits until its number is stored. An order to go must not overtake that one.
+    /// Whether an assignment is waiting only for its attempt number to be persisted. A move command must not overtake
+    /// it.
     pub(super) fn awaits_disk(&self) -> bool {
         self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.is_alone))
     }
 
-    /// What it means for the attempts that it has begun if this worker goes down now.
+    /// The kind of loss that the worker's started attempts would suffer if it went down now.
     pub(super) fn loss_if_down(&self) -> Loss {
         Loss::among(self.running.values().filter(|running| running.gate.is_none()).count())
     }
 
-    /// The slots of a native worker that are neither busy nor offered.
+    /// The number of a native worker's slots that are neither in use nor offered to a borrower.
     #[inline]
     pub(super) fn free_slots(&self) -> u32 {
         let Some(native) = self.native() else { return 0 };
-        let offered = native.offered + native.offered_for.iter().map(|needs| needs.slots() - 1).sum::<u32>();
+        let offered = native.offered + native.offered_needs.iter().map(|needs| needs.slots() - 1).sum::<u32>();
         native.slots.saturating_sub(offered).saturating_sub(self.busy_slots())
     }
 
-    /// The slots that its attempts take.
+    /// The number of slots that the worker's attempts occupy.
     #[inline]
     pub(super) fn busy_slots(&self) -> u32 {
-        let further: u32 = self.booked().map(|(_, needs)| needs.slots() - 1).sum();
-        u32::try_from(self.running.len() - self.deliveries()).unwrap_or(u32::MAX).saturating_add(further)
+        let further: u32 = self.allocations().map(|(_, needs)| needs.slots() - 1).sum();
+        u32::try_from(self.running.len() - self.upload_count()).unwrap_or(u32::MAX).saturating_add(further)
     }
 
-    /// Whether it gets new jobs when it has room for them.
+    /// Whether the worker is given new jobs when it has free slots.
     pub(super) fn takes_jobs(&self) -> bool {
-        !self.reserved && !self.is_draining() && self.conduct.quarantine().is_none()
+        !self.reserved && !self.is_draining() && self.failure_stats.quarantine().is_none()
     }
 
-    /// Whether it can take a job now.
-    pub(super) fn has_room(&self, now: Time) -> bool {
-        if self.reserved || self.goes() || self.drained || self.conduct.quarantine().is_some() {
+    /// Whether the worker can take a job now.
+    pub(super) fn can_take_job(&self, now: Time) -> bool {
+        if self.reserved || self.is_leaving() || self.drained || self.failure_stats.quarantine().is_some() {
             return false;
         }
         match &self.kind {
-            Kind::Native(native) => {
-                self.link.is_some() && native.welcome.is_none() && native.alone.is_none() && self.free_slots() > 0
+            WorkerKind::Native(native) => {
+                self.link.is_some() && native.welcome.is_none() && native.exclusive.is_none() && self.free_slots() > 0
             }
-            Kind::Foreign(foreign) => match foreign.stage {
-                Stage::Asking { .. } => true,
-                _ => self.link.is_some() && foreign.pushable().is_some_and(|from| from <= now),
+            WorkerKind::ThirdParty(third_party) => match third_party.stage {
+                ThirdPartyStage::Requesting { .. } => true,
+                _ => self.link.is_some() && third_party.pushable_from().is_some_and(|from| from <= now),
             },
         }
     }
 
-    pub(super) fn standing(&self, now: Time) -> Standing {
-        let quarantined = self.conduct.quarantine().is_some();
-        let rank = (self.busy_slots(), self.given, self.key);
-        let idle = self.has_room(now).then_some(rank);
+    pub(super) fn index_status(&self, now: Time) -> IndexedStatus {
+        let quarantined = self.failure_stats.quarantine().is_some();
+        let rank = (self.busy_slots(), self.last_job_seq, self.key);
+        let idle = self.can_take_job(now).then_some(rank);
         match &self.kind {
-            Kind::Native(native) => {
+            WorkerKind::Native(native) => {
                 let linked = self.link.is_some();
                 let calls = u32::try_from(native.calls.len()).unwrap_or(u32::MAX);
-                let room = linked && !quarantined && !self.is_draining() && native.calls.len() < MAX_CALLS;
-                let callable: Option<Rank> = room.then_some((calls, native.called, self.key));
+                let can_take_call = linked && !quarantined && !self.is_draining() && native.calls.len() < MAX_CALLS;
+                let callable: Option<WorkerRank> = can_take_call.then_some((calls, native.last_call_seq, self.key));
                 let draining = linked && !quarantined && self.is_draining();
-                let promised = linked && !quarantined && !draining && self.reserved;
-                Standing { alive: linked, linked, quarantined, draining, promised, idle, callable }
+                let reserved = linked && !quarantined && !draining && self.reserved;
+                IndexedStatus { alive: linked, linked, quarantined, draining, reserved, idle, callable }
             }
-            Kind::Foreign(_) => {
-                // A foreign worker gets its order when it asks for work. Until then one of this master counts as
-                // reserved, and a guest as draining.
-                let goes = !quarantined && (self.reserved || self.goes());
-                let draining = (goes && self.owner.is_some()) || (self.drained && !quarantined);
-                let promised = goes && !draining;
-                Standing { alive: true, linked: false, quarantined, draining, promised, idle, callable: None }
+            WorkerKind::ThirdParty(_) => {
+                // A third-party worker gets its move command only when it asks for work. Until then it counts as
+                // reserved if it is local, and as draining if it is borrowed.
+                let is_leaving = !quarantined && (self.reserved || self.is_leaving());
+                let draining = (is_leaving && self.owner.is_some()) || (self.drained && !quarantined);
+                let reserved = is_leaving && !draining;
+                IndexedStatus { alive: true, linked: false, quarantined, draining, reserved, idle, callable: None }
             }
         }
     }
 
-    /// When the next deadline passes: the worker is lost or forgotten, may be pushed a job, or leaves quarantine.
-    pub(super) fn due(&self, timeout: Duration, now: Time) -> Option<Time> {
+    /// The worker's next deadline: when it times out, becomes eligible for a pushed job, or leaves quarantine.
+    pub(super) fn next_deadline(&self, timeout: Duration, now: Time) -> Option<Time> {
         let own = match &self.kind {
-            Kind::Native(native) => Some(native.stays_until.max(self.seen + lost_after(timeout))),
-            Kind::Foreign(Foreign { call: Call::UnderWay { until }, .. }) => Some(*until),
-            Kind::Foreign(Foreign { call: Call::Unanswered { until }, .. }) => Some(*until),
-            Kind::Foreign(_) if self.is_left_behind() => Some(self.seen + timeout * FORGET_AFTER),
-            Kind::Foreign(foreign) if self.link.is_none() => foreign.reports_until(),
-            Kind::Foreign(foreign) => foreign.pushable().filter(|from| *from > now),
+            WorkerKind::Native(native) => Some(native.next_timeout_check.max(self.last_seen + lost_after(timeout))),
+            WorkerKind::ThirdParty(ThirdPartyState {
+                move_connection: MoveConnection::InProgress { until }, ..
+            }) => Some(*until),
+            WorkerKind::ThirdParty(ThirdPartyState {
+                move_connection: MoveConnection::Unanswered { until }, ..
+            }) => Some(*until),
+            WorkerKind::ThirdParty(_) if self.is_dormant() => Some(self.last_seen + timeout * FORGET_AFTER_TIMEOUTS),
+            WorkerKind::ThirdParty(third_party) if self.link.is_none() => third_party.report_deadline(),
+            WorkerKind::ThirdParty(third_party) => third_party.pushable_from().filter(|from| *from > now),
         };
-        [own, self.conduct.quarantine().map(|quarantine| quarantine.until)].into_iter().flatten().min()
+        [own, self.failure_stats.quarantine().map(|quarantine| quarantine.until)].into_iter().flatten().min()
     }
 
-    /// Whether it is a foreign worker without a link and without a job that somebody waits for.
-    pub(super) fn is_left_behind(&self) -> bool {
-        self.link.is_none() && self.foreign().is_some() && !self.is_awaited()
+    /// Whether this is a third-party worker with neither a link nor a job whose result is wanted.
+    pub(super) fn is_dormant(&self) -> bool {
+        self.link.is_none() && self.third_party().is_some() && !self.has_wanted_attempt()
     }
 
     pub(super) fn view(&self, timeout: Duration, now: Time) -> WorkerView {
-        // An attempt whose order waits at its gate takes a slot, but does not run.
+        // An attempt whose assignment has not been sent holds a slot, but is not running.
         let sent = self.running.values().filter(|running| running.gate.is_none()).count();
-        // Deliveries take no slot either, but their worker must not look idle.
-        let sent = sent.saturating_sub(self.deliveries()).max(sent.min(1));
+        // Attempts that are only uploading do not count either, but their worker must not appear idle.
+        let sent = sent.saturating_sub(self.upload_count()).max(sent.min(1));
         let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
-        if let Some(stock) = self.stock() {
-            reason.extend(stock.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
+        if let Some(resources) = self.resources() {
+            reason.extend(resources.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
             reason.extend((self.name == self.id.short()).then(|| format!("{AT_HOST}{}", self.host)));
-            reason.extend(self.not_lent().map(|why| format!("{NOT_LENT}{why}")));
-            reason = format!("{reason}{HAS}{stock}");
+            reason.extend(self.why_not_lendable().map(|why| format!("{NOT_LENT}{why}")));
+            reason = format!("{reason}{HAS}{resources}");
         }
         WorkerView {
             worker: self.id.clone(),
@@ -407,29 +416,29 @@ impl Worker {
             done: self.done,
             failed: self.failed,
             services: self.services.iter().map(|offer| offer.name.clone()).collect(),
-            last_seen: now.since(self.seen),
+            last_seen: now.since(self.last_seen),
             reason,
         }
     }
 
     pub(super) fn state(&self, timeout: Duration, now: Time) -> (WorkerState, String) {
-        let silent = Seconds(now.since(self.seen));
+        let silent = Seconds(now.since(self.last_seen));
         if let (None, Some(_)) = (self.link, self.native()) {
-            let rest = Seconds((self.seen + lost_after(timeout)).since(now));
-            return (WorkerState::Away, format!("its link is gone; it may resume within {rest} s"));
+            let remaining = Seconds((self.last_seen + lost_after(timeout)).since(now));
+            return (WorkerState::Away, format!("its link is gone; it may resume within {remaining} s"));
         }
-        if self.link.is_none() && self.running.is_empty() && now.since(self.seen) >= timeout {
+        if self.link.is_none() && self.running.is_empty() && now.since(self.last_seen) >= timeout {
             return (WorkerState::Away, format!("it has not asked for work for {silent} s"));
         }
         if self.drained {
             let reason = "an operator has drained it, so it gets no new jobs until it is resumed".to_owned();
             return (WorkerState::Draining, reason);
         }
-        if let Some(quarantine) = self.conduct.quarantine() {
-            let rest = Seconds(quarantine.until.since(now));
-            return (WorkerState::Quarantined, format!("{}; {rest} s to go", quarantine.reason));
+        if let Some(quarantine) = self.failure_stats.quarantine() {
+            let remaining = Seconds(quarantine.until.since(now));
+            return (WorkerState::Quarantined, format!("{}; {remaining} s to go", quarantine.reason));
         }
-        if self.goes() {
+        if self.is_leaving() {
             let reason = "it was ordered to go to another master, and finishes its jobs first".to_owned();
             return (WorkerState::Draining, reason);
         }
@@ -437,34 +446,34 @@ impl Worker {
             return (WorkerState::Draining, "it is promised to another master, and gets no new jobs".to_owned());
         }
         match &self.kind {
-            Kind::Native(native) if native.slots == 0 => {
+            WorkerKind::Native(native) if native.slots == 0 => {
                 (WorkerState::Draining, "it takes no new jobs, and finishes the running ones".to_owned())
             }
-            Kind::Native(Native { alone: Some(attempt), .. }) => {
+            WorkerKind::Native(NativeState { exclusive: Some(attempt), .. }) => {
                 (WorkerState::Busy, format!("it is kept for job {}, which must run alone", attempt.job_id))
             }
-            Kind::Native(native) if self.running.is_empty() => {
+            WorkerKind::Native(native) if self.running.is_empty() => {
                 (WorkerState::Idle, format!("{} of {} slots are free", native.slots, native.slots))
             }
-            Kind::Native(native) => {
+            WorkerKind::Native(native) => {
                 (WorkerState::Busy, format!("{} of {} slots are busy", self.busy_slots(), native.slots))
             }
-            Kind::Foreign(foreign) => match foreign.stage {
-                Stage::Working { .. } if self.is_awaited() => {
+            WorkerKind::ThirdParty(third_party) => match third_party.stage {
+                ThirdPartyStage::Working { .. } if self.has_wanted_attempt() => {
                     (WorkerState::Busy, format!("it has one job; its last message was {silent} s ago"))
                 }
-                Stage::Working { .. } => {
+                ThirdPartyStage::Working { .. } => {
                     (WorkerState::Busy, "it runs a job that nobody waits for any more, but cannot be told".to_owned())
                 }
-                Stage::Reported => (WorkerState::Busy, "its result is being recorded".to_owned()),
-                Stage::Asking { .. } => (WorkerState::Idle, "it asks for work".to_owned()),
-                Stage::Quiet { .. } if self.link.is_none() => {
+                ThirdPartyStage::Reported => (WorkerState::Busy, "its result is being recorded".to_owned()),
+                ThirdPartyStage::Requesting { .. } => (WorkerState::Idle, "it asks for work".to_owned()),
+                ThirdPartyStage::Idle { .. } if self.link.is_none() => {
                     (WorkerState::Idle, "it asks again on a new connection".to_owned())
                 }
-                Stage::Quiet { .. } if foreign.pushable().is_none() => {
+                ThirdPartyStage::Idle { .. } if third_party.pushable_from().is_none() => {
                     (WorkerState::Idle, "it gets work when it asks".to_owned())
                 }
-                Stage::Quiet { .. } => (WorkerState::Idle, "it asks again, or waits to be pushed".to_owned()),
+                ThirdPartyStage::Idle { .. } => (WorkerState::Idle, "it asks again, or waits to be pushed".to_owned()),
             },
         }
     }

@@ -1,13 +1,13 @@
 //! The metrics of the calls that this node has answered.
 
 use mutirao_core::CoreView;
-use mutirao_farm::calls::Tally;
+use mutirao_farm::calls::CallStats;
 
 use super::page::MetricValue::{Counter, Durations};
 use super::page::{MetricValue, MetricsPage};
 
 pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
-    let mut add = |name, help, value: fn(&Tally) -> MetricValue| {
+    let mut add = |name, help, value: fn(&CallStats) -> MetricValue| {
         let metric = page.metric(name, help);
         for ((names, place), stats) in node.call_counts() {
             // "(other)" cannot clash with a service or method name, because names cannot contain parentheses.
@@ -16,7 +16,7 @@ pub(super) fn add_to(page: &mut MetricsPage, node: CoreView<'_>) {
             metric.add(&[("service", service), ("method", method), ("where", place.as_str())], value(stats));
         }
     };
-    add("calls", "Calls answered.", |stats| Counter(stats.took.buckets.iter().sum()));
+    add("calls", "Calls answered.", |stats| Counter(stats.latency.buckets.iter().sum()));
     add("call_errors", "Calls answered with an error.", |stats| Counter(stats.errors));
-    add("call_duration_seconds", "Time from a call to its answer.", |stats| Durations(stats.took.clone().into()));
+    add("call_duration_seconds", "Time from a call to its answer.", |stats| Durations(stats.latency.clone().into()));
 }

@@ -53,7 +53,7 @@ impl DialectHandler<'_> {
         if let Some(known) = self.course.settings.master_named(&target.party.node_label).cloned() {
             self.warn_of_mismatch(&target, &known, now);
         }
-        let candidates = self.farm.own(&self.outbox.links).collect();
+        let candidates = self.farm.lending_candidates(&self.outbox.links).collect();
         let is_busy = self.queue.pending() >= self.load.config().release.max(1);
         let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());

@@ -41,7 +41,7 @@ impl Node {
         self.course.check_later(now);
         if let Some(session) = self.course.sessions.get_mut(&link) {
             session.heard = now;
-            self.farm.pong(link, None, now);
+            self.farm.on_pong(link, None, now);
         }
         if let Some(worker) = self.worker.as_mut().filter(|worker| worker.is_session(link)) {
             worker.course_message(&envelope, now);

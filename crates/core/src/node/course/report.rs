@@ -39,7 +39,7 @@ impl DialectHandler<'_> {
         let stored = self.course.book();
         let config = self.load.config();
         let (completed, failed) = self.queue.finished_counts();
-        let here = self.farm.attendance();
+        let here = self.farm.state_counts();
         let is_open = |it: &&Record| it.state.is_open();
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
         let away = in_loans.chain(stored.lent.iter().filter(is_open).map(Record::worker));
@@ -61,13 +61,13 @@ impl DialectHandler<'_> {
             "tasks_running": self.queue.shown_running(),
             "tasks_completed": completed,
             "tasks_failed": failed,
-            "workers_owned": self.farm.own_and_borrowed().0 + lent + lost,
+            "workers_owned": self.farm.local_and_borrowed_counts().0 + lent + lost,
             "workers_active_here": here.busy + here.idle,
             "workers_busy": here.busy,
             "workers_idle": here.idle,
             "workers_reserved": here.reserved,
             "workers_lent": lent,
-            "workers_received": here.guests,
+            "workers_received": here.borrowed,
             "workers_unavailable": here.away + lost,
             "thresholds": {
                 "saturation_threshold": saturation,

@@ -86,10 +86,10 @@ impl DialectHandler<'_> {
             Some(session) if session.loan_id != loan_id => {
                 Payload::error("invalid_state", &format!("expected the loan_id {}", json!(session.loan_id)))
             }
-            Some(session) if session.rests_until > now || self.farm.awaited_on(link).is_some() => NO_TASK,
+            Some(session) if session.rests_until > now || self.farm.assignment_on(link).is_some() => NO_TASK,
             Some(_) if is_here => {
                 let reply = self.defer(link, Pending::Task(requester));
-                return self.farm.enrolled_asks(reply, now);
+                return self.farm.on_enrolled_request(reply, now);
             }
             _ => Payload::error("invalid_state", "this worker has not registered on this connection"),
         };
@@ -98,7 +98,7 @@ impl DialectHandler<'_> {
 
     /// The task that the farm has just given to the worker on this link.
     fn assigned_task(&mut self, link: LinkId, now: Time) -> Option<Assignment> {
-        let order = self.farm.awaited_on(link)?.clone();
+        let order = self.farm.assignment_on(link)?.clone();
         let job = &order.attempt.job_id;
         let range = Range::of(&order.params.value());
         // A strict worker would silently drop a task with invalid parameters, so fail the attempt here, as a native
@@ -143,7 +143,7 @@ impl DialectHandler<'_> {
             _ => {}
         }
         let link = self.course.link_of(worker).ok_or("stale_attempt")?;
-        let order = self.farm.awaited_on(link).filter(|order| order.attempt == attempt).ok_or("stale_attempt")?;
+        let order = self.farm.assignment_on(link).filter(|order| order.attempt == attempt).ok_or("stale_attempt")?;
         let expected_sum = Range::of(&order.params.value()).ok().map(Range::sum);
         let session = self.course.sessions.get_mut(&link).ok_or("stale_attempt")?;
         if session.epoch != reported.assignment_epoch {
@@ -188,7 +188,7 @@ impl DialectHandler<'_> {
         let is_uncounted = self.submitted_id(&attempt.job_id).is_none();
         if is_uncounted {
             self.course.sessions.entry(link).and_modify(|session| session.rests_until = now + ANSWER_WITHIN);
-            self.farm.take_away(link, why);
+            self.farm.revoke_job(link, why);
         }
         is_uncounted
     }

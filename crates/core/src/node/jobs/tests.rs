@@ -426,11 +426,11 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
     let alive = WorkerAlive { worker: worker.clone(), owner, listens: None, native };
     let moment = |ms: u64| Time::ZERO + Duration::from_millis(ms);
     exchange(&mut node, 4, Body::WorkerAlive(Box::new(alive)), moment(5_200));
-    assert_eq!(node.farm.own_and_borrowed(), (0, 1));
+    assert_eq!(node.farm.local_and_borrowed_counts(), (0, 1));
     assert!(!sent_on(&mut node, 6_000));
     assert!(!sent_on(&mut node, 15_000), "as long as it is here");
     exchange(&mut node, 4, Body::Leave { server_id: worker }, moment(15_100));
-    assert_eq!(node.farm.own_and_borrowed(), (0, 0));
+    assert_eq!(node.farm.local_and_borrowed_counts(), (0, 0));
     assert!(!sent_on(&mut node, 20_000));
     assert!(sent_on(&mut node, 20_200), "without help for five seconds");
 }
@@ -463,7 +463,7 @@ fn reserved_workers_are_not_reported_as_busy() {
     exchange(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
     let some = "waits: 3 workers offer `sleep`; those that are not quarantined, draining or promised to other masters are busy; it is next";
     assert_eq!(why(&node), some);
-    node.farm.keep(&ServerId::new("w1").unwrap(), Time::ZERO);
+    node.farm.cancel_move(&ServerId::new("w1").unwrap(), Time::ZERO);
     assert_eq!(why(&node), "waits: a worker is about to get it");
     node.farm.check_invariants();
 }

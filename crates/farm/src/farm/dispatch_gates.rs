@@ -1,0 +1,115 @@
+//! Gated assignments, which are held back from a native worker until the queue has persisted their attempt numbers, or
+//! until the worker is running nothing else. The attempt holds its slot meanwhile, and does not count if the worker is
+//! lost.
+
+use std::sync::Arc;
+
+use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
+
+use super::state_machine::Farm;
+use super::{FarmNotice, WorkerKey};
+
+impl Farm {
+    /// Like [`Farm::assign`], but supports any needs, and the farm sends the assignment once its gate opens. A
+    /// third-party worker gets it immediately, because it runs one job at a time and never sees the attempt number.
+    pub fn assign_gated(&mut self, key: WorkerKey, order: &Arc<JobOrder>, needs: &Needs, gate: Gate, now: Time) {
+        self.assign_for_user("", key, order, needs, gate, now);
+    }
+
+    /// Like `assign_gated`, but also passes the submitting `user` on to a desktop worker.
+    pub fn assign_for_user(
+        &mut self,
+        user: &str,
+        key: WorkerKey,
+        order: &Arc<JobOrder>,
+        needs: &Needs,
+        gate: Gate,
+        now: Time,
+    ) {
+        let attempt = &order.attempt;
+        if self.assign(key, order, now).is_none() {
+            return self.out.notice(FarmNotice::AssignmentSent { attempt: attempt.clone() });
+        }
+        self.allocate(key, attempt, needs);
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let user = worker.is_desktop().then(|| user.into());
+        if let Some(running) = worker.running.get_mut(attempt) {
+            running.user = user;
+            running.gate = Some(gate);
+        }
+        if let Some(native) = worker.native_mut().filter(|_| gate.is_alone) {
+            native.exclusive = Some(attempt.clone());
+        }
+        self.try_send_gated(key, attempt);
+        self.reindex(key);
+    }
+
+    /// Records that an attempt's number is durable. Does nothing unless its assignment is being held back.
+    pub fn on_start_stored(&mut self, worker: &ServerId, attempt: &Attempt, now: Time) {
+        self.advance(now);
+        let Some(key) = self.key_of(worker) else { return };
+        let running = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(attempt));
+        if let Some(gate) = running.and_then(|running| running.gate.as_mut()) {
+            gate.is_unstored = false;
+            self.try_send_gated(key, attempt);
+            self.mark_dirty(key);
+        }
+    }
+
+    /// Sends a gated assignment if its conditions are met, or abandons it if the worker has stopped taking jobs.
+    pub(super) fn try_send_gated(&mut self, key: WorkerKey, attempt: &Attempt) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let Some(gate) = worker.running.get(attempt).and_then(|running| running.gate) else { return };
+        // A worker that is moving to another master waits for the disk, which is quick, but not for an exclusive
+        // attempt.
+        let has_stopped = worker.drained || worker.native().is_some_and(|native| native.slots == 0);
+        if has_stopped || gate.is_alone && (worker.is_leaving() || worker.reserved) {
+            worker.running.remove(attempt);
+            if let Some(native) = worker.native_mut() {
+                _ = native.exclusive.take_if(|alone| alone == attempt);
+            }
+            let reason = format!("worker {} takes no new jobs any more", worker.id);
+            let worker = worker.id.clone();
+            return self.out.notice(FarmNotice::Lost {
+                attempt: attempt.clone(),
+                worker,
+                reason,
+                loss: Loss::TakenAway,
+            });
+        }
+        let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
+        let Some(link) = worker.link.filter(|_| is_welcomed) else { return };
+        if gate.is_unstored || gate.is_alone && worker.running.len() > 1 {
+            return;
+        }
+        let Some(running) = worker.running.get_mut(attempt) else { return };
+        running.gate = None;
+        running.started = self.now;
+        let order = running.assignment.clone();
+        let move_order = worker.undelivered_move().filter(|_| !worker.awaits_disk());
+        if let Some(order) = order {
+            self.send_job(key, link, order);
+        }
+        if gate.is_alone {
+            self.out.notice(FarmNotice::AssignmentSent { attempt: attempt.clone() });
+        }
+        if let Some(order) = move_order {
+            self.send_move(link, order);
+        }
+    }
+
+    /// Starts an attempt that needs this worker exclusively once the others have finished, and frees the worker
+    /// afterwards.
+    #[inline]
+    pub(super) fn update_exclusive_attempt(&mut self, key: WorkerKey) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let Some(attempt) = worker.native().and_then(|native| native.exclusive.clone()) else { return };
+        if worker.running.get(&attempt).is_some() {
+            self.try_send_gated(key, &attempt);
+        } else if let Some(native) = worker.native_mut() {
+            native.exclusive = None;
+        }
+    }
+}
