@@ -35,7 +35,7 @@ mod report;
 mod tests;
 
 pub use mutirao_queue::queue::DependencyJob;
-pub use mutirao_worker::{Adjustment, Ending, Ends, Withheld};
+pub use mutirao_worker::{LendingBlock, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 pub use node::{
     AllocationBacklog, Core, CoreInput, CoreOutput, CoreView, FileEvent, FilePush, ForbiddenRequest, InputContent,
     LoginAnnouncement, Node, PendingWorker, SERVICES_LINK, ServiceCall, Startup, Statistics,

@@ -44,7 +44,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use mutirao_builders::setup::Setup;
-use mutirao_core::Ends;
+use mutirao_core::LifetimeLimits;
 use mutirao_lab::LabResult;
 use mutirao_runtime::in_process::NodeControls;
 
@@ -61,12 +61,12 @@ pub struct CliHooks {
     /// Parses the arguments of a worker, beginning with its subcommand. It ignores environment variables.
     pub parse_worker: fn(Vec<String>) -> LabResult<WorkerOptions>,
     /// Applies the lifetime limits to a running worker, given how much of `--end-after` has elapsed.
-    pub apply_lifetime: fn(Ends, Duration, &NodeControls),
+    pub apply_lifetime: fn(LifetimeLimits, Duration, &NodeControls),
 }
 
 /// The parsed command line of a worker.
 pub struct WorkerOptions {
     pub setup: Setup,
     /// The worker's lifetime limits, or `None` if it runs indefinitely.
-    pub lifetime: Option<Ends>,
+    pub lifetime: Option<LifetimeLimits>,
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_core::Ending;
+use mutirao_core::WorkerExitReason;
 use mutirao_lab::admission::AdmissionRequest;
 use mutirao_lab::contacts::MachineInfo;
 use mutirao_lab::home::{LabFile, LabHome};
@@ -60,9 +60,9 @@ pub fn elapsed(home: &LabHome) -> Duration {
 }
 
 /// Records why the worker ended. The worker calls this before it releases its lock.
-pub fn record_end(home: &LabHome, ending: Ending) -> LabResult<()> {
-    let has_failed = matches!(ending, Ending::NeverServed(_));
-    let (Ending::AsPlanned(why) | Ending::NeverServed(why)) = ending;
+pub fn record_end(home: &LabHome, ending: WorkerExitReason) -> LabResult<()> {
+    let has_failed = matches!(ending, WorkerExitReason::NeverServed(_));
+    let (WorkerExitReason::AsPlanned(why) | WorkerExitReason::NeverServed(why)) = ending;
     home.save(&MachineInfo { has_ended: !has_failed, ..MachineInfo::current(home) })?;
     home.save(&WorkerLifetime { started_at: None, exit_reason: Some(why), has_failed })
 }

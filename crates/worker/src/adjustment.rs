@@ -1,4 +1,4 @@
-//! What the owner of a machine can change while its worker runs.
+//! Settings that a machine's owner can change while its worker runs.
 
 use std::time::Duration;
 
@@ -8,61 +8,62 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::time::Time;
 
-use super::phases::Worker;
+use super::phases::WorkerMachine;
 
-/// The grace period of a worker in a hurry. It is enough to deliver the results that it has.
-pub(super) const HURRIED_GRACE: Duration = Duration::from_secs(2);
+/// The grace period of a worker that must stop quickly. It is enough to deliver the finished results.
+pub(super) const SHORT_GRACE: Duration = Duration::from_secs(2);
 
-/// A change of a running worker.
+/// A change to the settings or state of a running worker.
 #[derive(Clone, Debug)]
-pub enum Adjustment {
-    /// Running jobs go on, even if they take more than this. Of the stock, only the amounts, the slots to lend and the
-    /// trusted circles count.
-    Limits { slots: u32, stock: Box<Stock>, grace: Duration },
-    /// Whether it takes no new jobs. Unlike a drain, this has no deadline and can be undone.
+pub enum WorkerAdjustment {
+    /// New resource limits. Running jobs continue, even if they exceed them. Only the amounts, the lendable slots and
+    /// the trusted circles are taken from `resources`.
+    Limits { slots: u32, resources: Box<Stock>, grace: Duration },
+    /// Whether the worker refuses new jobs. Unlike a drain, this has no deadline and can be undone.
     Closed(bool),
-    /// These runs stop, and their jobs are queued again without blame.
+    /// Stop these runs. Their jobs are requeued, and the attempts do not count.
     HandBack(Vec<RunId>),
-    /// When it ends by itself.
-    Ends(crate::Ends),
-    /// It has got SIGCONT, which Slurm sends to all processes before SIGTERM.
+    /// New conditions under which the worker exits by itself.
+    Lifetime(crate::LifetimeLimits),
+    /// The worker has received SIGCONT, which Slurm sends to all processes before SIGTERM.
     SignalExpected,
-    /// It has got a signal to stop in an allocation.
+    /// The worker has received a stop signal inside a Slurm allocation.
     Signalled,
 }
 
-impl Worker {
-    /// Makes a change, and tells the master.
-    pub fn adjust(&mut self, adjustment: Adjustment, now: Time) {
+impl WorkerMachine {
+    /// Applies an adjustment, and notifies the master.
+    pub fn adjust(&mut self, adjustment: WorkerAdjustment, now: Time) {
         let mut unwanted = Vec::new();
         match adjustment {
-            Adjustment::Limits { slots, stock, grace } => {
+            WorkerAdjustment::Limits { slots, resources, grace } => {
                 self.grace = grace;
                 self.jobs.slots = slots;
-                self.jobs.most_slots = self.jobs.most_slots.max(slots);
-                if let Some(own) = &mut self.jobs.bookings.stock {
-                    own.memory = stock.memory;
-                    own.named = stock.named;
-                    own.lend_slots = stock.lend_slots;
-                    own.trusted_circles = stock.trusted_circles;
+                self.jobs.peak_slots = self.jobs.peak_slots.max(slots);
+                if let Some(own) = &mut self.jobs.reservations.resources {
+                    own.memory = resources.memory;
+                    own.named = resources.named;
+                    own.lend_slots = resources.lend_slots;
+                    own.trusted_circles = resources.trusted_circles;
                 }
-                // The verdict of the new terms follows. The old one must not evict those whom only they cover.
-                if let Some(withheld) = &mut self.withheld {
-                    withheld.evicts = false;
+                // The new lending policy is evaluated next. Until then, the old decision must not evict jobs that only
+                // the new policy covers.
+                if let Some(lending_block) = &mut self.lending_block {
+                    lending_block.evicts = false;
                 }
-                // They have not begun, and may never fit now.
-                unwanted = self.jobs.bookings.waiting();
+                // Waiting runs have not started, and may never fit under the new limits.
+                unwanted = self.jobs.reservations.waiting();
             }
-            Adjustment::Closed(is_closed) if is_closed == self.is_closed => return,
-            Adjustment::Closed(is_closed) => self.is_closed = is_closed,
-            Adjustment::HandBack(runs) => unwanted = runs,
-            Adjustment::Ends(ends) => self.set_ends(ends, now),
-            Adjustment::SignalExpected => return self.expect_signal(now),
-            Adjustment::Signalled => self.signalled(now),
+            WorkerAdjustment::Closed(is_closed) if is_closed == self.is_closed => return,
+            WorkerAdjustment::Closed(is_closed) => self.is_closed = is_closed,
+            WorkerAdjustment::HandBack(runs) => unwanted = runs,
+            WorkerAdjustment::Lifetime(ends) => self.set_lifetime(ends, now),
+            WorkerAdjustment::SignalExpected => return self.expect_signal(now),
+            WorkerAdjustment::Signalled => self.on_stop_signal(now),
         }
-        if let Some(tie) = self.tie() {
-            // If a welcome is on its way, the master is told after it.
-            tie.abridged = true;
+        if let Some(session) = self.session_mut() {
+            // If a welcome is still pending, the change is sent to the master after it.
+            session.needs_refresh = true;
         }
         self.refresh(now);
         for run in unwanted {
@@ -72,9 +73,9 @@ impl Worker {
         self.tick(now);
     }
 
-    /// Cuts the present or the next drain short.
-    pub fn hurry(&mut self, now: Time) {
-        self.grace = self.grace.min(HURRIED_GRACE);
+    /// Shortens the grace period of the current or next drain to at most `SHORT_GRACE`.
+    pub fn shorten_grace(&mut self, now: Time) {
+        self.grace = self.grace.min(SHORT_GRACE);
         self.draining = self.draining.map(|until| until.min(now + self.grace));
         self.tick(now);
     }

@@ -1,13 +1,13 @@
-//! The conversation with a master of generation 2026/2, which is the worker's owner or its borrower.
+//! The worker's side of protocol generation 2026/2, with a master that is its owner or its borrower.
 //!
 //! ```text
-//!   get_loan_status, if it is not known who the master is
+//!   get_loan_status, if the master's identity is unknown
 //!   register_worker or register_temporary_worker ──> task_request ── task_assignment ──> task_result ── task_ack ─┐
-//!                                                      ^   └ no_task: a pause ─┐                                  │
+//!                                                      ^   └ no_task: a delay ─┐                                  │
 //!                                                      └───────────────────────┴──────────────────────────────────┘
 //! ```
 //!
-//! One request is open at a time, and is sent up to three times. The node answers the master's heartbeats.
+//! Only one request is in flight at a time, and it is sent up to three times. The node answers the master's heartbeats.
 
 use std::time::Duration;
 
@@ -18,162 +18,164 @@ use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, R
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Json, MAX_QUOTE, ServiceName, quote};
 
-use super::Notice;
-use super::jobs::Held;
-use super::phases::Worker;
-use super::session::Stage;
+use super::WorkerNotice;
+use super::jobs::HeldAttempt;
+use super::phases::WorkerMachine;
+use super::session::SessionStage;
 
-/// The limits of the pause after `no_task`.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
+/// The minimum and maximum polling delay after `no_task`.
+const NO_TASK_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
 
-/// How often in a row a worker raises its epoch to find the one that its owner expects.
-const MAX_GUESSES: u32 = 64;
+/// Maximum number of consecutive epochs that a worker tries in order to find the one its owner expects.
+const MAX_EPOCH_GUESSES: u32 = 64;
 
-/// A worker whose requests for tasks are refused registers anew after the first refusal, and then after this many.
+/// When task requests keep being refused, the worker re-registers after the first refusal, and then once per this many
+/// refusals.
 const MAX_REFUSALS: u32 = 6;
 
-/// What a worker keeps for this generation.
+/// A worker's state for protocol generation 2026/2.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Enrolment {
+pub(super) struct CourseClient {
     settings: Settings,
     pub(super) stamper: Stamper,
-    /// Masters that have said who they are.
-    met: SortedMap<Address, Master>,
-    /// `None` until the worker has its settings. Without them it tries this generation with nobody.
-    pub(super) trials: Option<Trials>,
-    standing: Standing,
+    /// Masters that have identified themselves.
+    known_masters: SortedMap<Address, Master>,
+    /// `None` until the worker has its settings. Until then it probes no master for generation 2026/2.
+    pub(super) dialect_probes: Option<Trials>,
+    stored_state: Standing,
     /// The loan of the last `command_redirect`.
     loan: Option<Box<Loan>>,
-    /// Selects the number of a label that nobody has chosen.
-    choice: u8,
+    /// Selects the number in the worker's generated label, if none was configured.
+    label_choice: u8,
     /// How many registrations in a row were refused with `identity_conflict`.
     conflicts: u8,
-    guesses: u32,
-    /// How many requests for a task in a row were refused.
+    epoch_guesses: u32,
+    /// The number of consecutive task requests that were refused.
     refusals: u32,
-    /// The open request, and how often it was sent.
+    /// The request in flight, and how many times it has been sent.
     request: Option<(Envelope, u32)>,
-    /// When to send that again, or else when to ask for a task.
+    /// When to resend the open request, or else when to ask for a task.
     due: Time,
     /// `None` until the master has accepted the worker on this link.
-    next_beat: Option<Time>,
-    beats: u64,
+    next_heartbeat: Option<Time>,
+    heartbeats: u64,
     /// The `task_result` of the current task, which is filled in when the task is done.
     result: Option<Envelope>,
 }
 
-impl Enrolment {
-    pub(super) fn new(seed: u64) -> Enrolment {
-        let (settings, met, standing, due) = Default::default();
+impl CourseClient {
+    pub(super) fn new(seed: u64) -> CourseClient {
+        let (settings, known_masters, stored_state, due) = Default::default();
         let stamper = Stamper::new(seed);
         let loan = None;
         let request = None;
-        let next_beat = None;
+        let next_heartbeat = None;
         let result = None;
-        Enrolment {
+        CourseClient {
             settings,
             stamper,
-            met,
-            trials: None,
-            standing,
+            known_masters,
+            dialect_probes: None,
+            stored_state,
             loan,
-            choice: 0,
+            label_choice: 0,
             conflicts: 0,
-            guesses: 0,
+            epoch_guesses: 0,
             refusals: 0,
             request,
             due,
-            next_beat,
-            beats: 0,
+            next_heartbeat,
+            heartbeats: 0,
             result,
         }
     }
 
-    /// The choice to register with. `identity_conflict` may mean that another worker has the label, or that the master
-    /// still has the old link of this one. So after each conflict it is by turns a new choice and the usual one.
+    /// Selects the label to register with. `identity_conflict` may mean that another worker has the label, or that the
+    /// master still holds this worker's old link, so retries alternate between a new label and the usual one.
     fn current_choice(&self) -> u8 {
         match self.conflicts.is_multiple_of(2) {
-            true => self.choice,
-            false => self.choice.wrapping_add(self.conflicts.div_ceil(2)),
+            true => self.label_choice,
+            false => self.label_choice.wrapping_add(self.conflicts.div_ceil(2)),
         }
     }
 }
 
-impl Worker {
-    /// Passes in the settings, the stored state, and a reading of the wall clock.
-    pub fn enrol(&mut self, settings: Settings, standing: Standing, wall: (Duration, Time)) {
+impl WorkerMachine {
+    /// Sets the course settings, the persisted state and the wall clock reference.
+    pub fn init_course(&mut self, settings: Settings, stored_state: Standing, wall: (Duration, Time)) {
         self.course.settings = settings;
-        self.course.standing = standing;
+        self.course.stored_state = stored_state;
         self.course.stamper.wall = wall;
-        self.course.trials = Some(Trials::default());
+        self.course.dialect_probes = Some(Trials::default());
     }
 
-    /// The loan on which the worker is at its current master.
-    pub(super) fn visit(&self) -> Option<&Loan> {
-        let here = self.assignment.loan_at(&self.tied()?.address)?;
+    /// The loan under which the worker serves its current master.
+    pub(super) fn course_loan(&self) -> Option<&Loan> {
+        let here = self.ownership.loan_at(&self.session()?.address)?;
         self.course.loan.as_deref().filter(|loan| loan.id() == here)
     }
 
     /// The current master, if it is known.
     fn course_master(&self) -> Option<&Master> {
-        let address = &self.tied()?.address;
-        self.course.met.get(address).or_else(|| self.course.settings.master_at(address))
+        let address = &self.session()?.address;
+        self.course.known_masters.get(address).or_else(|| self.course.settings.master_at(address))
     }
 
-    /// This worker and its current master.
+    /// The course protocol identities of this worker and its current master.
     pub fn parties(&self) -> (Party, Party) {
-        if let Some(loan) = self.visit() {
+        if let Some(loan) = self.course_loan() {
             return (loan.worker.clone(), loan.target_master.party.clone());
         }
         let master = self.course_master().map_or_else(Party::unknown, |master| master.party.clone());
-        (self.course.settings.worker(&master, &self.me, &self.name, self.course.current_choice()), master)
+        (self.course.settings.worker(&master, &self.server_id, &self.name, self.course.current_choice()), master)
     }
 
     /// Whether the master at this address has accepted the worker, so that its generation is known.
     pub fn has_joined(&self, address: &Address) -> bool {
-        self.tied().is_some_and(|tie| tie.joined && tie.address == *address)
+        self.session().is_some_and(|session| session.joined && session.address == *address)
     }
 
-    /// The current master has shown that it speaks this generation, and who it is. The worker starts anew with it.
-    pub fn meets_course_master(&mut self, master: Master, now: Time) {
+    /// Restarts the session, now that the current master has identified itself in generation 2026/2.
+    pub fn on_course_master_detected(&mut self, master: Master, now: Time) {
         let address = master.address();
-        // An orphan must not become the worker of whoever takes it in.
-        let is_free = self.assignment.owner.is_none() && !self.assignment.is_lent_to(&address);
-        let Some(tie) = self.tie().filter(|tie| tie.address == address && is_free) else { return };
-        let link = tie.link();
-        let was_watched = std::mem::take(&mut tie.watched);
-        tie.beats = None;
+        // An orphan must not register as the own worker of the master that hosts it.
+        let is_free = self.ownership.owner.is_none() && !self.ownership.is_lent_to(&address);
+        let Some(session) = self.session_mut().filter(|session| session.address == address && is_free) else { return };
+        let link = session.link();
+        let was_watched = std::mem::take(&mut session.watched);
+        session.answers_heartbeats = None;
         if let Some(link) = link {
             self.close(link);
         }
         if was_watched {
-            self.out.notice(Notice::Unwatch(address.clone()));
+            self.out.notice(WorkerNotice::Unwatch(address.clone()));
         }
-        self.course.met.insert(address, master);
-        self.set_due(now);
+        self.course.known_masters.insert(address, master);
+        self.reconnect_at(now);
         self.tick(now);
     }
 
-    /// Registers on a new link. Returns false if the master is not known to speak this generation.
+    /// Registers on a new link. Returns false if the master is not known to use generation 2026/2.
     pub(super) fn open_course(&mut self, now: Time) -> bool {
-        let Some(address) = self.tied().map(|tie| tie.address.clone()) else { return false };
-        let is_tried = self.course.trials.as_mut().is_some_and(|trials| trials.begins(&address, 0));
-        let is_told = self.course.settings.speaks(&address) || (is_tried && !self.assignment.is_lent_to(&address));
-        // A native owner has said in which protocol its borrower speaks, and where the worker goes without it.
-        let is_free = self.assignment.owner.is_none();
-        let payload = match (self.visit(), self.course_master().filter(|_| is_free)) {
+        let Some(address) = self.session().map(|session| session.address.clone()) else { return false };
+        let is_probe = self.course.dialect_probes.as_mut().is_some_and(|probes| probes.begins(&address, 0));
+        let should_try = self.course.settings.speaks(&address) || (is_probe && !self.ownership.is_lent_to(&address));
+        // A worker with a native owner does not probe or register by itself: the owner decides which protocol the
+        // borrower uses, and where the worker fails over to.
+        let is_free = self.ownership.owner.is_none();
+        let payload = match (self.course_loan(), self.course_master().filter(|_| is_free)) {
             (Some(loan), _) => Payload::RegisterGuest { loan: Box::new(loan.clone()) },
             (None, Some(home)) => {
-                let own = Some(&self.course.standing).filter(|it| it.home == Some(home.party.node_id));
+                let own = Some(&self.course.stored_state).filter(|it| it.home == Some(home.party.node_id));
                 let Standing { epoch, loan_id, .. } = own.cloned().unwrap_or_default();
                 Payload::Register { home_master: home.clone(), assignment_epoch: epoch, loan_id }
             }
-            (None, None) if is_told && is_free => Payload::GetStatus { loan_id: self.course.stamper.id() },
+            (None, None) if should_try && is_free => Payload::GetStatus { loan_id: self.course.stamper.id() },
             (None, None) => return false,
         };
-        self.course.next_beat = None;
-        self.course.beats = 0;
-        if let Some(usage) = self.assignment.usage() {
+        self.course.next_heartbeat = None;
+        self.course.heartbeats = 0;
+        if let Some(usage) = self.ownership.usage() {
             usage.allow_long_pauses();
         }
         let request = self.stamp(payload, now);
@@ -187,8 +189,8 @@ impl Worker {
     }
 
     fn send_envelope(&mut self, envelope: Envelope) {
-        if let Some((link, _)) = self.session() {
-            self.out.notice(Notice::Say(link, Box::new(envelope)));
+        if let Some((link, _)) = self.session_link() {
+            self.out.notice(WorkerNotice::SendCourse(link, Box::new(envelope)));
         }
     }
 
@@ -200,36 +202,47 @@ impl Worker {
 
     fn wait_until(&mut self, due: Time) {
         self.course.due = due;
-        self.turn(Stage::Course { until: due.min(self.course.next_beat.unwrap_or(Time::FAR)) });
+        self.set_stage(SessionStage::Course { until: due.min(self.course.next_heartbeat.unwrap_or(Time::FAR)) });
     }
 
     fn current_epoch(&self) -> u64 {
-        self.visit().map_or(self.course.standing.epoch, |loan| loan.assignment_epoch)
+        self.course_loan().map_or(self.course.stored_state.epoch, |loan| loan.assignment_epoch)
     }
 
-    fn stand(&mut self, epoch: u64, loan_id: Option<uuid::Uuid>) {
-        let standing = Standing { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
-        if standing != self.course.standing {
-            self.course.standing = standing.clone();
-            self.out.notice(Notice::Stands(standing));
+    fn store_course_state(&mut self, epoch: u64, loan_id: Option<uuid::Uuid>) {
+        let stored_state = Standing { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
+        if stored_state != self.course.stored_state {
+            self.course.stored_state = stored_state.clone();
+            self.out.notice(WorkerNotice::StoreCourseState(stored_state));
         }
     }
 
-    /// Answers renew the lease of a native owner, so they must come well within it.
-    fn beat_after(&self, now: Time) -> Option<Time> {
-        Some(now + self.assignment.rest_of_lease(now).map_or(BEAT, |rest| (rest / 3).clamp(PAUSE.0 * 10, BEAT)))
+    /// When to send the next heartbeat. Its answer renews a native owner's lease, so it must arrive well before that
+    /// expires.
+    fn next_heartbeat_at(&self, now: Time) -> Option<Time> {
+        Some(
+            now + self
+                .ownership
+                .lease_left(now)
+                .map_or(BEAT, |rest| (rest / 3).clamp(NO_TASK_DELAY_RANGE.0 * 10, BEAT)),
+        )
     }
 
     pub(super) fn course_tick(&mut self, now: Time) {
-        let Some((address, contact)) = self.tied().map(|tie| (tie.address.clone(), tie.contact)) else { return };
-        if self.course.next_beat.is_some_and(|due| due <= now) {
+        let Some((address, contact)) = self.session().map(|session| (session.address.clone(), session.last_received))
+        else {
+            return;
+        };
+        if self.course.next_heartbeat.is_some_and(|due| due <= now) {
             if contact + SILENCE <= now {
                 return self.give_up("has not answered three heartbeats", now);
             }
-            self.course.next_beat = self.beat_after(now);
-            self.course.beats += 1;
-            let beat = self
-                .stamp(Payload::Heartbeat { sequence: self.course.beats, assignment_epoch: self.current_epoch() }, now);
+            self.course.next_heartbeat = self.next_heartbeat_at(now);
+            self.course.heartbeats += 1;
+            let beat = self.stamp(
+                Payload::Heartbeat { sequence: self.course.heartbeats, assignment_epoch: self.current_epoch() },
+                now,
+            );
             self.send_envelope(beat);
             return self.wait_until(self.course.due);
         }
@@ -237,28 +250,29 @@ impl Worker {
             Some((request, sent)) if sent < SENDS => self.send_request(request, sent, now),
             Some((result @ Envelope { payload: Payload::Result(_), .. }, _)) => {
                 self.jobs.task_reported();
-                self.out.notice(Notice::Deliver(address, Box::new(result)));
+                self.out.notice(WorkerNotice::Deliver(address, Box::new(result)));
                 self.wait_until(now);
             }
-            // A master that has only sprint 1 may ignore this request, but answers heartbeats.
+            // A master that implements only the course's sprint 1 may ignore task requests, but still answers
+            // heartbeats.
             Some((Envelope { payload: Payload::TaskRequest { .. }, .. }, _))
-                if now.since(contact) < ANSWER_WITHIN * SENDS && self.visit().is_none() =>
+                if now.since(contact) < ANSWER_WITHIN * SENDS && self.course_loan().is_none() =>
             {
                 self.wait_until(now + BEAT)
             }
             Some((request, _)) => {
-                // Another program may be there now.
-                self.course.met.remove(&address);
+                // A different program may be listening at this address by now.
+                self.course.known_masters.remove(&address);
                 self.give_up(&format!("did not answer {} three times", request.payload.kind()), now);
             }
             None => self.next_request(now),
         }
     }
 
-    /// Reports the task that is done, or asks for a new one.
+    /// Reports the finished task, or requests a new one.
     fn next_request(&mut self, now: Time) {
         let request = match (self.jobs.task(), self.course.result.clone()) {
-            (Some(Held::Done(report)), Some(mut envelope)) => {
+            (Some(HeldAttempt::Done(report)), Some(mut envelope)) => {
                 if let (Payload::Result(result), true) = (&mut envelope.payload, report.status.ok) {
                     result.status = "ok".to_owned();
                     result.error_code = None;
@@ -266,10 +280,10 @@ impl Worker {
                 }
                 envelope
             }
-            (Some(Held::Running(_)), _) => return self.wait_until(Time::FAR),
-            _ if self.takes_nothing() => return self.wait_until(Time::FAR),
+            (Some(HeldAttempt::Running(_)), _) => return self.wait_until(Time::FAR),
+            _ if self.refuses_jobs() => return self.wait_until(Time::FAR),
             _ => {
-                let loan_id = self.visit().map(|loan| loan.loan_id);
+                let loan_id = self.course_loan().map(|loan| loan.loan_id);
                 self.stamp(Payload::TaskRequest { assignment_epoch: self.current_epoch(), loan_id }, now)
             }
         };
@@ -283,94 +297,98 @@ impl Worker {
     }
 
     /// Handles a message on the session link.
-    pub fn course_message(&mut self, envelope: &Envelope, now: Time) {
-        let (Some((_, stage)), Some(address)) = (self.session(), self.tied().map(|tie| tie.address.clone())) else {
+    pub fn on_course_message(&mut self, envelope: &Envelope, now: Time) {
+        let (Some((_, stage)), Some(address)) =
+            (self.session_link(), self.session().map(|session| session.address.clone()))
+        else {
             return;
         };
-        if !matches!(stage, Stage::Course { .. }) {
+        if !matches!(stage, SessionStage::Course { .. }) {
             match &envelope.payload {
-                // A native owner sends this before its own order.
+                // A native owner sends this before its native move command.
                 Payload::Redirect { loan } => self.course.loan = Some(loan.clone()),
-                Payload::Error { .. } => self.meets_course_master(envelope.source.clone().at(&address), now),
+                Payload::Error { .. } => self.on_course_master_detected(envelope.source.clone().at(&address), now),
                 _ => {}
             }
             return;
         }
-        self.heard(now);
-        self.renewed_by_life(&address, now);
+        self.record_activity(now);
+        self.renew_on_activity(&address, now);
         match &envelope.payload {
-            Payload::Redirect { loan } => self.redirected(loan, now),
-            Payload::Release { loan_id, .. } if self.visit().is_some_and(|loan| loan.loan_id == *loan_id) => {
+            Payload::Redirect { loan } => self.on_course_redirect(loan, now),
+            Payload::Release { loan_id, .. } if self.course_loan().is_some_and(|loan| loan.loan_id == *loan_id) => {
                 self.go_home(now)
             }
-            _ => self.answered(envelope, &address, now),
+            _ => self.on_course_answer(envelope, &address, now),
         }
         self.tick(now);
     }
 
-    /// Only the owner lends a worker, and only with a newer epoch.
-    fn redirected(&mut self, loan: &Loan, now: Time) {
-        let Standing { epoch, loan_id, .. } = self.course.standing;
-        let is_unregistered = self.course.next_beat.is_none() && loan_id != Some(loan.loan_id);
-        let is_new = self.assignment.moving.is_none() && (loan.assignment_epoch > epoch || is_unregistered);
-        if is_new && self.visit().is_none() && loan.worker.node_id == self.parties().0.node_id {
-            self.stand(loan.assignment_epoch, Some(loan.loan_id));
+    /// Handles `command_redirect`. Only the owner may lend a worker, and only with a newer epoch.
+    fn on_course_redirect(&mut self, loan: &Loan, now: Time) {
+        let Standing { epoch, loan_id, .. } = self.course.stored_state;
+        let is_unregistered = self.course.next_heartbeat.is_none() && loan_id != Some(loan.loan_id);
+        let is_new = self.ownership.moving.is_none() && (loan.assignment_epoch > epoch || is_unregistered);
+        if is_new && self.course_loan().is_none() && loan.worker.node_id == self.parties().0.node_id {
+            self.store_course_state(loan.assignment_epoch, Some(loan.loan_id));
             self.course.loan = Some(Box::new(loan.clone()));
-            self.go_on_loan(loan.id(), loan.target_master.address(), now);
+            self.begin_course_loan(loan.id(), loan.target_master.address(), now);
         }
     }
 
-    fn answered(&mut self, answer: &Envelope, address: &Address, now: Time) {
+    fn on_course_answer(&mut self, answer: &Envelope, address: &Address, now: Time) {
         let Some((request, _)) = self.course.request.clone().filter(|(it, _)| it.request_id == answer.request_id)
         else {
             return;
         };
-        let is_unknown = self.visit().is_none() && self.course_master().is_none_or(|it| it.party != answer.source);
+        let is_unknown =
+            self.course_loan().is_none() && self.course_master().is_none_or(|it| it.party != answer.source);
         if matches!(answer.payload, Payload::Assignment(_) | Payload::NoTask { .. }) {
             self.course.refusals = 0;
         }
-        let pause = match (&request.payload, &answer.payload) {
+        let delay = match (&request.payload, &answer.payload) {
             (Payload::GetStatus { .. }, _) => {
-                let is_doubted = self.course.trials.as_mut().and_then(|trials| trials.doubts(address)).is_some();
-                return match self.session().filter(|_| is_doubted) {
+                let is_unconfirmed =
+                    self.course.dialect_probes.as_mut().and_then(|probes| probes.doubts(address)).is_some();
+                return match self.session_link().filter(|_| is_unconfirmed) {
                     Some((link, _)) => {
                         self.course.request = None;
                         self.begin_cycle(link, now)
                     }
-                    None => self.meets_course_master(answer.source.clone().at(address), now),
+                    None => self.on_course_master_detected(answer.source.clone().at(address), now),
                 };
             }
             (_, Payload::Registered { accepted: true, assignment_epoch, .. }) => {
-                if self.visit().is_none() {
-                    self.stand(*assignment_epoch, None);
-                    self.assignment.home = Some(address.clone());
-                    self.course.choice = self.course.current_choice();
+                if self.course_loan().is_none() {
+                    self.store_course_state(*assignment_epoch, None);
+                    self.ownership.home = Some(address.clone());
+                    self.course.label_choice = self.course.current_choice();
                     self.course.conflicts = 0;
                 }
-                self.join_foreign();
-                self.course.next_beat = self.beat_after(now);
-                self.course.guesses = 0;
+                self.join_third_party();
+                self.course.next_heartbeat = self.next_heartbeat_at(now);
+                self.course.epoch_guesses = 0;
                 Duration::ZERO
             }
-            // The order follows.
+            // The master is about to send the redirect.
             (_, Payload::Registered { reason: Some(reason), .. }) if reason == "redirect_pending" => return,
             (Payload::Register { .. } | Payload::RegisterGuest { .. }, refusal) => {
                 if is_unknown && answer.source != Party::unknown() {
-                    self.course.met.insert(address.clone(), answer.source.clone().at(address));
+                    self.course.known_masters.insert(address.clone(), answer.source.clone().at(address));
                 }
-                return self.registration_refused(&request.payload, refusal, now);
+                return self.on_registration_refused(&request.payload, refusal, now);
             }
             (Payload::TaskRequest { .. }, Payload::Assignment(task)) => {
-                if let Some(usage) = self.assignment.usage() {
+                if let Some(usage) = self.ownership.usage() {
                     usage.task_began(true, now);
                 }
                 return self.begin_task(task, request.request_id, now);
             }
             (Payload::TaskRequest { .. }, Payload::NoTask { retry_after_ms }) => {
-                if let Some(usage) = self.assignment.usage() {
+                if let Some(usage) = self.ownership.usage() {
                     usage.found_no_task();
                 }
-                Duration::from_millis(*retry_after_ms).clamp(PAUSE.0, PAUSE.1)
+                Duration::from_millis(*retry_after_ms).clamp(NO_TASK_DELAY_RANGE.0, NO_TASK_DELAY_RANGE.1)
             }
             (Payload::Result(_), Payload::TaskAck { .. } | Payload::Error { .. }) => {
                 self.jobs.task_reported();
@@ -378,11 +396,12 @@ impl Worker {
             }
             (_, Payload::Error { error_message, .. }) => {
                 let why = format!("refuses task_request: {}", quote(error_message, MAX_QUOTE));
-                // A master that has only sprint 1 does not know the request, and registering anew would not help.
+                // A master that implements only the course's sprint 1 does not support the request, so re-registering
+                // would not help.
                 let may_help =
                     self.course.refusals.is_multiple_of(MAX_REFUSALS) && !answer.payload.is_error("unsupported_type");
                 self.course.refusals = self.course.refusals.wrapping_add(1);
-                if may_help || self.visit().is_some() {
+                if may_help || self.course_loan().is_some() {
                     return self.give_up(&why, now);
                 }
                 let text = format!("master {address} {why}; this worker stays, and asks again every 10 s");
@@ -392,22 +411,22 @@ impl Worker {
             _ => return,
         };
         self.course.request = None;
-        self.wait_until(now + pause);
+        self.wait_until(now + delay);
     }
 
-    fn registration_refused(&mut self, request: &Payload, refusal: &Payload, now: Time) {
+    fn on_registration_refused(&mut self, request: &Payload, refusal: &Payload, now: Time) {
         if let Payload::Register { assignment_epoch, loan_id, .. } = *request {
-            // Without its state a worker has missed some loans. At home its epoch is even.
+            // A worker that lost its state may have missed some loans. At home, its epoch is always even.
             let is_behind = refusal.is_error("stale_epoch") || (loan_id.is_some() && refusal.is_error("invalid_state"));
-            self.course.guesses += 1;
-            if is_behind && !self.course.guesses.is_multiple_of(MAX_GUESSES) {
-                self.stand((assignment_epoch | 1).saturating_add(1), None);
+            self.course.epoch_guesses += 1;
+            if is_behind && !self.course.epoch_guesses.is_multiple_of(MAX_EPOCH_GUESSES) {
+                self.store_course_state((assignment_epoch | 1).saturating_add(1), None);
                 self.open_course(now);
                 return;
             }
             let is_taken =
                 matches!(refusal, Payload::Registered { reason: Some(reason), .. } if reason.contains("node_label"));
-            self.course.choice = self.course.choice.wrapping_add(u8::from(is_taken));
+            self.course.label_choice = self.course.label_choice.wrapping_add(u8::from(is_taken));
             self.course.conflicts = self.course.conflicts.wrapping_add(u8::from(refusal.is_error("identity_conflict")));
         }
         self.give_up(&format!("refuses this worker: {}", quote(&refusal.json(), 240)), now);
@@ -416,7 +435,7 @@ impl Worker {
     fn begin_task(&mut self, task: &Assignment, request_id: uuid::Uuid, now: Time) {
         let Assignment { task_id, task_label, attempt_id, task_kind, parameters, assignment_epoch, loan_id } =
             task.clone();
-        // No other service is run, because anybody can submit tasks to such a master.
+        // Only `SUM_RANGE` is allowed, because anybody can submit tasks to such a master.
         let fault = if task_kind == SUM_RANGE {
             Range::of(&parameters).err().map(|_| "invalid_range")
         } else {
@@ -431,8 +450,8 @@ impl Worker {
             return self.send_request(result, 0, now);
         };
         let run =
-            Run { service, params: Json::of(&parameters), timeout: TASK_TIME, ..self.jobs.take_task(&Json::null()) };
-        self.out.notice(Notice::Start(Box::new(run)));
+            Run { service, params: Json::of(&parameters), timeout: TASK_TIME, ..self.jobs.accept_task(&Json::null()) };
+        self.out.notice(WorkerNotice::Start(Box::new(run)));
         self.course.request = None;
         self.course.result = Some(result);
         self.wait_until(Time::FAR);

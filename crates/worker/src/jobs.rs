@@ -1,14 +1,15 @@
-//! What a worker holds: attempts of its owner that run or are not acknowledged yet, calls, and the one task of a
-//! foreign master.
+//! The work that a worker holds: attempts that are running or not yet acknowledged, calls, and a third-party master's
+//! single task.
 //!
 //! ```text
-//!             take                   finished                  acknowledged
+//!             accept                 finished                  on_ack
 //!   (nothing) ────> Running(run id) ──────────> Done(STATUS) ───────────────> (nothing)
 //!                       │ stopped, dropped           │ stopped, dropped           ^
 //!                       └────────────────────────────┴────────────────────────────┘
 //! ```
 //!
-//! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
+//! A stopped run is removed immediately. Run ids are never reused, so the executor's later report of its end is simply
+//! ignored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,46 +28,46 @@ use mutirao_wire::{
     StatusAck, Watch, WorkerStatus, abridge,
 };
 
-use super::bookings::Bookings;
-use super::terms::Guest;
+use super::lending_policy::GuestKind;
+use super::reservations::ResourceReservations;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
 pub(super) const MAX_CALLS: usize = 256;
 
-/// Maximum number of bytes for the list of held attempts in an ALIVE, so that it fits on a line with the services. That
-/// is enough for a thousand job ids of this program.
+/// Maximum size of the list of held attempts in an ALIVE, so that it fits in one line together with the services. This
+/// is enough for a thousand native job ids.
 const MAX_JOBS_BYTES: usize = 40 * 1024;
 
 /// The size of a listed attempt without its job id: quotes, comma, slash and ten digits.
-const LISTED: usize = 14;
+const ATTEMPT_OVERHEAD_BYTES: usize = 14;
 
 /// The longest `DETAIL`, in characters. Even if every character is escaped, it fits on a line with the longest result.
 const MAX_DETAIL: usize = 400;
 
-/// The time limit for a foreign master's task, which names none. It is the default of a job.
+/// The time limit for a third-party master's task, which never specifies one. It equals the default for jobs.
 const TASK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum number of attempts that are remembered after another master has taken the worker. If the old master gets the
-/// worker back and sends them again, they are not repeated. This is as many as one worker can hold.
+/// Maximum number of abandoned attempts remembered after a change of master, so that they are not rerun if the old
+/// master sends them again. This is as many as one worker can hold.
 const MAX_RETIRED: usize = 1024;
 
 /// Maximum number of former masters whose results are kept.
-const MAX_SHELVES: usize = 4;
+const MAX_FORMER_MASTERS: usize = 4;
 
 /// How an attempt or a task has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Report {
+pub(super) struct RunReport {
     pub(super) status: WorkerStatus,
     cause: Cause,
 }
 
-impl Report {
-    /// The message for the master. A foreign one gets no cause.
+impl RunReport {
+    /// Builds the status message. The cause is omitted for third-party masters.
     pub(super) fn body(self) -> Body {
         let has_cause = !self.status.ok && self.status.attempt.is_some();
         let body = Body::WorkerStatus(Box::new(self.status));
         if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
-            // An earlier master would count the attempt for a cause that it does not know.
+            // A master of an earlier release would count the attempt as failed if it did not know the cause.
             return body.because(Facts { exact: Some(self.cause), ..Cause::HandedBack.into() });
         }
         if has_cause { body.because(self.cause) } else { body }
@@ -75,32 +76,32 @@ impl Report {
 
 /// An attempt or a task that the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Held {
+pub(super) enum HeldAttempt {
     Running(RunId),
-    /// It has ended, but the result is not reported or not acknowledged.
-    Done(Box<Report>),
+    /// The run has ended, but its result is not yet reported or acknowledged.
+    Done(Box<RunReport>),
 }
 
-/// The result of taking an order.
+/// The result of accepting a job from the master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Taken {
+pub(super) enum AcceptResult {
     Start(Box<Run>),
     /// Send this status: the job is refused, or has already ended.
-    Say(Box<Report>),
+    Reply(Box<RunReport>),
     /// The job is already running.
-    Known,
-    /// The job is taken, and [`Jobs::next_start`] returns it as soon as it can start.
-    Booked,
+    AlreadyRunning,
+    /// The job is accepted. [`WorkerJobs::next_start`] returns it once it can start.
+    Reserved,
 }
 
 /// What to do after a run has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Ended {
+pub(super) enum RunEndAction {
     /// Send this status on the session link, if it is open. The result is kept until it is acknowledged.
-    Job(Box<Report>),
+    Job(Box<RunReport>),
     /// Send this status on this link.
-    Call(LinkId, Box<Report>),
-    /// Report the foreign master's task.
+    Call(LinkId, Box<RunReport>),
+    /// Report the third-party master's task.
     Task,
     /// Do nothing: the run was stopped.
     Nothing,
@@ -108,50 +109,50 @@ pub(super) enum Ended {
 
 /// A running call, and the link for its answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Call {
+struct RunningCall {
     link: LinkId,
-    /// `None`: it is a task of a foreign master.
+    /// `None` for a third-party master's task.
     attempt: Option<Attempt>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Jobs {
-    me: ServerId,
+pub(super) struct WorkerJobs {
+    worker_id: ServerId,
     pub(super) slots: u32,
-    /// The most slots that it has ever had. Jobs go on when their slots are taken away.
-    pub(super) most_slots: u32,
-    held: SortedMap<Attempt, Held>,
+    /// The highest slot count that the worker has had. Running jobs continue when the count is lowered.
+    pub(super) peak_slots: u32,
+    held: SortedMap<Attempt, HeldAttempt>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
     /// The runs that are still delivering outputs, but have released their slots for the next job.
     delivering: SortedSet<RunId>,
-    /// The runs that are guests. One that was stopped stays until it has ended.
-    pub(super) guests: SortedMap<RunId, Guest>,
-    /// Why runs fail whose end is on its way.
+    /// The runs that are guests (other masters' jobs). A stopped guest keeps its entry until it has ended.
+    pub(super) guests: SortedMap<RunId, GuestKind>,
+    /// The failure causes of runs whose end has not been reported yet.
     pub(super) causes: SortedMap<RunId, Cause>,
-    calls: SortedMap<RunId, Call>,
-    task: Option<Held>,
-    pub(super) bookings: Bookings,
-    /// Output of held attempts that nobody has received yet.
-    pub(super) unread: Unread,
-    /// Attempts that were given up when another master took the worker, oldest first.
+    calls: SortedMap<RunId, RunningCall>,
+    task: Option<HeldAttempt>,
+    pub(super) reservations: ResourceReservations,
+    /// The output of held attempts that has not been acknowledged yet.
+    pub(super) unacked_output: Unread,
+    /// The attempts that were abandoned when the worker changed masters, oldest first.
     retired: VecDeque<Attempt>,
-    /// The results among them, by master, newest first. They are delivered when the worker is back there.
-    shelved: VecDeque<(ServerId, Vec<Report>)>,
-    pub(super) patience: Patience,
-    /// In a lab: when each held attempt was taken.
-    begun: SortedMap<Attempt, Time>,
+    /// Unacknowledged results for former masters, newest first. They are delivered when the worker rejoins that master.
+    stashed: VecDeque<(ServerId, Vec<RunReport>)>,
+    pub(super) grace_policy: Patience,
+    /// When each held attempt was accepted. Tracked only in a lab.
+    started_at: SortedMap<Attempt, Time>,
     /// The size of `held` in an ALIVE, in bytes.
-    listed: usize,
+    listed_bytes: usize,
     pub(super) next_run: u64,
 }
 
-impl Jobs {
-    pub(super) fn new(me: ServerId, slots: u32) -> Jobs {
-        Jobs {
-            me,
+impl WorkerJobs {
+    pub(super) fn new(worker_id: ServerId, slots: u32) -> WorkerJobs {
+        WorkerJobs {
+            worker_id,
             slots,
-            most_slots: slots,
+            peak_slots: slots,
             held: SortedMap::new(),
             runs: SortedMap::new(),
             delivering: SortedSet::new(),
@@ -159,131 +160,135 @@ impl Jobs {
             causes: SortedMap::new(),
             calls: SortedMap::new(),
             task: None,
-            bookings: Bookings::default(),
-            unread: Unread::default(),
+            reservations: ResourceReservations::default(),
+            unacked_output: Unread::default(),
             retired: VecDeque::new(),
-            shelved: VecDeque::new(),
-            patience: Patience::Strict,
-            begun: SortedMap::new(),
-            listed: 0,
+            stashed: VecDeque::new(),
+            grace_policy: Patience::Strict,
+            started_at: SortedMap::new(),
+            listed_bytes: 0,
             next_run: 0,
         }
     }
 
-    /// Takes an order that came on `link`. `closed`: why the worker takes no new jobs, if so.
-    pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> Taken {
+    /// Accepts or refuses a job that arrived on `link`. `closed` is the reason if the worker accepts no new jobs.
+    pub(super) fn accept(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> AcceptResult {
         let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
-        let needs = self.bookings.needs_of(&attempt);
+        let needs = self.reservations.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
-            Some(Held::Running(_)) => return Taken::Known,
-            Some(Held::Done(status)) => return Taken::Say(status.clone()),
-            None if call && self.call_of(&attempt, link).is_some() => return Taken::Known,
+            Some(HeldAttempt::Running(_)) => return AcceptResult::AlreadyRunning,
+            Some(HeldAttempt::Done(status)) => return AcceptResult::Reply(status.clone()),
+            None if call && self.call_of(&attempt, link).is_some() => return AcceptResult::AlreadyRunning,
             None => {}
         }
-        let bytes = attempt.job_id.as_str().len() + LISTED;
+        let bytes = attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
         let refusal = if !call && self.retired.contains(&attempt) {
             Some(GIVEN_UP.to_owned())
         } else if let Some((_, why)) = closed {
             Some(why.to_owned())
         } else if call {
             (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
-        } else if self.computing() >= self.slots as usize {
+        } else if self.slot_holders() >= self.slots as usize {
             Some(format!("all {}{SLOTS_BUSY}", self.slots))
-        } else if !self.bookings.admits(&needs, self.slots, self.computing()) {
+        } else if !self.reservations.admits(&needs, self.slots, self.slot_holders()) {
             Some(NO_ROOM.to_owned())
         } else {
-            let is_full = self.listed + bytes > MAX_JOBS_BYTES;
+            let is_full = self.listed_bytes + bytes > MAX_JOBS_BYTES;
             let done = self.held.len() - self.runs.len();
             is_full.then(|| format!("{done}{UNACKNOWLEDGED}"))
         };
         if let Some(why) = refusal {
             let cause = closed.map_or(Cause::HandedBack, |(cause, _)| cause);
-            return Taken::Say(self.refusal(Some(attempt), cause, &why));
+            return AcceptResult::Reply(self.refusal(Some(attempt), cause, &why));
         }
         let run = self.new_run();
         let attempt = if call {
-            self.calls.insert(run, Call { link, attempt: Some(attempt) });
+            self.calls.insert(run, RunningCall { link, attempt: Some(attempt) });
             None
         } else {
-            self.listed += bytes;
-            self.held.insert(attempt.clone(), Held::Running(run));
+            self.listed_bytes += bytes;
+            self.held.insert(attempt.clone(), HeldAttempt::Running(run));
             self.runs.insert(run, attempt.clone());
             Some(attempt)
         };
         let run = Box::new(Run { run, service, method, params, timeout, attempt, output });
-        if call { Taken::Start(run) } else { self.bookings.add(needs, run).map_or(Taken::Booked, Taken::Start) }
+        if call {
+            AcceptResult::Start(run)
+        } else {
+            self.reservations.add(needs, run).map_or(AcceptResult::Reserved, AcceptResult::Start)
+        }
     }
 
-    /// The number of attempts that take slots.
-    fn computing(&self) -> usize {
+    /// The number of attempts that occupy slots.
+    fn slot_holders(&self) -> usize {
         self.runs.len() - self.delivering.len()
     }
 
-    /// Frees the resources of a run whose command has ended, unless each slot has such a run already. Returns its
-    /// attempt if that is a change.
+    /// Frees the resources of a run that only has outputs left to deliver. At most one such run per slot is allowed.
+    /// Returns the attempt if its resources were freed.
     pub(super) fn release_slots(&mut self, run: RunId) -> Option<Attempt> {
         let attempt = self.runs.get(&run)?;
         if self.delivering.len() >= self.slots as usize || !self.delivering.insert(run) {
             return None;
         }
-        self.bookings.release(run);
+        self.reservations.release(run);
         Some(attempt.clone())
     }
 
-    /// A booked run for which there is room now.
+    /// The next waiting run whose resources are free now.
     #[inline]
     pub(super) fn next_start(&mut self) -> Option<Box<Run>> {
-        self.bookings.next_start(self.slots, self.computing())
+        self.reservations.next_start(self.slots, self.slot_holders())
     }
 
-    /// What an instance of an app has got, as soon as the jobs have left room for it.
-    pub(super) fn allot_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
-        self.bookings.allot_instance(fence, self.slots, self.computing())
+    /// An app instance's resource grant, once jobs have freed enough for it.
+    pub(super) fn grant_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
+        self.reservations.grant_instance(fence, self.slots, self.slot_holders())
     }
 
-    /// The run of a call that came on this link.
+    /// Finds the run of a call received on this link.
     fn call_of(&self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
         let call = self.calls.iter().find(|(_, call)| call.link == link && call.attempt.as_ref() == Some(attempt));
         call.map(|(run, _)| *run)
     }
 
-    /// Takes the task of a foreign master, which is a run of the service `query`. It replaces any earlier task.
-    pub(super) fn take_task(&mut self, user: &Json) -> Run {
+    /// Accepts a third-party master's task as a run of the `query` service, replacing any earlier task.
+    pub(super) fn accept_task(&mut self, user: &Json) -> Run {
         let run = self.new_run();
-        self.task = Some(Held::Running(run));
+        self.task = Some(HeldAttempt::Running(run));
         query(run, user)
     }
 
-    /// Takes a task that a foreign master gives on another link than the session's. Its status is sent there. `None`:
-    /// too many calls are running.
-    pub(super) fn take_task_on(&mut self, link: LinkId, user: &Json) -> Option<Run> {
+    /// Accepts a third-party master's task received outside the session link. Its status is sent on `link`. Returns
+    /// `None` if too many calls are running.
+    pub(super) fn accept_task_on(&mut self, link: LinkId, user: &Json) -> Option<Run> {
         if self.calls.len() >= MAX_CALLS {
             return None;
         }
         let run = self.new_run();
-        self.calls.insert(run, Call { link, attempt: None });
+        self.calls.insert(run, RunningCall { link, attempt: None });
         Some(query(run, user))
     }
 
     /// Handles the end of a run.
-    pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
+    pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> RunEndAction {
         let cause = self.causes.remove(&run).unwrap_or_default();
         self.delivering.remove(&run);
-        self.bookings.end(run);
+        self.reservations.end(run);
         self.guests.remove(&run);
         if let Some(attempt) = self.runs.remove(&run) {
             let status = Box::new(self.status(Some(attempt.clone()), outcome, cause));
-            self.held.insert(attempt, Held::Done(status.clone()));
-            return Ended::Job(status);
+            self.held.insert(attempt, HeldAttempt::Done(status.clone()));
+            return RunEndAction::Job(status);
         }
-        if let Some(Call { link, attempt }) = self.calls.remove(&run) {
-            return Ended::Call(link, Box::new(self.status(attempt, outcome, cause)));
+        if let Some(RunningCall { link, attempt }) = self.calls.remove(&run) {
+            return RunEndAction::Call(link, Box::new(self.status(attempt, outcome, cause)));
         }
-        if self.task == Some(Held::Running(run)) {
-            self.task = Some(Held::Done(Box::new(self.status(None, outcome, cause))));
-            return Ended::Task;
+        if self.task == Some(HeldAttempt::Running(run)) {
+            self.task = Some(HeldAttempt::Done(Box::new(self.status(None, outcome, cause))));
+            return RunEndAction::Task;
         }
-        Ended::Nothing
+        RunEndAction::Nothing
     }
 
     pub(super) fn is_job(&self, run: RunId) -> bool {
@@ -295,24 +300,24 @@ impl Jobs {
         self.runs.get(&run).or_else(|| self.calls.get(&run).and_then(|call| call.attempt.as_ref()))
     }
 
-    /// Forgets an acknowledged result. An attempt that is still running is kept.
-    pub(super) fn acknowledged(&mut self, ack: &StatusAck) {
+    /// Discards an acknowledged result. An attempt that is still running is kept.
+    pub(super) fn on_ack(&mut self, ack: &StatusAck) {
         let Some(attempt) = &ack.attempt else { return };
-        if let Some(Held::Done(_)) = self.held.get(attempt) {
+        if let Some(HeldAttempt::Done(_)) = self.held.get(attempt) {
             self.forget(attempt);
         }
     }
 
-    /// Forgets output that was received. Returns the attempt's run, if it is still running.
-    pub(super) fn taken(&mut self, taken: &OutputTaken) -> Option<RunId> {
-        self.unread.taken(taken);
+    /// Discards acknowledged output. Returns the attempt's run, if it is still running.
+    pub(super) fn on_output_ack(&mut self, taken: &OutputTaken) -> Option<RunId> {
+        self.unacked_output.taken(taken);
         match self.held.get(&taken.attempt) {
-            Some(Held::Running(run)) => Some(*run),
+            Some(HeldAttempt::Running(run)) => Some(*run),
             _ => None,
         }
     }
 
-    /// Forgets a call of this link, or else an attempt. Returns the run to stop, if it is running.
+    /// Removes the matching call on this link, or else the matching attempt. Returns the run to stop, if any.
     #[must_use]
     pub(super) fn stop(&mut self, attempt: &Attempt, link: LinkId) -> Option<RunId> {
         let Some(run) = self.call_of(attempt, link) else { return self.drop_attempt(attempt) };
@@ -320,84 +325,84 @@ impl Jobs {
         Some(run)
     }
 
-    /// Forgets an attempt. Returns the run to stop, if it is running.
+    /// Removes an attempt. Returns the run to stop, if it is still running.
     #[must_use]
     pub(super) fn drop_attempt(&mut self, attempt: &Attempt) -> Option<RunId> {
-        let Held::Running(run) = self.forget(attempt)? else { return None };
+        let HeldAttempt::Running(run) = self.forget(attempt)? else { return None };
         self.runs.remove(&run);
         if !self.delivering.remove(&run) {
-            self.bookings.stop(run);
+            self.reservations.stop(run);
         }
-        if !self.bookings.is_stopping(run) {
-            self.bookings.end(run);
+        if !self.reservations.is_stopping(run) {
+            self.reservations.end(run);
             self.guests.remove(&run);
         }
         Some(run)
     }
 
-    /// The run of an attempt, if it runs.
+    /// An attempt's run id, if it is still running.
     pub(super) fn run_of(&self, attempt: &Attempt) -> Option<RunId> {
-        if let Held::Running(run) = self.held.get(attempt)? { Some(*run) } else { None }
+        if let HeldAttempt::Running(run) = self.held.get(attempt)? { Some(*run) } else { None }
     }
 
     /// Ends a running attempt with a refusal, which is kept like any result. The caller stops the run.
-    pub(super) fn hand_back(&mut self, run: RunId, cause: Cause, why: &str) -> Option<Box<Report>> {
+    pub(super) fn hand_back(&mut self, run: RunId, cause: Cause, why: &str) -> Option<Box<RunReport>> {
         let attempt = self.runs.get(&run)?.clone();
         self.drop_attempt(&attempt)?;
         let status = self.refusal(Some(attempt.clone()), cause, why);
-        self.listed += attempt.job_id.as_str().len() + LISTED;
-        self.held.insert(attempt, Held::Done(status.clone()));
+        self.listed_bytes += attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
+        self.held.insert(attempt, HeldAttempt::Done(status.clone()));
         Some(status)
     }
 
-    /// Forgets everything but calls, because another master has taken this worker. Returns the runs to stop.
+    /// Drops all work except calls, because the worker has changed masters. Returns the runs to stop.
     #[must_use]
     pub(super) fn abandon(&mut self) -> Vec<RunId> {
         let attempts: Vec<Attempt> = self.held.keys().cloned().collect();
         let mut runs: Vec<RunId> = attempts.iter().filter_map(|attempt| self.drop_attempt(attempt)).collect();
         self.retired.extend(attempts);
         self.retired.drain(..self.retired.len().saturating_sub(MAX_RETIRED));
-        if let Some(Held::Running(run)) = self.task.take() {
+        if let Some(HeldAttempt::Running(run)) = self.task.take() {
             runs.push(run);
         }
         runs
     }
 
-    /// Keeps the unacknowledged results of this master aside, before they are abandoned.
-    pub(super) fn shelve(&mut self, master: &ServerId) {
+    /// Stashes the unacknowledged results for this master, before its jobs are abandoned.
+    pub(super) fn stash_results(&mut self, master: &ServerId) {
         let results = self.results();
         if !results.is_empty() {
-            self.shelved.push_front((master.clone(), results));
-            self.shelved.truncate(MAX_SHELVES);
+            self.stashed.push_front((master.clone(), results));
+            self.stashed.truncate(MAX_FORMER_MASTERS);
         }
     }
 
-    /// Holds the shelved results again if they belong to this master. Nothing else may be held.
-    pub(super) fn unshelve(&mut self, master: &ServerId) {
-        let place = self.shelved.iter().position(|(owner, _)| owner == master);
-        let Some((_, results)) = place.and_then(|place| self.shelved.remove(place)) else { return };
+    /// Restores the stashed results for this master, if any. The worker must hold no other attempts.
+    pub(super) fn unstash_results(&mut self, master: &ServerId) {
+        let index = self.stashed.iter().position(|(owner, _)| owner == master);
+        let Some((_, results)) = index.and_then(|index| self.stashed.remove(index)) else { return };
         for report in results {
             let Some(attempt) = report.status.attempt.clone() else { continue };
             self.retired.retain(|retired| *retired != attempt);
-            self.listed += attempt.job_id.as_str().len() + LISTED;
-            self.held.insert(attempt, Held::Done(Box::new(report)));
+            self.listed_bytes += attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
+            self.held.insert(attempt, HeldAttempt::Done(Box::new(report)));
         }
     }
 
-    /// The shelved attempts that fit into an ALIVE beside the held ones.
-    pub(super) fn shelved_attempts(&self) -> impl Iterator<Item = Attempt> {
-        let mut listed = self.listed;
+    /// The stashed attempts that fit into an ALIVE in addition to the held ones.
+    pub(super) fn stashed_attempts(&self) -> impl Iterator<Item = Attempt> {
+        let mut listed_bytes = self.listed_bytes;
         let attempts =
-            self.shelved.iter().flat_map(|(_, results)| results).filter_map(|report| report.status.attempt.clone());
+            self.stashed.iter().flat_map(|(_, results)| results).filter_map(|report| report.status.attempt.clone());
         attempts.take_while(move |attempt| {
-            listed += attempt.job_id.as_str().len() + LISTED;
-            listed <= MAX_JOBS_BYTES
+            listed_bytes += attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
+            listed_bytes <= MAX_JOBS_BYTES
         })
     }
 
-    /// Forgets the calls of a closed link. Returns the runs to stop.
+    /// Removes the calls received on a closed link. Returns the runs to stop.
     #[must_use]
-    pub(super) fn link_gone(&mut self, link: LinkId) -> Vec<RunId> {
+    pub(super) fn on_link_closed(&mut self, link: LinkId) -> Vec<RunId> {
         let runs: Vec<RunId> = self.calls.iter().filter(|(_, call)| call.link == link).map(|(run, _)| *run).collect();
         self.calls.retain(|_, call| call.link != link);
         runs
@@ -409,30 +414,31 @@ impl Jobs {
     }
 
     /// All results that are not acknowledged.
-    pub(super) fn results(&self) -> Vec<Report> {
-        let done = |held: &Held| if let Held::Done(status) = held { Some((**status).clone()) } else { None };
+    pub(super) fn results(&self) -> Vec<RunReport> {
+        let done =
+            |held: &HeldAttempt| if let HeldAttempt::Done(status) = held { Some((**status).clone()) } else { None };
         self.held.values().filter_map(done).collect()
     }
 
-    pub(super) fn task(&self) -> Option<&Held> {
+    pub(super) fn task(&self) -> Option<&HeldAttempt> {
         self.task.as_ref()
     }
 
-    /// Forgets the foreign master's task if it has ended.
+    /// Discards the third-party master's task if it has finished.
     pub(super) fn task_reported(&mut self) {
-        if let Some(Held::Done(_)) = self.task {
+        if let Some(HeldAttempt::Done(_)) = self.task {
             self.task = None;
         }
     }
 
-    /// The status of work that is refused or given up, and may be tried again. A task has no `attempt`.
-    pub(super) fn refusal(&self, attempt: Option<Attempt>, cause: Cause, why: &str) -> Box<Report> {
+    /// Builds a retryable failure status for refused or abandoned work. `attempt` is `None` for a third-party task.
+    pub(super) fn refusal(&self, attempt: Option<Attempt>, cause: Cause, why: &str) -> Box<RunReport> {
         Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }, cause))
     }
 
     /// How many attempts, calls and tasks are running.
     pub(super) fn running(&self) -> usize {
-        self.runs.len() + self.calls.len() + usize::from(matches!(self.task, Some(Held::Running(_))))
+        self.runs.len() + self.calls.len() + usize::from(matches!(self.task, Some(HeldAttempt::Running(_))))
     }
 
     /// Whether nothing is running and every result is acknowledged.
@@ -440,19 +446,19 @@ impl Jobs {
         self.held.is_empty() && self.calls.is_empty() && self.task.is_none()
     }
 
-    /// Notes when an attempt was taken, unless it was refused.
-    pub(super) fn note_start(&mut self, attempt: Attempt, now: Time) {
+    /// Records an attempt's start time, unless it was refused.
+    pub(super) fn record_start(&mut self, attempt: Attempt, now: Time) {
         if self.held.contains_key(&attempt) {
-            self.begun.entry(attempt).or_insert(now);
+            self.started_at.entry(attempt).or_insert(now);
         }
     }
 
     /// Whether any attempt should still wait for a master that was lost at `lost_at`.
-    pub(super) fn are_worth_waiting(&self, lost_at: Time, now: Time) -> bool {
-        self.begun.iter().any(|(attempt, begun)| {
+    pub(super) fn should_wait_for_master(&self, lost_at: Time, now: Time) -> bool {
+        self.started_at.iter().any(|(attempt, started_at)| {
             let wait = match self.held.get(attempt) {
-                Some(Held::Running(_)) => self.patience.before_stopping(lost_at.since(*begun)),
-                _ => self.patience.before_repeating(lost_at.since(*begun)),
+                Some(HeldAttempt::Running(_)) => self.grace_policy.before_stopping(lost_at.since(*started_at)),
+                _ => self.grace_policy.before_repeating(lost_at.since(*started_at)),
             };
             now < lost_at + wait
         })
@@ -462,32 +468,33 @@ impl Jobs {
         !self.held.is_empty()
     }
 
-    /// Panics if the tables contradict each other.
+    /// Panics if the internal tables are inconsistent.
     pub(super) fn check_invariants(&self) {
         assert!(self.delivering.iter().all(|run| self.runs.contains_key(run)));
-        assert!(self.computing() <= self.most_slots as usize, "more attempts are running than there are slots");
+        assert!(self.slot_holders() <= self.peak_slots as usize, "more attempts are running than there are slots");
         assert!(self.calls.len() <= MAX_CALLS);
-        let running = self.held.values().filter(|held| matches!(held, Held::Running(_))).count();
+        let running = self.held.values().filter(|held| matches!(held, HeldAttempt::Running(_))).count();
         assert_eq!(running, self.runs.len());
         for (run, attempt) in &self.runs {
-            assert_eq!(self.held.get(attempt), Some(&Held::Running(*run)));
+            assert_eq!(self.held.get(attempt), Some(&HeldAttempt::Running(*run)));
         }
-        let task = if let Some(Held::Running(run)) = &self.task { Some(run) } else { None };
+        let task = if let Some(HeldAttempt::Running(run)) = &self.task { Some(run) } else { None };
         let mut live = self.runs.keys().chain(self.calls.keys()).chain(task);
         assert!(live.all(|run| run.0 < self.next_run * 2 && run.0 % 2 == 0), "runs of a worker are even");
-        let listed: usize = self.held.keys().map(|attempt| attempt.job_id.as_str().len() + LISTED).sum();
-        assert_eq!(listed, self.listed);
-        assert!(self.unread.attempts().all(|attempt| self.held.contains_key(attempt)));
+        let listed_bytes: usize =
+            self.held.keys().map(|attempt| attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES).sum();
+        assert_eq!(listed_bytes, self.listed_bytes);
+        assert!(self.unacked_output.attempts().all(|attempt| self.held.contains_key(attempt)));
         assert!(self.retired.len() <= MAX_RETIRED);
         assert!(self.held.keys().all(|attempt| !self.retired.contains(attempt)));
-        assert!(listed <= MAX_JOBS_BYTES + MAX_ID_BYTES);
+        assert!(listed_bytes <= MAX_JOBS_BYTES + MAX_ID_BYTES);
     }
 
-    fn forget(&mut self, attempt: &Attempt) -> Option<Held> {
+    fn forget(&mut self, attempt: &Attempt) -> Option<HeldAttempt> {
         let held = self.held.remove(attempt)?;
-        self.unread.forget(attempt);
-        self.begun.remove(attempt);
-        self.listed -= attempt.job_id.as_str().len() + LISTED;
+        self.unacked_output.forget(attempt);
+        self.started_at.remove(attempt);
+        self.listed_bytes -= attempt.job_id.as_str().len() + ATTEMPT_OVERHEAD_BYTES;
         Some(held)
     }
 
@@ -499,7 +506,7 @@ impl Jobs {
 
     /// The status for an outcome. A result that is too long becomes a failure without a retry, because a retry would
     /// fail, too.
-    fn status(&self, attempt: Option<Attempt>, outcome: Outcome, cause: Cause) -> Report {
+    fn status(&self, attempt: Option<Attempt>, outcome: Outcome, cause: Cause) -> RunReport {
         let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
         let (ok, result, detail, retry) = match outcome {
             Outcome::Ok(result) if too_long(&result) => {
@@ -512,7 +519,10 @@ impl Jobs {
                 (false, result.filter(|json| !too_long(json)), Some(detail), retry)
             }
         };
-        Report { status: WorkerStatus { worker: Some(self.me.clone()), attempt, ok, result, detail, retry }, cause }
+        RunReport {
+            status: WorkerStatus { worker: Some(self.worker_id.clone()), attempt, ok, result, detail, retry },
+            cause,
+        }
     }
 }
 
@@ -549,42 +559,42 @@ mod tests {
         JobOrder { attempt, call, service, method, params, timeout, output: Watch::No }
     }
 
-    fn jobs(slots: u32) -> Jobs {
-        Jobs::new(ServerId::new("W").unwrap(), slots)
+    fn jobs(slots: u32) -> WorkerJobs {
+        WorkerJobs::new(ServerId::new("W").unwrap(), slots)
     }
 
-    fn run_of(taken: Taken) -> RunId {
-        let Taken::Start(run) = taken else { panic!("{taken:?}") };
+    fn run_of(taken: AcceptResult) -> RunId {
+        let AcceptResult::Start(run) = taken else { panic!("{taken:?}") };
         run.run
     }
 
     #[test]
     fn an_attempt_that_is_held_is_not_started_again() {
         let mut jobs = jobs(2);
-        let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
-        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Known);
-        let Ended::Job(report) = jobs.finished(run, Outcome::Ok(Json::null())) else { panic!() };
+        let run = run_of(jobs.accept(order(attempt(1, 1), false), LINK, None));
+        assert_eq!(jobs.accept(order(attempt(1, 1), false), LINK, None), AcceptResult::AlreadyRunning);
+        let RunEndAction::Job(report) = jobs.finished(run, Outcome::Ok(Json::null())) else { panic!() };
         assert!(report.status.ok);
-        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Say(report));
-        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
+        assert_eq!(jobs.accept(order(attempt(1, 1), false), LINK, None), AcceptResult::Reply(report));
+        jobs.on_ack(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
         assert!(jobs.is_idle());
         jobs.check_invariants();
     }
 
     #[test]
-    fn more_than_the_slots_is_refused_and_a_call_takes_none() {
+    fn jobs_beyond_the_slots_are_refused_and_calls_use_no_slot() {
         let mut jobs = jobs(1);
-        run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
-        let Taken::Say(report) = jobs.take(order(attempt(2, 1), false), LINK, None) else { panic!() };
+        run_of(jobs.accept(order(attempt(1, 1), false), LINK, None));
+        let AcceptResult::Reply(report) = jobs.accept(order(attempt(2, 1), false), LINK, None) else { panic!() };
         assert!(!report.status.ok && report.status.retry && report.status.attempt == Some(attempt(2, 1)), "{report:?}");
         for n in 0..MAX_CALLS as u32 {
-            run_of(jobs.take(order(attempt(n, 1), true), LINK, None));
+            run_of(jobs.accept(order(attempt(n, 1), true), LINK, None));
         }
         assert!(
-            matches!(jobs.take(order(attempt(9999, 1), true), LINK, None), Taken::Say(report) if report.status.retry)
+            matches!(jobs.accept(order(attempt(9999, 1), true), LINK, None), AcceptResult::Reply(report) if report.status.retry)
         );
-        assert_eq!(jobs.link_gone(LinkId(7)), []);
-        assert_eq!(jobs.link_gone(LINK).len(), MAX_CALLS);
+        assert_eq!(jobs.on_link_closed(LinkId(7)), []);
+        assert_eq!(jobs.on_link_closed(LINK).len(), MAX_CALLS);
         assert_eq!(jobs.running(), 1, "the attempt outlives the link");
         jobs.check_invariants();
     }
@@ -593,8 +603,8 @@ mod tests {
     fn a_stopped_run_keeps_its_gpu_until_it_has_ended_and_too_much_is_refused() {
         let named = |text| mutirao_wire::Needs::default().with_named([text]).unwrap();
         let mut jobs = jobs(4);
-        jobs.bookings.stock.get_or_insert_default().named.add("gpu=2").unwrap();
-        let take = |jobs: &mut Jobs, job| {
+        jobs.reservations.resources.get_or_insert_default().named.add("gpu=2").unwrap();
+        let take = |jobs: &mut WorkerJobs, job| {
             let needs = mutirao_wire::needs::JobNeeds {
                 attempt: attempt(job, 1),
                 is_guest: false,
@@ -603,22 +613,22 @@ mod tests {
                 timeout: None,
                 needs: named("gpu"),
             };
-            jobs.bookings.announced = Some(Box::new(needs));
-            jobs.take(order(attempt(job, 1), false), LINK, None)
+            jobs.reservations.announced = Some(Box::new(needs));
+            jobs.accept(order(attempt(job, 1), false), LINK, None)
         };
-        let next_gpu = |jobs: &mut Jobs| {
+        let next_gpu = |jobs: &mut WorkerJobs| {
             let run = jobs.next_start()?.run;
-            Some(jobs.bookings.allotment(run)?.units[0].1.clone())
+            Some(jobs.reservations.grant(run)?.units[0].1.clone())
         };
         for job in 0..2 {
-            assert_eq!(take(&mut jobs, job), Taken::Booked);
+            assert_eq!(take(&mut jobs, job), AcceptResult::Reserved);
             assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
         }
         assert!(
-            matches!(take(&mut jobs, 2), Taken::Say(report) if mutirao_wire::sentences::of_status(&report.status).is_refusal())
+            matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if mutirao_wire::sentences::of_status(&report.status).is_refusal())
         );
         let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
-        assert_eq!(take(&mut jobs, 3), Taken::Booked);
+        assert_eq!(take(&mut jobs, 3), AcceptResult::Reserved);
         assert_eq!(next_gpu(&mut jobs), None);
         jobs.finished(stopped, Outcome::Ok(Json::null()));
         assert_eq!(next_gpu(&mut jobs), Some(vec![1]));
@@ -626,36 +636,36 @@ mod tests {
     }
 
     #[test]
-    fn each_slot_takes_one_job_beside_one_delivery() {
+    fn a_slot_can_run_one_job_while_another_delivers_outputs() {
         let mut jobs = jobs(1);
-        let first = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        let first = run_of(jobs.accept(order(attempt(1, 1), false), LINK, None));
         assert_eq!([jobs.release_slots(first), jobs.release_slots(first)], [Some(attempt(1, 1)), None]);
-        let second = run_of(jobs.take(order(attempt(2, 1), false), LINK, None));
+        let second = run_of(jobs.accept(order(attempt(2, 1), false), LINK, None));
         assert_eq!(jobs.release_slots(second), None);
-        assert!(matches!(jobs.finished(first, Outcome::Ok(Json::null())), Ended::Job(_)));
-        assert!(matches!(jobs.take(order(attempt(3, 1), false), LINK, None), Taken::Say(_)));
+        assert!(matches!(jobs.finished(first, Outcome::Ok(Json::null())), RunEndAction::Job(_)));
+        assert!(matches!(jobs.accept(order(attempt(3, 1), false), LINK, None), AcceptResult::Reply(_)));
         assert_eq!(jobs.release_slots(second), Some(attempt(2, 1)));
         assert_eq!(jobs.stop(&attempt(2, 1), LINK), Some(second));
         jobs.check_invariants();
     }
 
     #[test]
-    fn an_ack_of_what_runs_forgets_nothing() {
+    fn an_ack_for_a_running_attempt_is_ignored() {
         let mut jobs = jobs(1);
-        run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
-        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
-        jobs.acknowledged(&StatusAck::default());
+        run_of(jobs.accept(order(attempt(1, 1), false), LINK, None));
+        jobs.on_ack(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
+        jobs.on_ack(&StatusAck::default());
         assert_eq!(jobs.attempts(), [attempt(1, 1)]);
     }
 
     #[test]
-    fn unacknowledged_results_end_somewhere() {
+    fn unacknowledged_results_are_bounded() {
         let mut jobs = jobs(2);
         let mut taken = 0;
         for n in 0..100_000 {
-            match jobs.take(order(attempt(n, 1), false), LINK, None) {
-                Taken::Start(run) => jobs.finished(run.run, Outcome::Ok(Json::null())),
-                Taken::Say(report) if report.status.retry => break,
+            match jobs.accept(order(attempt(n, 1), false), LINK, None) {
+                AcceptResult::Start(run) => jobs.finished(run.run, Outcome::Ok(Json::null())),
+                AcceptResult::Reply(report) if report.status.retry => break,
                 other => panic!("{other:?}"),
             };
             taken += 1;
@@ -665,33 +675,33 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_no_line_is_a_failure_that_would_come_again() {
+    fn an_oversized_result_fails_without_a_retry() {
         let mut jobs = jobs(1);
-        let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
+        let run = run_of(jobs.accept(order(attempt(1, 1), false), LINK, None));
         let long = Json::string(&"x".repeat(MAX_JSON_BYTES));
-        let Ended::Job(report) = jobs.finished(run, Outcome::Ok(long)) else { panic!() };
+        let RunEndAction::Job(report) = jobs.finished(run, Outcome::Ok(long)) else { panic!() };
         assert!(!report.status.ok && !report.status.retry && report.status.result.is_none());
         assert!(report.status.detail.unwrap().contains("61442 bytes"));
     }
 
     #[derive(Clone, Debug)]
-    enum Op {
+    enum WorkerJobsOp {
         Take(u32, bool),
         Finish(usize),
         Ack(u32),
         Stop(u32),
-        Gone,
+        LinkClosed,
         Abandon,
     }
 
-    fn op() -> impl Strategy<Value = Op> {
+    fn op() -> impl Strategy<Value = WorkerJobsOp> {
         prop_oneof![
-            4 => (0..6u32, any::<bool>()).prop_map(|(n, call)| Op::Take(n, call)),
-            4 => (0..8usize).prop_map(Op::Finish),
-            2 => (0..6u32).prop_map(Op::Ack),
-            2 => (0..6u32).prop_map(Op::Stop),
-            1 => Just(Op::Gone),
-            1 => Just(Op::Abandon),
+            4 => (0..6u32, any::<bool>()).prop_map(|(n, call)| WorkerJobsOp::Take(n, call)),
+            4 => (0..8usize).prop_map(WorkerJobsOp::Finish),
+            2 => (0..6u32).prop_map(WorkerJobsOp::Ack),
+            2 => (0..6u32).prop_map(WorkerJobsOp::Stop),
+            1 => Just(WorkerJobsOp::LinkClosed),
+            1 => Just(WorkerJobsOp::Abandon),
         ]
     }
 
@@ -702,27 +712,27 @@ mod tests {
             let mut live: Vec<(RunId, bool)> = Vec::new();
             for op in ops {
                 let stopped = match op {
-                    Op::Take(n, call) => {
-                        if let Taken::Start(run) = jobs.take(order(attempt(n, 1), call), LINK, None) {
+                    WorkerJobsOp::Take(n, call) => {
+                        if let AcceptResult::Start(run) = jobs.accept(order(attempt(n, 1), call), LINK, None) {
                             live.push((run.run, false));
                         }
                         Vec::new()
                     }
-                    Op::Finish(nth) if nth < live.len() => {
+                    WorkerJobsOp::Finish(nth) if nth < live.len() => {
                         let (run, stopped) = live.remove(nth);
                         let ended = jobs.finished(run, Outcome::Ok(Json::null()));
-                        prop_assert_eq!(ended == Ended::Nothing, stopped, "only what was stopped is swallowed");
-                        prop_assert_eq!(jobs.finished(run, Outcome::Ok(Json::null())), Ended::Nothing);
+                        prop_assert_eq!(ended == RunEndAction::Nothing, stopped, "only what was stopped is swallowed");
+                        prop_assert_eq!(jobs.finished(run, Outcome::Ok(Json::null())), RunEndAction::Nothing);
                         Vec::new()
                     }
-                    Op::Finish(_) => Vec::new(),
-                    Op::Ack(n) => {
-                        jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(n, 1)) });
+                    WorkerJobsOp::Finish(_) => Vec::new(),
+                    WorkerJobsOp::Ack(n) => {
+                        jobs.on_ack(&StatusAck { worker: None, attempt: Some(attempt(n, 1)) });
                         Vec::new()
                     }
-                    Op::Stop(n) => jobs.stop(&attempt(n, 1), LINK).into_iter().collect(),
-                    Op::Gone => jobs.link_gone(LINK),
-                    Op::Abandon => jobs.abandon(),
+                    WorkerJobsOp::Stop(n) => jobs.stop(&attempt(n, 1), LINK).into_iter().collect(),
+                    WorkerJobsOp::LinkClosed => jobs.on_link_closed(LINK),
+                    WorkerJobsOp::Abandon => jobs.abandon(),
                 };
                 for run in stopped {
                     let entry = live.iter_mut().find(|(one, _)| *one == run);

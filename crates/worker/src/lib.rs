@@ -1,89 +1,90 @@
-//! The worker's side: finds a master, keeps one session with it, runs the jobs that it gets, and reports each result
-//! until the master acknowledges it.
+//! The worker's state machine: finds a master, maintains one session with it, runs the jobs it assigns, and resends
+//! each result until it is acknowledged.
 //!
 //! ```text
 //!                    ┌── configured: in their order, then the failover list ──┐
-//!   nowhere ────────>│                                                        ├──> tied to one master ──> gone
+//!   detached ───────>│                                                        ├──> attached to a master ──> gone
 //!      ^             └── none configured: discovery, the smallest name ───────┘       │        drained
-//!      └─── refused, silent, or TIMEOUT: FALLBACK to the next, with a pause ───────────┘
+//!      └─── refused, silent, or TIMEOUT: FALLBACK to the next, after a delay ─────────┘
 //!
-//!   tied:   down ──> dialling ──> up: ELECTION_ACK? ──> ALIVE ──┬── welcome: native, jobs are pushed
-//!            ^ a link that merely dropped: the same master      └── QUERY, NO_TASK, ACK: foreign, one task at a time
-//!            └───────── at once, then with backoff, until it is TIMEOUT
+//!   session: down ──> connecting ──> up: ELECTION_ACK? ──> ALIVE ──┬── welcome: native, jobs are pushed
+//!             ^ link dropped: reconnect to the same master         └── QUERY, NO_TASK, ACK: third-party, polled
+//!             └───────── immediately, then with backoff, until it is TIMEOUT
 //! ```
 //!
-//! The master that gave the running jobs is their **owner**. The jobs keep running when the link breaks. They are
-//! stopped when another master takes the worker, because a worker never works for two masters. The node sends the
-//! heartbeats: the worker names the master to watch by [`Notice::Watch`], and the node reports how it does.
+//! The master that assigned the running jobs is their **owner**. The jobs keep running when the link breaks. They are
+//! stopped when another master accepts the worker, because a worker never works for two masters. The node sends the
+//! heartbeats: the worker names the master to monitor with [`WorkerNotice::Watch`], and the node reports whether it
+//! answers.
 
 use mutirao_state_machine::{LinkId, Run};
 use mutirao_wire::Address;
 
 mod adjustment;
-mod assignment;
-mod bookings;
 mod course;
-mod detour;
 mod discovery;
-mod ends;
 mod jobs;
-mod loyalty;
+mod lending_policy;
+mod lifetime;
+mod master_affinity;
+mod master_session;
 mod masters;
+mod minority_failover;
 #[cfg(test)]
 mod model;
+mod ownership;
 mod phases;
+mod reservations;
 mod search;
 mod session;
 mod small_dialects;
-mod strangers;
-mod terms;
 #[cfg(test)]
 mod tests;
-mod tie;
+mod third_party;
 mod usage;
 
-pub use adjustment::Adjustment;
-pub use assignment::AssignmentView;
-pub use ends::{Ending, Ends};
-pub use phases::Worker;
-pub use terms::Withheld;
+pub use adjustment::WorkerAdjustment;
+pub use lending_policy::LendingBlock;
+pub use lifetime::{LifetimeLimits, WorkerExitReason};
+pub use ownership::OwnershipView;
+pub use phases::WorkerMachine;
 
-type Effect = mutirao_state_machine::Effect<Notice>;
+type WorkerEffect = mutirao_state_machine::Effect<WorkerNotice>;
 
-/// What [`Worker`] tells the rest of the node.
+/// Notices from [`WorkerMachine`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
-    /// The result of a foreign task is sent on this link, so heartbeats may go on there.
+pub enum WorkerNotice {
+    /// The result of a third-party task has been sent on this link, so heartbeats may resume there.
     TaskReported(LinkId),
-    /// Start this run if the master may order it, and call `finished` when it ends. Its id is even.
+    /// Start this run if the master is permitted to assign it, and call `finished` when it ends. The run's id is even.
     Start(Box<Run>),
     /// Send heartbeats to this master, and call `master_alive` and `master_timeout`.
     Watch(Address),
-    /// The foreign master at this address has accepted the worker.
-    Served(Address),
-    /// The foreign master at this address pushes tasks, perhaps into any connection. None of them may be closed.
-    Pushes(Address),
+    /// The third-party master at this address has accepted the worker.
+    AcceptedBy(Address),
+    /// The third-party master at this address may push tasks on any connection, so none of them may be closed.
+    MasterPushes(Address),
     /// Stop the heartbeats to this master.
     Unwatch(Address),
-    /// One of its [`Ends`] has come. The node acts as if it was told to stop.
-    Ends,
-    /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.
+    /// One of the worker's [`LifetimeLimits`] has been reached. The node acts as if it had been told to stop.
+    LifetimeEnded,
+    /// The worker has finished draining and has signed off from its master. The node should stop.
     Drained,
-    /// Store what the worker must tell an owner of generation 2026/2.
-    Stands(mutirao_loans::course::Standing),
-    /// Send this message of generation 2026/2 when all that [`Notice::Stands`] has asked for is stored.
-    Say(LinkId, Box<mutirao_wire::course::Envelope>),
-    /// Send this unanswered `task_result` on a connection of its own.
+    /// Persist the state that the worker reports to a home master of generation 2026/2.
+    StoreCourseState(mutirao_loans::course::Standing),
+    /// Send this message of generation 2026/2 once every earlier [`WorkerNotice::StoreCourseState`] has been persisted.
+    SendCourse(LinkId, Box<mutirao_wire::course::Envelope>),
+    /// Resend this unacknowledged `task_result` on a separate connection.
     Deliver(Address, Box<mutirao_wire::course::Envelope>),
 }
 
 /// The worker's state, for display.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Standing {
-    pub phase: Phase,
-    /// The master that it works for or connects to.
+pub struct WorkerStateView {
+    pub phase: WorkerPhase,
+    /// The master that the worker serves or is connecting to.
     pub master: Option<Address>,
-    /// How many jobs, calls and tasks it runs.
+    /// The number of running jobs, calls and tasks.
     pub(crate) running: usize,
     /// The reason for this state, as one sentence.
     pub(crate) reason: String,
@@ -91,33 +92,33 @@ pub struct Standing {
 
 /// What a worker is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Phase {
-    /// It collects answers to its discovery, or pauses before the next one.
+pub enum WorkerPhase {
+    /// Collecting answers to a discovery, or waiting before the next one.
     Discovering,
-    /// No master could be reached. It pauses before it tries all again.
-    Pausing,
-    /// It connects to a master, or waits for the answer to its first ALIVE.
+    /// No master could be reached. Waiting before trying all of them again.
+    BackingOff,
+    /// Connecting to a master, or waiting for the answer to the first ALIVE.
     Connecting,
-    /// It works for a master.
+    /// Working for a master.
     Serving,
-    /// The link to its master is gone. It reconnects until the master is TIMEOUT.
-    Away,
-    /// It finishes its jobs and takes no new ones.
+    /// The link to the master is lost. Reconnecting until the master is TIMEOUT.
+    Reconnecting,
+    /// Finishing the running jobs and accepting no new ones.
     Draining,
     Gone,
 }
 
-impl Phase {
-    /// The word for display.
+impl WorkerPhase {
+    /// The phase's display name.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
-            Phase::Discovering => "discovering",
-            Phase::Pausing => "pausing",
-            Phase::Connecting => "connecting",
-            Phase::Serving => "serving",
-            Phase::Away => "away",
-            Phase::Draining => "draining",
-            Phase::Gone => "gone",
+            WorkerPhase::Discovering => "discovering",
+            WorkerPhase::BackingOff => "pausing",
+            WorkerPhase::Connecting => "connecting",
+            WorkerPhase::Serving => "serving",
+            WorkerPhase::Reconnecting => "away",
+            WorkerPhase::Draining => "draining",
+            WorkerPhase::Gone => "gone",
         }
     }
 }

@@ -6,49 +6,50 @@ use mutirao_state_machine::rng::Rng;
 use mutirao_wire::Address;
 use mutirao_wire::time::Backoff;
 
-/// Pause after the first round in which no master could be reached. It doubles with each further round.
-pub(super) const ROUND_FIRST: Duration = Duration::from_millis(500);
+/// The delay after the first round in which no master could be reached. It doubles with each further round.
+pub(super) const FIRST_ROUND_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest pause between attempts. The worker shortens it unless its last master was foreign.
-const BACKOFF_MOST: Duration = Duration::from_secs(30);
+/// The maximum backoff between connection attempts. The worker uses a lower limit unless its last master was
+/// third-party.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Maximum number of addresses that are kept from a failover list, which is the most that a list may have.
+/// Maximum number of addresses kept from a failover list. A valid list never has more.
 const MAX_FAILOVER: usize = 16;
 
-/// The pause after `failures` + 1 failures in a row: `first`, doubled each time, up to half a minute. It is shortened
-/// at random by up to a tenth, so that the workers of a farm do not all return at once.
+/// The backoff after `failures` + 1 consecutive failures. It starts at `first` and doubles up to 30 s. Jitter shortens
+/// it by up to 10%, so that a master's workers do not all reconnect at once.
 pub(super) fn backoff(first: Duration, failures: u32, rng: &mut Rng) -> Duration {
-    rng.shortened(Backoff::new(first, BACKOFF_MOST).pause(failures))
+    rng.shortened(Backoff::new(first, MAX_BACKOFF).pause(failures))
 }
 
-/// What to do next.
+/// The next step in a round through the list of masters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Next {
-    Call(Address),
-    /// All masters were tried. Pause, then start again.
+pub(super) enum NextMaster {
+    Connect(Address),
+    /// All masters have been tried. Wait this long, then start again.
     Pause(Duration),
 }
 
-/// The masters that may be tried: at least one.
+/// The non-empty list of masters to try.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Masters {
+pub(super) struct MasterList {
     configured: Vec<Address>,
     failover: Vec<Address>,
     /// The index of the next master in the configured list followed by the failover list.
     next: usize,
     /// How many rounds in a row have failed.
-    pub(super) rounds: u32,
+    pub(super) failed_rounds: u32,
 }
 
-impl Masters {
-    /// Takes the configured masters, at least one. Duplicates are dropped.
-    pub(super) fn new(all: &[Address]) -> Masters {
-        let mut masters = Masters { configured: Vec::new(), failover: Vec::new(), next: 0, rounds: 0 };
+impl MasterList {
+    /// Creates the list from the configured masters, dropping duplicates. `all` must not be empty.
+    pub(super) fn new(all: &[Address]) -> MasterList {
+        let mut masters = MasterList { configured: Vec::new(), failover: Vec::new(), next: 0, failed_rounds: 0 };
         all.iter().for_each(|address| masters.add(address));
         masters
     }
 
-    /// Adds a configured master, unless it is one already.
+    /// Adds a configured master, unless it is already listed.
     pub(super) fn add(&mut self, address: &Address) {
         if !self.configured.contains(address) {
             self.failover.retain(|known| known != address);
@@ -66,22 +67,22 @@ impl Masters {
         self.configured.iter().chain(&self.failover).nth(self.next) == Some(address)
     }
 
-    /// The next master of this round. After the last one there is a pause, and then the first again.
-    pub(super) fn next(&mut self, rng: &mut Rng) -> Next {
+    /// Returns the next master to try. After the last one, returns a backoff delay and starts a new round.
+    pub(super) fn next(&mut self, rng: &mut Rng) -> NextMaster {
         let Some(address) = self.configured.iter().chain(&self.failover).nth(self.next) else {
             self.next = 0;
-            let pause = backoff(ROUND_FIRST, self.rounds, rng);
-            self.rounds = self.rounds.saturating_add(1);
-            return Next::Pause(pause);
+            let delay = backoff(FIRST_ROUND_DELAY, self.failed_rounds, rng);
+            self.failed_rounds = self.failed_rounds.saturating_add(1);
+            return NextMaster::Pause(delay);
         };
         self.next += 1;
-        Next::Call(address.clone())
+        NextMaster::Connect(address.clone())
     }
 
-    /// The master at `address` has taken this worker. `failover`: its list, if it is native. When this master is gone,
-    /// the round continues after it.
-    pub(super) fn joined(&mut self, address: &Address, failover: Option<&[Address]>) {
-        self.rounds = 0;
+    /// Records that the master at `address` has accepted this worker. `failover` is its failover list, if it is native.
+    /// If this master is lost, the search resumes with the next one.
+    pub(super) fn on_joined(&mut self, address: &Address, failover: Option<&[Address]>) {
+        self.failed_rounds = 0;
         if let Some(list) = failover {
             self.failover.clear();
             for address in list.iter().take(MAX_FAILOVER) {
@@ -90,14 +91,14 @@ impl Masters {
                 }
             }
         }
-        // The list does not contain this master itself, which may be known only from a loan. Without this entry it
-        // would be forgotten when it sends the worker home.
+        // A failover list omits its sender, which the worker may know only through a loan. Add it, so that it is still
+        // known after it sends the worker home.
         if !self.configured.contains(address) && !self.failover.contains(address) {
             self.failover.truncate(MAX_FAILOVER - 1);
             self.failover.insert(0, address.clone());
         }
-        let place = self.configured.iter().chain(&self.failover).position(|one| one == address);
-        self.next = place.map_or(self.configured.len(), |place| place + 1);
+        let index = self.configured.iter().chain(&self.failover).position(|one| one == address);
+        self.next = index.map_or(self.configured.len(), |index| index + 1);
     }
 }
 
@@ -109,45 +110,45 @@ mod tests {
         format!("10.0.0.1:{port}").parse().unwrap()
     }
 
-    fn calls(masters: &mut Masters, rng: &mut Rng) -> Vec<u16> {
+    fn round_ports(masters: &mut MasterList, rng: &mut Rng) -> Vec<u16> {
         std::iter::from_fn(|| match masters.next(rng) {
-            Next::Call(address) => Some(address.port),
-            Next::Pause(_) => None,
+            NextMaster::Connect(address) => Some(address.port),
+            NextMaster::Pause(_) => None,
         })
         .collect()
     }
 
     #[test]
     fn a_round_is_the_configured_ones_in_order_and_then_the_failover_list() {
-        let mut masters = Masters::new(&[at(2), at(1), at(2)]);
+        let mut masters = MasterList::new(&[at(2), at(1), at(2)]);
         let mut rng = Rng::new(1);
-        assert_eq!(calls(&mut masters, &mut rng), [2, 1]);
-        masters.joined(&at(2), Some(&[at(1), at(7), at(8), at(7), "0.0.0.0:9".parse().unwrap()]));
-        assert_eq!(calls(&mut masters, &mut rng), [1, 7, 8], "continues after the lost master, each master once");
-        assert_eq!(calls(&mut masters, &mut rng), [2, 1, 7, 8], "then from the first");
-        masters.joined(&at(7), Some(&[at(9)]));
+        assert_eq!(round_ports(&mut masters, &mut rng), [2, 1]);
+        masters.on_joined(&at(2), Some(&[at(1), at(7), at(8), at(7), "0.0.0.0:9".parse().unwrap()]));
+        assert_eq!(round_ports(&mut masters, &mut rng), [1, 7, 8], "continues after the lost master, each master once");
+        assert_eq!(round_ports(&mut masters, &mut rng), [2, 1, 7, 8], "then from the first");
+        masters.on_joined(&at(7), Some(&[at(9)]));
         assert_eq!(
-            calls(&mut masters, &mut rng),
+            round_ports(&mut masters, &mut rng),
             [9],
             "the last master is in no list, so continue with the failover list"
         );
     }
 
     #[test]
-    fn pauses_double_from_half_a_second_to_half_a_minute_and_start_anew_after_a_success() {
-        let mut masters = Masters::new(&[at(1)]);
+    fn backoff_doubles_from_half_a_second_to_half_a_minute_and_resets_on_success() {
+        let mut masters = MasterList::new(&[at(1)]);
         let mut rng = Rng::new(1);
         let mut pauses = Vec::new();
         while pauses.len() < 10 {
-            if let Next::Pause(pause) = masters.next(&mut rng) {
-                pauses.push(pause);
+            if let NextMaster::Pause(delay) = masters.next(&mut rng) {
+                pauses.push(delay);
             }
         }
-        for (nth, pause) in pauses.iter().enumerate() {
-            let full = (ROUND_FIRST * (1 << nth)).min(BACKOFF_MOST);
-            assert!(*pause <= full && *pause >= full * 9 / 10, "{nth}: {pause:?}");
+        for (nth, delay) in pauses.iter().enumerate() {
+            let full = (FIRST_ROUND_DELAY * (1 << nth)).min(MAX_BACKOFF);
+            assert!(*delay <= full && *delay >= full * 9 / 10, "{nth}: {delay:?}");
         }
-        masters.joined(&at(1), None);
-        assert!(matches!(masters.next(&mut rng), Next::Pause(pause) if pause <= ROUND_FIRST));
+        masters.on_joined(&at(1), None);
+        assert!(matches!(masters.next(&mut rng), NextMaster::Pause(delay) if delay <= FIRST_ROUND_DELAY));
     }
 }

@@ -1,9 +1,10 @@
-//! A model check of the worker: explores every order in which messages, cuts, ends of runs and deadlines can occur.
+//! A model check of the worker, which explores every interleaving of messages, disconnects, run completions and
+//! deadlines.
 //!
-//! There is a worker with two slots, a native master with two jobs, and another master with one.
+//! The model has a worker with two slots, a native master with two jobs, and another master with one job.
 //!
-//! - Links behave like TCP: messages stay in order. A cut loses the last messages in each direction, and each end
-//!   notices it after it has read the rest.
+//! - Links behave like TCP: messages stay in order. A disconnect loses the last messages in each direction, and each
+//!   end detects it after reading the rest.
 //! - Masters resend jobs that the worker does not list, queue the jobs of a lost worker again, and may stop a job.
 //! - Time is abstract: any pending deadline may pass at any moment, so no result depends on durations.
 //! - After each step, times, failure counters and link ids are set to fixed values. This keeps the number of states
@@ -24,98 +25,98 @@ use mutirao_wire::{
 };
 use stateright::{Checker, Model, Property};
 
-use super::masters::Masters;
-use super::phases::{Place, Source};
-use super::session::Stage;
-use super::tie::Line;
-use super::{Effect, Notice, Worker};
+use super::master_session::SessionLinkState;
+use super::masters::MasterList;
+use super::phases::{AttachState, MasterSource};
+use super::session::SessionStage;
+use super::{WorkerEffect, WorkerMachine, WorkerNotice};
 
-/// The model has only this moment.
+/// The model's clock is fixed at this time.
 const NOW: Time = Time::from_micros(1_000_000_000_000);
 const INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(6);
-/// Any later moment.
+/// An arbitrary time after `NOW`.
 const LATER: Time = Time::from_micros(2_000_000_000_000);
 const SLOTS: usize = 2;
-/// How often a job may be tried.
+/// Maximum number of attempts per job.
 const ATTEMPTS: u32 = 2;
 
-/// How often each fault may happen.
-struct Farm {
-    cuts: u8,
-    /// Times that the worker gives up its master.
-    changes: u8,
-    /// Jobs that masters stop.
+/// The budget for each kind of fault.
+struct WorkerModel {
+    disconnects: u8,
+    /// How many times the worker may give up on its master.
+    failovers: u8,
+    /// How many jobs the masters may stop.
     stops: u8,
-    /// Times that the worker sends ALIVE again.
+    /// How many times the worker may resend ALIVE.
     refreshes: u8,
-    /// Times that the worker gives up a link although an answer is on its way.
-    suspicions: u8,
+    /// How many times the worker's link may time out while a response is in flight.
+    link_timeouts: u8,
 }
 
 /// The state of a job at its master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Job {
-    /// It waits for this attempt.
+enum ModelJobState {
+    /// The job is waiting to run as this attempt.
     Queued(u32),
     /// The worker has this attempt.
     Sent(u32),
-    /// Its result was recorded.
+    /// The job's result was recorded.
     Done,
-    /// It was stopped, or has no attempts left.
+    /// The job was stopped, or has no attempts left.
     GivenUp,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Link {
+struct ModelSessionLink {
     master: usize,
     /// The worker's end is open, or being opened.
     worker_end: bool,
     master_end: bool,
-    /// Only messages that are already on their way still arrive.
-    cut: bool,
-    /// The master considers it the worker's session.
+    /// Whether the link is broken, so that only messages already in flight still arrive.
+    is_broken: bool,
+    /// Whether the master treats this link as the worker's session.
     session: bool,
     up: VecDeque<Body>,
     down: VecDeque<Body>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct World {
-    worker: Worker,
-    masters: Vec<Vec<Job>>,
-    links: Vec<Link>,
+struct WorkerModelState {
+    worker: WorkerMachine,
+    masters: Vec<Vec<ModelJobState>>,
+    links: Vec<ModelSessionLink>,
     /// The running jobs, each with its master. A stopped one ends at once.
     runs: SortedMap<RunId, usize>,
     started: SortedSet<Attempt>,
     started_twice: bool,
     /// The master whose welcome the worker has read last.
     welcomed_by: Option<usize>,
-    /// A job of another master was still running at that moment.
-    for_two: bool,
-    left: (u8, u8, u8, u8, u8),
+    /// Whether a job of another master was still running after a welcome.
+    served_two_masters: bool,
+    budget: (u8, u8, u8, u8, u8),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Action {
+enum WorkerModelAction {
     Accept(usize),
     ReadUp(usize),
     ReadDown(usize),
-    Cut {
+    Disconnect {
         link: usize,
         up: usize,
         down: usize,
     },
-    WorkerHearsCut(usize),
-    MasterHearsCut(usize),
+    WorkerDetectsDisconnect(usize),
+    MasterDetectsDisconnect(usize),
     Finish(RunId),
-    /// The worker reconnects after a drop, or after a round.
-    Redial,
+    /// The worker reconnects after losing its link, or after trying all masters.
+    Reconnect,
     Refresh,
-    /// The worker gives up its master: there was no answer to the first ALIVE, or it is TIMEOUT.
+    /// The worker gives up on its master, because the first ALIVE was not answered or the master timed out.
     GiveUp,
-    /// The worker gives up its link: there was no answer to a later ALIVE.
-    Suspect,
+    /// The worker closes its link, because a later ALIVE was not answered.
+    LinkTimeout,
     /// The master considers the worker lost.
     Lose(usize),
     Stop {
@@ -132,7 +133,7 @@ fn attempt(master: usize, job: usize, attempt: u32) -> Attempt {
     Attempt { job_id: JobId::new(format!("m{master}-1-{job}")).unwrap(), attempt }
 }
 
-/// The numbers of a job's master and of the job.
+/// Parses the master index and the job index from an attempt's job id.
 fn parts(attempt: &Attempt) -> (usize, usize) {
     let mut digits = attempt.job_id.as_str().chars().filter_map(|c| c.to_digit(10)).map(|digit| digit as usize);
     let master = digits.next().unwrap();
@@ -141,20 +142,20 @@ fn parts(attempt: &Attempt) -> (usize, usize) {
     (master, job)
 }
 
-impl World {
-    fn new(farm: &Farm) -> World {
+impl WorkerModelState {
+    fn new(model: &WorkerModel) -> WorkerModelState {
         let config = WorkerConfig { masters: vec![address(0), address(1)], slots: SLOTS as u32, grace: TIMEOUT };
         let me = ServerId::new("W").unwrap();
-        let mut world = World {
-            worker: Worker::new(config, me, "w".to_owned(), INTERVAL, TIMEOUT, 0, NOW),
-            masters: vec![vec![Job::Queued(1); 2], vec![Job::Queued(1)]],
+        let mut world = WorkerModelState {
+            worker: WorkerMachine::new(config, me, "w".to_owned(), INTERVAL, TIMEOUT, 0, NOW),
+            masters: vec![vec![ModelJobState::Queued(1); 2], vec![ModelJobState::Queued(1)]],
             links: Vec::new(),
             runs: SortedMap::new(),
             started: SortedSet::new(),
             started_twice: false,
             welcomed_by: None,
-            for_two: false,
-            left: (farm.cuts, farm.changes, farm.stops, farm.refreshes, farm.suspicions),
+            served_two_masters: false,
+            budget: (model.disconnects, model.failovers, model.stops, model.refreshes, model.link_timeouts),
         };
         world.worker.tick(NOW);
         world.settle();
@@ -165,153 +166,169 @@ impl World {
         LinkOwner::Worker.link(0)
     }
 
-    fn session_of(&mut self, master: usize) -> Option<&mut Link> {
+    fn session_of(&mut self, master: usize) -> Option<&mut ModelSessionLink> {
         self.links.iter_mut().find(|link| link.master == master && link.session)
     }
 
-    /// Carries out the worker's effects, and resets everything that makes no difference.
+    /// Applies the worker's effects, and normalises the state that does not affect behaviour.
     fn settle(&mut self) {
         self.worker.check_invariants();
         while let Some(mut effect) = self.worker.poll_effect() {
-            if let Effect::Output(Output::Send { message, .. }) = &mut effect {
+            if let WorkerEffect::Output(Output::Send { message, .. }) = &mut effect {
                 message.body.take_extra();
             }
             match effect {
-                Effect::Output(Output::Open { address: called, .. }) => {
+                WorkerEffect::Output(Output::Open { address: called, .. }) => {
                     let master = (0..self.masters.len()).find(|master| address(*master) == called).unwrap();
                     assert!(self.links.iter().all(|link| !link.worker_end), "one session link at a time");
                     let up = VecDeque::new();
                     let down = VecDeque::new();
                     let ends = (true, false);
-                    let link =
-                        Link { master, worker_end: ends.0, master_end: ends.1, cut: false, session: false, up, down };
+                    let link = ModelSessionLink {
+                        master,
+                        worker_end: ends.0,
+                        master_end: ends.1,
+                        is_broken: false,
+                        session: false,
+                        up,
+                        down,
+                    };
                     self.links.push(link);
                 }
-                Effect::Close { .. } => {
+                WorkerEffect::Close { .. } => {
                     let link = self.links.iter_mut().find(|link| link.worker_end).unwrap();
                     link.worker_end = false;
-                    link.cut = true;
+                    link.is_broken = true;
                     link.down.clear();
                 }
-                Effect::Output(Output::Send { message, .. }) => {
+                WorkerEffect::Output(Output::Send { message, .. }) => {
                     let link = self.links.iter_mut().find(|link| link.worker_end).unwrap();
-                    if !link.cut {
+                    if !link.is_broken {
                         link.up.push_back(message.body);
                     }
                 }
-                Effect::Notice(Notice::Start(run)) => {
+                WorkerEffect::Notice(WorkerNotice::Start(run)) => {
                     let attempt = run.attempt.expect("only jobs are ordered here");
                     let (master, _) = parts(&attempt);
                     self.started_twice |= !self.started.insert(attempt);
                     self.runs.insert(run.run, master);
                 }
-                Effect::Output(Output::StopRun { run }) => {
+                WorkerEffect::Output(Output::StopRun { run }) => {
                     self.runs.remove(&run).expect("only what runs is stopped, and once");
                     let outcome = Outcome::Failed { detail: String::new(), result: None, retry: true };
                     self.worker.finished(run, outcome, NOW);
                 }
-                Effect::Notice(Notice::Watch(_) | Notice::Unwatch(_) | Notice::Served(_) | Notice::Pushes(_))
-                | Effect::Event { .. } => {}
-                Effect::Decision { .. } | Effect::Output(Output::Log { .. }) => {}
+                WorkerEffect::Notice(
+                    WorkerNotice::Watch(_)
+                    | WorkerNotice::Unwatch(_)
+                    | WorkerNotice::AcceptedBy(_)
+                    | WorkerNotice::MasterPushes(_),
+                )
+                | WorkerEffect::Event { .. } => {}
+                WorkerEffect::Decision { .. } | WorkerEffect::Output(Output::Log { .. }) => {}
                 _ => panic!("{effect:?}"),
             }
         }
         self.links.retain(|link| link.worker_end || link.master_end);
-        self.forget_times();
+        self.normalise_times();
     }
 
-    fn forget_times(&mut self) {
+    fn normalise_times(&mut self) {
         let worker = &mut self.worker;
         worker.rng = Rng::new(0);
         worker.next_link = 0;
         worker.reason = String::new();
-        if let Source::List(Masters { rounds, .. }) = &mut worker.source {
-            *rounds = 0;
+        if let MasterSource::List(MasterList { failed_rounds, .. }) = &mut worker.source {
+            *failed_rounds = 0;
         }
-        let tie = match &mut worker.place {
-            Place::Nowhere { due } => {
+        let session = match &mut worker.attachment {
+            AttachState::Detached { due } => {
                 *due = LATER;
                 return;
             }
-            Place::Tied(tie) => tie,
+            AttachState::Attached(session) => session,
             place => panic!("{place:?}"),
         };
-        tie.contact = NOW;
-        tie.drops = 0;
-        tie.unanswered = 0;
-        tie.said = None;
-        tie.rtt = None;
-        tie.away = tie.away.map(|_| NOW);
-        match &mut tie.line {
-            Line::Down { due } => *due = LATER,
-            Line::Dialling { link, since } => (*link, *since) = (LinkOwner::Worker.link(0), NOW),
-            Line::Up { link, since, stage } => {
+        session.last_received = NOW;
+        session.drops = 0;
+        session.unanswered = 0;
+        session.alive_sent_at = None;
+        session.rtt = None;
+        session.disconnected_since = session.disconnected_since.map(|_| NOW);
+        match &mut session.connection {
+            SessionLinkState::Down { due } => *due = LATER,
+            SessionLinkState::Connecting { link, since } => (*link, *since) = (LinkOwner::Worker.link(0), NOW),
+            SessionLinkState::Up { link, since, stage } => {
                 *link = LinkOwner::Worker.link(0);
                 *since = NOW;
                 match stage {
-                    Stage::Asked { until } => *until = LATER,
-                    Stage::Native { refresh, asked } => (*refresh, *asked) = (LATER, asked.map(|_| LATER)),
+                    SessionStage::AliveSent { until } => *until = LATER,
+                    SessionStage::Native { refresh, answer_due } => {
+                        (*refresh, *answer_due) = (LATER, answer_due.map(|_| LATER))
+                    }
                     stage => panic!("{stage:?}"),
                 }
             }
         }
-        if tie.link().is_some() {
+        if session.link().is_some() {
             worker.next_link = 1;
         }
     }
 
-    /// Lets the deadline pass after which the worker gives up its master. Returns false if there is none.
-    fn bring_give_up(&mut self) -> bool {
-        let Place::Tied(tie) = &mut self.worker.place else { return false };
-        match &mut tie.line {
-            Line::Up { stage: Stage::Asked { until }, .. } if !tie.joined => *until = NOW,
-            _ if tie.joined && tie.away.is_some() => tie.away = Some(NOW - lost_after(TIMEOUT)),
+    /// Expires the deadline at which the worker gives up on its master. Returns false if there is none.
+    fn force_give_up(&mut self) -> bool {
+        let AttachState::Attached(session) = &mut self.worker.attachment else { return false };
+        match &mut session.connection {
+            SessionLinkState::Up { stage: SessionStage::AliveSent { until }, .. } if !session.joined => *until = NOW,
+            _ if session.joined && session.disconnected_since.is_some() => {
+                session.disconnected_since = Some(NOW - lost_after(TIMEOUT))
+            }
             _ => return false,
         }
         true
     }
 
     fn may_give_up(&self) -> bool {
-        let Place::Tied(tie) = &self.worker.place else { return false };
-        match &tie.line {
-            Line::Up { stage: Stage::Asked { .. }, .. } if !tie.joined => true,
-            _ => tie.joined && tie.away.is_some() || self.may_suspect(),
+        let AttachState::Attached(session) = &self.worker.attachment else { return false };
+        match &session.connection {
+            SessionLinkState::Up { stage: SessionStage::AliveSent { .. }, .. } if !session.joined => true,
+            _ => session.joined && session.disconnected_since.is_some() || self.may_time_out(),
         }
     }
 
-    /// Lets the deadline pass after which the worker gives up its link. Returns false if there is none.
-    fn bring_suspicion(&mut self) -> bool {
-        let Place::Tied(tie) = &mut self.worker.place else { return false };
-        match &mut tie.line {
-            Line::Up { stage: Stage::Asked { until }, .. } if tie.joined => *until = NOW,
-            Line::Up { stage: Stage::Native { asked: Some(late), .. }, .. } => *late = NOW,
+    /// Expires the deadline at which the worker's link times out. Returns false if there is none.
+    fn force_link_timeout(&mut self) -> bool {
+        let AttachState::Attached(session) = &mut self.worker.attachment else { return false };
+        match &mut session.connection {
+            SessionLinkState::Up { stage: SessionStage::AliveSent { until }, .. } if session.joined => *until = NOW,
+            SessionLinkState::Up { stage: SessionStage::Native { answer_due: Some(late), .. }, .. } => *late = NOW,
             _ => return false,
         }
         true
     }
 
-    fn may_suspect(&self) -> bool {
-        self.clone().bring_suspicion()
+    fn may_time_out(&self) -> bool {
+        self.clone().force_link_timeout()
     }
 
-    fn may_redial(&self) -> bool {
-        match &self.worker.place {
-            Place::Nowhere { .. } => true,
-            Place::Tied(tie) => matches!(tie.line, Line::Down { .. }),
+    fn may_reconnect(&self) -> bool {
+        match &self.worker.attachment {
+            AttachState::Detached { .. } => true,
+            AttachState::Attached(session) => matches!(session.connection, SessionLinkState::Down { .. }),
             _ => false,
         }
     }
 
     fn may_refresh(&self) -> bool {
-        let Place::Tied(tie) = &self.worker.place else { return false };
-        matches!(tie.line, Line::Up { stage: Stage::Native { asked: None, .. }, .. })
+        let AttachState::Attached(session) = &self.worker.attachment else { return false };
+        matches!(session.connection, SessionLinkState::Up { stage: SessionStage::Native { answer_due: None, .. }, .. })
     }
 
-    fn bring_redial(&mut self) -> bool {
-        match &mut self.worker.place {
-            Place::Nowhere { due } => *due = NOW,
-            Place::Tied(tie) => match &mut tie.line {
-                Line::Down { due } => *due = NOW,
+    fn force_reconnect(&mut self) -> bool {
+        match &mut self.worker.attachment {
+            AttachState::Detached { due } => *due = NOW,
+            AttachState::Attached(session) => match &mut session.connection {
+                SessionLinkState::Down { due } => *due = NOW,
                 _ => return false,
             },
             _ => return false,
@@ -319,9 +336,10 @@ impl World {
         true
     }
 
-    fn bring_refresh(&mut self) -> bool {
-        if let Place::Tied(tie) = &mut self.worker.place
-            && let Line::Up { stage: Stage::Native { refresh, asked: None }, .. } = &mut tie.line
+    fn force_refresh(&mut self) -> bool {
+        if let AttachState::Attached(session) = &mut self.worker.attachment
+            && let SessionLinkState::Up { stage: SessionStage::Native { refresh, answer_due: None }, .. } =
+                &mut session.connection
         {
             *refresh = NOW;
             return true;
@@ -329,7 +347,7 @@ impl World {
         false
     }
 
-    /// Lets a master handle a line from a worker.
+    /// Makes a master handle the next message from the worker.
     fn master_reads(&mut self, at: usize) {
         let master = self.links[at].master;
         match self.links[at].up.pop_front().unwrap() {
@@ -346,11 +364,11 @@ impl World {
                 let (owner, job) = parts(&named);
                 assert_eq!(owner, master, "results go to the master that gave the job");
                 let state = &mut self.masters[master][job];
-                if *state == Job::Sent(named.attempt) {
-                    *state = if ok { Job::Done } else { Job::next(named.attempt) };
+                if *state == ModelJobState::Sent(named.attempt) {
+                    *state = if ok { ModelJobState::Done } else { ModelJobState::next(named.attempt) };
                 }
                 let ack = StatusAck { worker: None, attempt: Some(named) };
-                self.say(at, Body::StatusAck(Box::new(ack)));
+                self.send(at, Body::StatusAck(Box::new(ack)));
                 self.push_jobs(master);
             }
             body => panic!("{body:?}"),
@@ -362,7 +380,7 @@ impl World {
         let named = &alive.native.as_ref().expect("a native worker says what it holds").jobs;
         let wanted = |one: &Attempt| {
             let (owner, job) = parts(one);
-            owner == master && self.masters[master][job] == Job::Sent(one.attempt)
+            owner == master && self.masters[master][job] == ModelJobState::Sent(one.attempt)
         };
         let drop = named.iter().filter(|one| !wanted(one)).cloned().collect();
         let server_id = ServerId::new(format!("M{master}")).unwrap();
@@ -372,13 +390,13 @@ impl World {
         let terms = None;
         let welcome = WorkerWelcome { server_id, name, timeout: TIMEOUT, failover, drop, open, terms };
         let sent = self.masters[master].iter().enumerate().filter_map(|(job, state)| match state {
-            Job::Sent(number) => Some(attempt(master, job, *number)),
+            ModelJobState::Sent(number) => Some(attempt(master, job, *number)),
             _ => None,
         });
         let missing: Vec<Attempt> = sent.filter(|one| !named.contains(one)).collect();
-        self.say(at, Body::WorkerWelcome(Box::new(welcome)));
+        self.send(at, Body::WorkerWelcome(Box::new(welcome)));
         for one in missing {
-            self.say(at, order(one));
+            self.send(at, order(one));
         }
         self.push_jobs(master);
     }
@@ -388,17 +406,17 @@ impl World {
             return;
         }
         for job in 0..self.masters[master].len() {
-            let busy = self.masters[master].iter().filter(|state| matches!(state, Job::Sent(_))).count();
-            if let (Job::Queued(number), true) = (self.masters[master][job], busy < SLOTS) {
-                self.masters[master][job] = Job::Sent(number);
+            let busy = self.masters[master].iter().filter(|state| matches!(state, ModelJobState::Sent(_))).count();
+            if let (ModelJobState::Queued(number), true) = (self.masters[master][job], busy < SLOTS) {
+                self.masters[master][job] = ModelJobState::Sent(number);
                 let at = self.links.iter().position(|link| link.master == master && link.session).unwrap();
-                self.say(at, order(attempt(master, job, number)));
+                self.send(at, order(attempt(master, job, number)));
             }
         }
     }
 
-    fn say(&mut self, at: usize, body: Body) {
-        if !self.links[at].cut {
+    fn send(&mut self, at: usize, body: Body) {
+        if !self.links[at].is_broken {
             self.links[at].down.push_back(body);
         }
     }
@@ -407,60 +425,64 @@ impl World {
         let body = self.links[at].down.pop_front().unwrap();
         let welcome = matches!(body, Body::WorkerWelcome(_));
         let master = self.links[at].master;
-        assert!(self.worker.message(self.worker_link(), None, body, NOW));
+        assert!(self.worker.on_message(self.worker_link(), None, body, NOW));
         self.settle();
         if welcome {
             self.welcomed_by = Some(master);
         }
-        self.for_two |= self.runs.values().any(|master| Some(*master) != self.welcomed_by);
+        self.served_two_masters |= self.runs.values().any(|master| Some(*master) != self.welcomed_by);
     }
 
-    fn actions(&self) -> Vec<Action> {
+    fn actions(&self) -> Vec<WorkerModelAction> {
         let mut actions = Vec::new();
         for (at, link) in self.links.iter().enumerate() {
-            if link.worker_end && !link.master_end && !link.cut {
-                actions.push(Action::Accept(at));
+            if link.worker_end && !link.master_end && !link.is_broken {
+                actions.push(WorkerModelAction::Accept(at));
             }
             if link.master_end && !link.up.is_empty() {
-                actions.push(Action::ReadUp(at));
+                actions.push(WorkerModelAction::ReadUp(at));
             }
             if link.worker_end && !link.down.is_empty() {
-                actions.push(Action::ReadDown(at));
+                actions.push(WorkerModelAction::ReadDown(at));
             }
-            if link.worker_end && link.master_end && !link.cut && self.left.0 > 0 {
+            if link.worker_end && link.master_end && !link.is_broken && self.budget.0 > 0 {
                 for up in 0..=link.up.len() {
-                    actions.extend((0..=link.down.len()).map(|down| Action::Cut { link: at, up, down }));
+                    actions.extend((0..=link.down.len()).map(|down| WorkerModelAction::Disconnect {
+                        link: at,
+                        up,
+                        down,
+                    }));
                 }
             }
-            if link.cut && link.worker_end && link.down.is_empty() {
-                actions.push(Action::WorkerHearsCut(at));
+            if link.is_broken && link.worker_end && link.down.is_empty() {
+                actions.push(WorkerModelAction::WorkerDetectsDisconnect(at));
             }
-            if link.cut && link.master_end && link.up.is_empty() {
-                actions.push(Action::MasterHearsCut(at));
+            if link.is_broken && link.master_end && link.up.is_empty() {
+                actions.push(WorkerModelAction::MasterDetectsDisconnect(at));
             }
         }
-        actions.extend(self.runs.keys().map(|run| Action::Finish(*run)));
-        if self.may_redial() {
-            actions.push(Action::Redial);
+        actions.extend(self.runs.keys().map(|run| WorkerModelAction::Finish(*run)));
+        if self.may_reconnect() {
+            actions.push(WorkerModelAction::Reconnect);
         }
-        if self.left.3 > 0 && self.may_refresh() {
-            actions.push(Action::Refresh);
+        if self.budget.3 > 0 && self.may_refresh() {
+            actions.push(WorkerModelAction::Refresh);
         }
-        if self.left.1 > 0 && self.may_give_up() {
-            actions.push(Action::GiveUp);
+        if self.budget.1 > 0 && self.may_give_up() {
+            actions.push(WorkerModelAction::GiveUp);
         }
-        if self.left.4 > 0 && self.may_suspect() {
-            actions.push(Action::Suspect);
+        if self.budget.4 > 0 && self.may_time_out() {
+            actions.push(WorkerModelAction::LinkTimeout);
         }
         for (master, jobs) in self.masters.iter().enumerate() {
             let away = !self.links.iter().any(|link| link.master == master && link.session);
             for (job, state) in jobs.iter().enumerate() {
-                if matches!(state, Job::Sent(_)) {
-                    if away && !actions.contains(&Action::Lose(master)) {
-                        actions.push(Action::Lose(master));
+                if matches!(state, ModelJobState::Sent(_)) {
+                    if away && !actions.contains(&WorkerModelAction::Lose(master)) {
+                        actions.push(WorkerModelAction::Lose(master));
                     }
-                    if !away && self.left.2 > 0 {
-                        actions.push(Action::Stop { master, job });
+                    if !away && self.budget.2 > 0 {
+                        actions.push(WorkerModelAction::Stop { master, job });
                     }
                 }
             }
@@ -468,75 +490,75 @@ impl World {
         actions
     }
 
-    fn act(&mut self, action: Action) {
+    fn act(&mut self, action: WorkerModelAction) {
         match action {
-            Action::Accept(at) => {
+            WorkerModelAction::Accept(at) => {
                 self.links[at].master_end = true;
-                self.worker.opened(self.worker_link(), NOW);
+                self.worker.on_opened(self.worker_link(), NOW);
             }
-            Action::ReadUp(at) => self.master_reads(at),
-            Action::ReadDown(at) => self.worker_reads(at),
-            Action::Cut { link, up, down } => {
-                self.left.0 -= 1;
+            WorkerModelAction::ReadUp(at) => self.master_reads(at),
+            WorkerModelAction::ReadDown(at) => self.worker_reads(at),
+            WorkerModelAction::Disconnect { link, up, down } => {
+                self.budget.0 -= 1;
                 let link = &mut self.links[link];
-                link.cut = true;
+                link.is_broken = true;
                 link.up.truncate(up);
                 link.down.truncate(down);
             }
-            Action::WorkerHearsCut(at) => {
+            WorkerModelAction::WorkerDetectsDisconnect(at) => {
                 self.links[at].worker_end = false;
-                self.worker.closed(self.worker_link(), "cut", NOW);
+                self.worker.on_closed(self.worker_link(), "cut", NOW);
             }
-            Action::MasterHearsCut(at) => {
+            WorkerModelAction::MasterDetectsDisconnect(at) => {
                 self.links[at].master_end = false;
                 self.links[at].session = false;
                 self.links[at].down.clear();
                 if self.links[at].worker_end {
-                    // The worker has yet to notice.
-                    self.links[at].cut = true;
+                    // The worker has not detected the disconnect yet.
+                    self.links[at].is_broken = true;
                 }
             }
-            Action::Finish(run) => {
+            WorkerModelAction::Finish(run) => {
                 self.runs.remove(&run);
                 self.worker.finished(run, Outcome::Ok(Json::null()), NOW);
             }
-            Action::Redial => {
-                self.bring_redial();
+            WorkerModelAction::Reconnect => {
+                self.force_reconnect();
                 self.worker.tick(NOW);
             }
-            Action::Refresh => {
-                self.left.3 -= 1;
-                self.bring_refresh();
+            WorkerModelAction::Refresh => {
+                self.budget.3 -= 1;
+                self.force_refresh();
                 self.worker.tick(NOW);
             }
-            Action::GiveUp => {
-                self.left.1 -= 1;
+            WorkerModelAction::GiveUp => {
+                self.budget.1 -= 1;
                 // A new link would not be answered either.
-                if self.bring_suspicion() {
+                if self.force_link_timeout() {
                     self.worker.tick(NOW);
                 }
-                self.bring_give_up();
+                self.force_give_up();
                 self.worker.tick(NOW);
             }
-            Action::Suspect => {
-                self.left.4 -= 1;
-                self.bring_suspicion();
+            WorkerModelAction::LinkTimeout => {
+                self.budget.4 -= 1;
+                self.force_link_timeout();
                 self.worker.tick(NOW);
             }
-            Action::Lose(master) => {
+            WorkerModelAction::Lose(master) => {
                 for state in &mut self.masters[master] {
-                    if let Job::Sent(number) = *state {
-                        *state = Job::next(number);
+                    if let ModelJobState::Sent(number) = *state {
+                        *state = ModelJobState::next(number);
                     }
                 }
             }
-            Action::Stop { master, job } => {
-                self.left.2 -= 1;
-                let Job::Sent(number) = self.masters[master][job] else { unreachable!() };
-                self.masters[master][job] = Job::GivenUp;
+            WorkerModelAction::Stop { master, job } => {
+                self.budget.2 -= 1;
+                let ModelJobState::Sent(number) = self.masters[master][job] else { unreachable!() };
+                self.masters[master][job] = ModelJobState::GivenUp;
                 let at = self.links.iter().position(|link| link.master == master && link.session).unwrap();
                 let stop = JobStop { attempt: attempt(master, job, number), reason: "cancelled".to_owned() };
-                self.say(at, Body::JobStop(Box::new(stop)));
+                self.send(at, Body::JobStop(Box::new(stop)));
             }
         }
         self.settle();
@@ -544,23 +566,26 @@ impl World {
 
     /// Lets everything settle without further faults: all messages arrive, links open, and runs end. Returns whether
     /// every result is acknowledged, nothing is running, and the worker's master has no unfinished jobs.
-    fn heals(&self) -> bool {
+    fn recovers(&self) -> bool {
         let mut world = self.clone();
-        world.left = (0, 0, 0, 1, 0);
+        world.budget = (0, 0, 0, 1, 0);
         for _ in 0..200 {
             let actions = world.actions();
-            let useful = |action: &&Action| !matches!(action, Action::Refresh | Action::Lose(_));
-            // A master that read the ALIVE of an old link last does not know the new link until the next ALIVE.
-            let Some(action) = actions.iter().find(useful).or(actions.iter().find(|one| **one == Action::Refresh))
+            let useful = |action: &&WorkerModelAction| {
+                !matches!(action, WorkerModelAction::Refresh | WorkerModelAction::Lose(_))
+            };
+            // If the master's latest ALIVE came from an old link, it ignores the new link until the next ALIVE.
+            let Some(action) =
+                actions.iter().find(useful).or(actions.iter().find(|one| **one == WorkerModelAction::Refresh))
             else {
                 break;
             };
             world.act(action.clone());
         }
-        let Place::Tied(tie) = &world.worker.place else { return false };
-        let master = (0..world.masters.len()).find(|master| address(*master) == tie.address).unwrap();
-        let ended = |state: &Job| matches!(state, Job::Done | Job::GivenUp);
-        tie.joined
+        let AttachState::Attached(session) = &world.worker.attachment else { return false };
+        let master = (0..world.masters.len()).find(|master| address(*master) == session.address).unwrap();
+        let ended = |state: &ModelJobState| matches!(state, ModelJobState::Done | ModelJobState::GivenUp);
+        session.joined
             && world.runs.is_empty()
             && world.worker.jobs.is_idle()
             && world.masters[master].iter().all(ended)
@@ -568,10 +593,10 @@ impl World {
     }
 }
 
-impl Job {
+impl ModelJobState {
     /// The state after a failed attempt.
-    fn next(attempt: u32) -> Job {
-        if attempt < ATTEMPTS { Job::Queued(attempt + 1) } else { Job::GivenUp }
+    fn next(attempt: u32) -> ModelJobState {
+        if attempt < ATTEMPTS { ModelJobState::Queued(attempt + 1) } else { ModelJobState::GivenUp }
     }
 }
 
@@ -583,46 +608,51 @@ fn order(attempt: Attempt) -> Body {
     Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
 }
 
-impl Model for Farm {
-    type State = World;
-    type Action = Action;
+impl Model for WorkerModel {
+    type State = WorkerModelState;
+    type Action = WorkerModelAction;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World::new(self)]
+    fn init_states(&self) -> Vec<WorkerModelState> {
+        vec![WorkerModelState::new(self)]
     }
 
-    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+    fn actions(&self, world: &WorkerModelState, actions: &mut Vec<WorkerModelAction>) {
         actions.extend(world.actions());
     }
 
-    fn next_state(&self, world: &World, action: Action) -> Option<World> {
+    fn next_state(&self, world: &WorkerModelState, action: WorkerModelAction) -> Option<WorkerModelState> {
         let mut next = world.clone();
         next.act(action);
         Some(next)
     }
 
-    fn properties(&self) -> Vec<Property<Farm>> {
+    fn properties(&self) -> Vec<Property<WorkerModel>> {
         vec![
-            Property::always("no attempt is started twice", |_, world: &World| !world.started_twice),
-            Property::always("never more than the slots run", |_, world: &World| world.runs.len() <= SLOTS),
-            Property::always("never the work of two masters", |_, world: &World| !world.for_two),
-            Property::always("every result is acknowledged, or its attempt was given up", |_, world: &World| {
-                world.heals()
+            Property::always("no attempt is started twice", |_, world: &WorkerModelState| !world.started_twice),
+            Property::always("never more than the slots run", |_, world: &WorkerModelState| world.runs.len() <= SLOTS),
+            Property::always("never the work of two masters", |_, world: &WorkerModelState| !world.served_two_masters),
+            Property::always(
+                "every result is acknowledged, or its attempt was given up",
+                |_, world: &WorkerModelState| world.recovers(),
+            ),
+            Property::sometimes("all jobs of one master are done", |_, world: &WorkerModelState| {
+                world.masters.iter().any(|jobs| jobs.iter().all(|state| *state == ModelJobState::Done))
             }),
-            Property::sometimes("all jobs of one master are done", |_, world: &World| {
-                world.masters.iter().any(|jobs| jobs.iter().all(|state| *state == Job::Done))
-            }),
-            Property::sometimes("a job runs while its link is gone", |farm: &Farm, world: &World| {
-                farm.cuts == 0
-                    || (!world.runs.is_empty() && !world.links.iter().any(|link| link.worker_end && link.master_end))
-            }),
-            Property::sometimes("a second attempt is begun", |farm: &Farm, world: &World| {
-                farm.cuts == 0 || world.started.iter().any(|attempt| attempt.attempt == 2)
+            Property::sometimes(
+                "a job runs while its link is gone",
+                |model: &WorkerModel, world: &WorkerModelState| {
+                    model.disconnects == 0
+                        || (!world.runs.is_empty()
+                            && !world.links.iter().any(|link| link.worker_end && link.master_end))
+                },
+            ),
+            Property::sometimes("a second attempt is begun", |model: &WorkerModel, world: &WorkerModelState| {
+                model.disconnects == 0 || world.started.iter().any(|attempt| attempt.attempt == 2)
             }),
             Property::sometimes(
                 "another master takes the worker after it began a job",
-                |farm: &Farm, world: &World| {
-                    farm.changes == 0 || (world.welcomed_by == Some(1) && !world.started.is_empty())
+                |model: &WorkerModel, world: &WorkerModelState| {
+                    model.failovers == 0 || (world.welcomed_by == Some(1) && !world.started.is_empty())
                 },
             ),
         ]
@@ -630,8 +660,8 @@ impl Model for Farm {
 }
 
 /// Checks all states, and prints how many there are.
-fn check(farm: Farm) {
-    let checker = farm.checker().spawn_bfs().join();
+fn check(model: WorkerModel) {
+    let checker = model.checker().spawn_bfs().join();
     println!(
         "{} states, {} with repetitions, depth {}",
         checker.unique_state_count(),
@@ -643,30 +673,30 @@ fn check(farm: Farm) {
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_two_cuts() {
-    check(Farm { cuts: 2, changes: 0, stops: 0, refreshes: 0, suspicions: 0 });
+fn invariants_hold_under_two_disconnects() {
+    check(WorkerModel { disconnects: 2, failovers: 0, stops: 0, refreshes: 0, link_timeouts: 0 });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_cut_and_a_change_of_the_master() {
-    check(Farm { cuts: 1, changes: 1, stops: 0, refreshes: 0, suspicions: 0 });
+fn invariants_hold_under_a_disconnect_and_a_failover() {
+    check(WorkerModel { disconnects: 1, failovers: 1, stops: 0, refreshes: 0, link_timeouts: 0 });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_when_the_first_master_takes_the_worker_back() {
-    check(Farm { cuts: 0, changes: 2, stops: 0, refreshes: 2, suspicions: 0 });
+fn invariants_hold_when_the_first_master_takes_the_worker_back() {
+    check(WorkerModel { disconnects: 0, failovers: 2, stops: 0, refreshes: 2, link_timeouts: 0 });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_cut_a_change_a_refresh_and_a_stop() {
-    check(Farm { cuts: 1, changes: 1, stops: 1, refreshes: 1, suspicions: 0 });
+fn invariants_hold_under_a_disconnect_a_failover_a_refresh_and_a_stop() {
+    check(WorkerModel { disconnects: 1, failovers: 1, stops: 1, refreshes: 1, link_timeouts: 0 });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_when_the_worker_leaves_links_that_stand() {
-    check(Farm { cuts: 1, changes: 0, stops: 0, refreshes: 1, suspicions: 2 });
+fn invariants_hold_when_the_worker_abandons_working_links() {
+    check(WorkerModel { disconnects: 1, failovers: 0, stops: 0, refreshes: 1, link_timeouts: 2 });
 }

@@ -1,9 +1,9 @@
-//! The phases of a worker: it looks for a master, is tied to one, and drains.
+//! The phases of a worker: it looks for a master, keeps a session with it, and drains.
 //!
-//! A tie begins when the worker chooses a master and ends when it gives that master up. It may outlast several links.
-//! Until the master has accepted the worker, the first failure ends the tie. Afterwards the worker reconnects to the
-//! same master until that is TIMEOUT: at once, and then at a fixed pace, or with growing pauses if the master is
-//! foreign.
+//! A session starts when the worker chooses a master and ends when it gives up on that master, and may span several
+//! links. Until the master has accepted the worker, the first failure ends the session. Afterwards the worker
+//! reconnects to the same master until it is TIMEOUT: first immediately, then at a fixed interval, or with backoff for
+//! a third-party master.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,109 +22,109 @@ use mutirao_wire::{
     Stream, quote,
 };
 
-use super::assignment::Assignment;
-use super::course::Enrolment;
-use super::detour::Detour;
-use super::discovery::Discovery;
-use super::jobs::{Ended, Held, Jobs};
-use super::masters::{Masters, ROUND_FIRST, backoff};
-use super::session::Stage;
-use super::tie::{Line, Tie};
-use super::{Effect, Notice, Phase, Standing};
+use super::course::CourseClient;
+use super::discovery::MasterDiscovery;
+use super::jobs::{HeldAttempt, RunEndAction, WorkerJobs};
+use super::master_session::{MasterSession, SessionLinkState};
+use super::masters::{FIRST_ROUND_DELAY, MasterList, backoff};
+use super::minority_failover::MinorityFailover;
+use super::ownership::WorkerOwnership;
+use super::session::SessionStage;
+use super::{WorkerEffect, WorkerNotice, WorkerPhase, WorkerStateView};
 
-/// The longest time for an attempt to connect. A SYN is repeated after 1 s and 3 s.
-const DIAL_WITHIN: Duration = Duration::from_secs(5);
+/// The maximum connect timeout. It allows for the SYN retransmissions after 1 s and 3 s.
+const MAX_CONNECT_TIME: Duration = Duration::from_secs(5);
 
-/// After a link that lasted this long, the worker reconnects at once. After shorter ones it pauses, so that two
-/// programs that disagree do not reconnect in a tight loop.
-const STEADY: Duration = Duration::from_secs(1);
+/// The worker reconnects immediately if its link lasted at least this long. Otherwise it backs off, so that
+/// incompatible programs do not reconnect in a tight loop.
+const STABLE_LINK_AGE: Duration = Duration::from_secs(1);
 
 /// How long a stopping worker whose jobs have ended tries to deliver their results. Its master may be gone for good.
-const DELIVER_WITHIN: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of steps in one tick. A few can follow from each other. More mean that something is always due, which
-/// the node notices.
-const STEPS: usize = 32;
+/// Maximum number of steps per tick. Only a few steps can trigger one another, so reaching the limit means that a
+/// deadline is permanently due, which the node detects.
+const MAX_STEPS: usize = 32;
 
 /// The master whose jobs the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Owner {
+pub(super) enum AssigningMaster {
     /// A native master, at any address.
     Native(ServerId),
-    /// The foreign master at this address.
-    Foreign(Address),
+    /// The third-party master at this address.
+    ThirdParty(Address),
 }
 
 /// Where the addresses of masters come from.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Source {
+pub(super) enum MasterSource {
     /// `--master`, and the failover list.
-    List(Masters),
+    List(MasterList),
     /// No master was configured.
-    Discovery(Discovery),
+    Discovery(MasterDiscovery),
 }
 
-/// Where the worker is.
+/// Whether the worker has a master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Place {
-    /// It has no master, and tries the next one at `due`.
-    Nowhere {
+pub(super) enum AttachState {
+    /// The worker has no master, and tries the next one at `due`.
+    Detached {
         due: Time,
     },
-    /// It runs a discovery.
-    Seeking,
-    /// It has chosen a master.
-    Tied(Box<Tie>),
+    /// A discovery is running.
+    Discovering,
+    /// The worker has chosen a master.
+    Attached(Box<MasterSession>),
     Gone,
 }
 
 /// The state machine of a worker. See the documentation of the module.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Worker {
-    pub(super) me: ServerId,
+pub struct WorkerMachine {
+    pub(super) server_id: ServerId,
     pub(super) name: String,
     pub(super) grace: Duration,
-    /// Whether it takes no new jobs, because it waits for a restart.
+    /// Whether the worker refuses new jobs because it is waiting to restart.
     pub(super) is_closed: bool,
     pub(super) interval: Duration,
     pub(super) timeout: Duration,
-    /// After this silence the native master considers the worker lost, as it has said.
-    pub(super) patience: Duration,
+    /// The silence after which the native master considers the worker lost, as stated in its welcome.
+    pub(super) master_timeout: Duration,
     pub(super) services: Vec<ServiceOffer>,
-    pub(super) jobs: Jobs,
-    pub(super) owner: Option<Owner>,
+    pub(super) jobs: WorkerJobs,
+    pub(super) job_owner: Option<AssigningMaster>,
     /// The master that the worker belongs to. This need not be the one that it works for.
-    pub(super) assignment: Assignment,
-    pub(super) course: Box<Enrolment>,
-    pub(super) source: Source,
-    pub(super) place: Place,
-    /// Where masters can connect to this worker, as far as it knows.
-    pub(super) listens: Option<Address>,
-    /// The worker drains, until this time at most.
+    pub(super) ownership: WorkerOwnership,
+    pub(super) course: Box<CourseClient>,
+    pub(super) source: MasterSource,
+    pub(super) attachment: AttachState,
+    /// The address at which this worker accepts connections from masters, if known.
+    pub(super) listen_address: Option<Address>,
+    /// The drain deadline, if the worker is draining.
     pub(super) draining: Option<Time>,
-    pub(super) withheld: Option<crate::Withheld>,
-    /// `None` unless it may end by itself.
-    pub(super) life: Option<Box<crate::ends::Life>>,
-    /// Whether a drain waits for instances of apps to move.
-    lingers: bool,
-    /// How much longer than the grace period a drain may wait for that.
-    pub overtime: Duration,
-    /// The native master that it has lost, and when to call it again at the latest.
-    pub(super) awaited: Option<(Address, Time)>,
-    /// When it gave that master up.
+    pub(super) lending_block: Option<crate::LendingBlock>,
+    /// `None` unless the worker may exit by itself.
+    pub(super) lifetime: Option<Box<crate::lifetime::LifetimeState>>,
+    /// Whether a drain must wait for app instances to move to other workers.
+    waits_for_apps: bool,
+    /// How long beyond the grace period a drain may wait for app instances to move.
+    pub extra_drain_time: Duration,
+    /// The native master that the worker has lost, and the latest time to retry it.
+    pub(super) lost_master: Option<(Address, Time)>,
+    /// When the worker gave up on the lost master.
     pub(super) lost_at: Time,
-    pub(super) detour: Detour,
+    pub(super) minority_failover: MinorityFailover,
     /// How long it took to open the last link.
-    pub(super) dial_took: Duration,
+    pub(super) last_connect_time: Duration,
     pub(super) reason: String,
     pub(super) rng: Rng,
     pub(super) next_link: u64,
-    pub(super) out: Outbox<Notice>,
+    pub(super) out: Outbox<WorkerNotice>,
 }
 
-impl Worker {
-    /// A worker that looks for a master at once. `name` is for display, `interval` and `timeout` apply to heartbeats,
-    /// and `seed` is the only source of randomness.
+impl WorkerMachine {
+    /// Creates a worker that immediately starts looking for a master. `name` is for display, `interval` and `timeout`
+    /// apply to heartbeats, and `seed` is the only source of randomness.
     pub fn new(
         config: WorkerConfig,
         server_id: ServerId,
@@ -133,36 +133,36 @@ impl Worker {
         timeout: Duration,
         seed: u64,
         now: Time,
-    ) -> Worker {
+    ) -> WorkerMachine {
         let source = match config.masters.as_slice() {
-            [] => Source::Discovery(Discovery::new()),
-            all => Source::List(Masters::new(all)),
+            [] => MasterSource::Discovery(MasterDiscovery::new()),
+            all => MasterSource::List(MasterList::new(all)),
         };
-        Worker {
-            jobs: Jobs::new(server_id.clone(), config.slots),
-            me: server_id,
+        WorkerMachine {
+            jobs: WorkerJobs::new(server_id.clone(), config.slots),
+            server_id,
             name,
             grace: config.grace,
             is_closed: false,
             interval,
             timeout,
-            patience: timeout,
+            master_timeout: timeout,
             services: Vec::new(),
-            owner: None,
-            assignment: Assignment::default(),
-            course: Box::new(Enrolment::new(seed.rotate_left(24))),
+            job_owner: None,
+            ownership: WorkerOwnership::default(),
+            course: Box::new(CourseClient::new(seed.rotate_left(24))),
             source,
-            place: Place::Nowhere { due: now },
-            listens: None,
+            attachment: AttachState::Detached { due: now },
+            listen_address: None,
             draining: None,
-            withheld: None,
-            life: None,
-            lingers: false,
-            overtime: Duration::ZERO,
-            awaited: None,
+            lending_block: None,
+            lifetime: None,
+            waits_for_apps: false,
+            extra_drain_time: Duration::ZERO,
+            lost_master: None,
             lost_at: Time::ZERO,
-            detour: Detour::default(),
-            dial_took: Duration::ZERO,
+            minority_failover: MinorityFailover::default(),
+            last_connect_time: Duration::ZERO,
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
             next_link: 0,
@@ -170,18 +170,18 @@ impl Worker {
         }
     }
 
-    /// Does the next thing that is due for finding a master or for the session.
+    /// Performs the next due step of the master search or the session.
     fn step(&mut self, now: Time) {
-        match &self.place {
-            Place::Gone => {}
-            Place::Nowhere { .. } => self.call_next(now),
-            Place::Seeking => self.seek(now),
-            Place::Tied(tie) => {
-                if self.timeout_due(tie) <= now {
-                    let silent = now.since(tie.away.unwrap_or(tie.contact));
+        match &self.attachment {
+            AttachState::Gone => {}
+            AttachState::Detached { .. } => self.connect_next(now),
+            AttachState::Discovering => self.tick_discovery(now),
+            AttachState::Attached(session) => {
+                if self.timeout_due(session) <= now {
+                    let silent = now.since(session.disconnected_since.unwrap_or(session.last_received));
                     self.give_up(&format!("is TIMEOUT: no contact for {} s", Seconds(silent)), now);
-                } else if let Line::Down { .. } = tie.line {
-                    self.dial(now);
+                } else if let SessionLinkState::Down { .. } = session.connection {
+                    self.connect(now);
                 } else {
                     self.session_tick(now);
                 }
@@ -189,39 +189,42 @@ impl Worker {
         }
     }
 
-    /// Sets the address at which masters can connect to this worker. `None`: they cannot. Must be called before the
-    /// links on which the worker reports it are opened.
-    pub fn listens_at(&mut self, address: Option<Address>) {
-        self.listens = address;
+    /// Sets the address at which masters can connect to this worker, if any. Call it before opening the links on which
+    /// the address is reported.
+    pub fn set_listen_address(&mut self, address: Option<Address>) {
+        self.listen_address = address;
     }
 
     /// The chosen master, and the session link to it if one is open.
     pub fn master(&self) -> Option<(&Address, Option<LinkId>)> {
-        self.tied().map(|tie| (&tie.address, tie.link()))
+        self.session().map(|session| (&session.address, session.link()))
     }
 
-    /// A session link is open.
-    pub fn opened(&mut self, link: LinkId, now: Time) {
-        if let Some(tie) = self.tie_of(link) {
-            let before = std::mem::replace(&mut tie.line, Line::Up { link, since: now, stage: Stage::Fresh });
-            if let Line::Dialling { since, .. } = before {
-                self.dial_took = now.since(since);
+    /// Handles the opening of the session link.
+    pub fn on_opened(&mut self, link: LinkId, now: Time) {
+        if let Some(session) = self.session_on(link) {
+            let before = std::mem::replace(
+                &mut session.connection,
+                SessionLinkState::Up { link, since: now, stage: SessionStage::Fresh },
+            );
+            if let SessionLinkState::Connecting { since, .. } = before {
+                self.last_connect_time = now.since(since);
             }
             self.open_session(link, now);
             self.tick(now);
         }
     }
 
-    /// A session link could not be opened.
-    pub fn refused(&mut self, link: LinkId, reason: &str, now: Time) {
-        let Some(tie) = self.tie_of(link) else { return };
-        let line = std::mem::replace(&mut tie.line, Line::Down { due: Time::FAR });
-        let joined = tie.joined;
+    /// Handles a failure to open the session link.
+    pub fn on_connect_failed(&mut self, link: LinkId, reason: &str, now: Time) {
+        let Some(session) = self.session_on(link) else { return };
+        let line = std::mem::replace(&mut session.connection, SessionLinkState::Down { due: Time::FAR });
+        let joined = session.joined;
         let reason = quote(reason, MAX_QUOTE);
         // The course expects a worker to go home at once when its borrower has died.
-        if joined && self.visit().is_none() {
-            let since = if let Line::Dialling { since, .. } = line { since } else { now };
-            self.redial_later(since, now);
+        if joined && self.course_loan().is_none() {
+            let since = if let SessionLinkState::Connecting { since, .. } = line { since } else { now };
+            self.schedule_reconnect(since, now);
             self.reason = format!("its master cannot be reached: {reason}");
         } else {
             self.give_up(&format!("cannot be reached: {reason}"), now);
@@ -229,68 +232,69 @@ impl Worker {
         self.tick(now);
     }
 
-    /// A session link is closed.
-    pub fn closed(&mut self, link: LinkId, reason: &str, now: Time) {
-        if self.tie().and_then(|tie| tie.registered_on.take_if(|kept| *kept == link)).is_some() {
-            self.hang_up_calls(link);
+    /// Handles the closing of a session link.
+    pub fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        if self.session_mut().and_then(|session| session.registered_on.take_if(|kept| *kept == link)).is_some() {
+            self.stop_calls(link);
         }
-        let Some(tie) = self.tie_of(link) else { return };
-        let line = std::mem::replace(&mut tie.line, Line::Down { due: Time::FAR });
+        let Some(session) = self.session_on(link) else { return };
+        let line = std::mem::replace(&mut session.connection, SessionLinkState::Down { due: Time::FAR });
         // Pushed tasks count as lost with their link: the master gives them to another worker.
-        tie.pushed.clear();
-        if let Line::Up { since, stage, .. } = line {
-            if now.since(since) >= STEADY {
-                tie.drops = 0;
+        session.pushed.clear();
+        if let SessionLinkState::Up { since, stage, .. } = line {
+            if now.since(since) >= STABLE_LINK_AGE {
+                session.drops = 0;
             }
-            let joined = tie.joined;
-            let spare = std::mem::take(&mut tie.spare);
-            let address = tie.address.clone();
-            self.hang_up_calls(link);
+            let joined = session.joined;
+            let was_expected = std::mem::take(&mut session.close_expected);
+            let address = session.address.clone();
+            self.stop_calls(link);
             let reason = quote(reason, MAX_QUOTE);
-            if let Stage::Registering { .. } = stage {
+            if let SessionStage::Registering { .. } = stage {
                 // Many masters close the link instead of answering.
-                self.assignment.has_registered();
-                self.set_due(now);
+                self.ownership.mark_registered();
+                self.reconnect_at(now);
             } else if joined {
-                self.session_closed(stage, &reason, now);
-            } else if spare {
-                self.set_due(now);
+                self.on_session_closed(stage, &reason, now);
+            } else if was_expected {
+                self.reconnect_at(now);
             } else {
-                // A master that has served this worker before has shown that it reads its lines.
-                if self.owner != Some(Owner::Foreign(address.clone()))
-                    && let Some(trials) = &mut self.course.trials
+                // Do not probe a master that has accepted this worker before, because it evidently understands the
+                // protocol.
+                if self.job_owner != Some(AssigningMaster::ThirdParty(address.clone()))
+                    && let Some(probes) = &mut self.course.dialect_probes
                 {
-                    trials.hung_up(&address);
+                    probes.hung_up(&address);
                 }
-                self.turned_away(&format!("closed the link before it answered: {reason}"), now);
+                self.on_alive_rejected(&format!("closed the link before it answered: {reason}"), now);
             }
         }
         self.tick(now);
     }
 
-    /// Whether this is the session link, open or not yet, or the link on which the worker has registered.
+    /// Whether this is the session link (open or still connecting), or the link on which the worker registered.
     pub fn is_session(&self, link: LinkId) -> bool {
-        self.tied().is_some_and(|tie| tie.link() == Some(link) || tie.registered_on == Some(link))
+        self.session().is_some_and(|session| session.link() == Some(link) || session.registered_on == Some(link))
     }
 
     /// Handles a datagram. Only answers to a running discovery matter.
-    pub fn datagram(&mut self, from: SocketAddr, datagram: Datagram, now: Time) {
+    pub fn on_datagram(&mut self, from: SocketAddr, datagram: Datagram, now: Time) {
         self.tick(now);
-        if let (Place::Seeking, Source::Discovery(discovery), Datagram::Reply(offer)) =
-            (&self.place, &mut self.source, datagram)
+        if let (AttachState::Discovering, MasterSource::Discovery(discovery), Datagram::Reply(offer)) =
+            (&self.attachment, &mut self.source, datagram)
         {
-            discovery.reply(offer, from);
+            discovery.on_reply(offer, from);
         }
     }
 
-    /// Notes why a run fails. Call it before [`Worker::finished`]; the last call counts.
-    pub fn fails(&mut self, run: RunId, cause: Cause) {
+    /// Records the cause of a run's failure. Call it before [`WorkerMachine::finished`]; the last call wins.
+    pub fn set_failure_cause(&mut self, run: RunId, cause: Cause) {
         if self.jobs.is_job(run) {
             self.jobs.causes.insert(run, cause);
         }
     }
 
-    /// A run has ended.
+    /// Handles the end of a run.
     pub fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
         if let Some(outcome) = self.confirm(run, outcome, now) {
             self.report_end(run, outcome, now);
@@ -299,40 +303,40 @@ impl Worker {
     }
 
     pub(super) fn report_end(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
-        // A shutdown signals the jobs together with their worker. The master takes this for a hand-back.
+        // A shutdown signals the jobs along with their worker, so report the job as handed back rather than failed.
         if self.is_draining() && self.jobs.causes.get(&run) == Some(&Cause::Terminated) {
-            self.fails(run, Cause::HandedBack);
+            self.set_failure_cause(run, Cause::HandedBack);
             outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
         }
-        if let Some(usage) = self.assignment.usage() {
+        if let Some(usage) = self.ownership.usage() {
             usage.task_ended(now);
         }
         match self.jobs.finished(run, outcome) {
-            Ended::Job(status) => {
+            RunEndAction::Job(status) => {
                 if let Some(link) = self.native_link() {
                     self.send(link, status.body());
                 }
             }
-            Ended::Call(link, status) => self.send(link, status.body()),
-            Ended::Task => self.task_done(now),
-            Ended::Nothing => {}
+            RunEndAction::Call(link, status) => self.send(link, status.body()),
+            RunEndAction::Task => self.on_task_done(now),
+            RunEndAction::Nothing => {}
         }
-        self.start_booked();
+        self.start_waiting_runs();
     }
 
-    /// A run has printed something. Without a session, the output is sent later if the master confirms output, and lost
-    /// otherwise.
-    pub fn printed(&mut self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
+    /// Forwards a run's output to the master. While disconnected, the output is buffered if the master acknowledges
+    /// output, and dropped otherwise.
+    pub fn on_output(&mut self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
         let Some(Attempt { job_id, attempt }) = self.jobs.attempt_of(run).cloned() else { return };
         let output = JobOutput { job_id, attempt, at, stream, data, altered: false };
-        self.jobs.unread.keep(&output);
+        self.jobs.unacked_output.keep(&output);
         if let Some(link) = self.native_link() {
             self.send(link, Body::JobOutput(Box::new(output)));
         }
     }
 
-    /// The attempt or call of the master that a run belongs to.
-    pub fn order_of(&self, run: RunId) -> Option<&Attempt> {
+    /// The attempt or call that a run executes.
+    pub fn attempt_of(&self, run: RunId) -> Option<&Attempt> {
         self.jobs.attempt_of(run)
     }
 
@@ -341,45 +345,46 @@ impl Worker {
         self.native_owner().zip(self.native_link())
     }
 
-    /// Tells the master what a job has printed so far, also if the job has been stopped meanwhile.
+    /// Sends a job's progress report to the master, even if the job has since been stopped.
     pub fn progress(&mut self, progress: Box<mutirao_wire::Progress>) {
         if let Some(link) = self.native_link() {
             self.send(link, Body::Progress(progress));
         }
     }
 
-    /// Sets the services that can run here. A native master is told at once.
-    pub fn offers(&mut self, services: Vec<ServiceOffer>, now: Time) {
+    /// Sets the services that this worker offers. A native master is notified immediately.
+    pub fn set_services(&mut self, services: Vec<ServiceOffer>, now: Time) {
         if self.services != services {
             self.services = services;
-            if let Some(tie) = self.tie() {
-                // If a welcome is on its way, the services are sent after it.
-                tie.abridged = true;
+            if let Some(session) = self.session_mut() {
+                // If a welcome is still pending, the services are sent after it arrives.
+                session.needs_refresh = true;
             }
             self.refresh(now);
         }
     }
 
-    /// The master at this address has answered a heartbeat.
+    /// Handles a heartbeat answer from the master at `address`.
     pub fn master_alive(&mut self, address: &Address, now: Time) {
-        if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
-            tie.beats = Some(true);
-            self.end_silence(now);
+        if let Some(session) = self.session_mut().filter(|session| session.address == *address && session.watched) {
+            session.answers_heartbeats = Some(true);
+            self.reopen_silent_link(now);
         }
-        self.detour.heard(address, Some(now));
-        self.renewed_by_life(address, now);
+        self.minority_failover.set_reachable(address, Some(now));
+        self.renew_on_activity(address, now);
         self.tick(now);
     }
 
-    /// The master at this address has not answered heartbeats for the timeout.
+    /// Handles a heartbeat timeout of the master at `address`.
     pub fn master_timeout(&mut self, address: &Address, now: Time) {
-        self.detour.heard(address, None);
+        self.minority_failover.set_reachable(address, None);
         let native = self.native_owner().is_some();
-        if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
-            // Foreign masters may not answer heartbeats on the port for workers, so silence alone means nothing.
-            if native || tie.beats.is_some() {
-                tie.beats = Some(false);
-                if let Line::Up { stage: Stage::Listening { until }, .. } = &mut tie.line
+        if let Some(session) = self.session_mut().filter(|session| session.address == *address && session.watched) {
+            // Some third-party masters never answer heartbeats on their worker port, so silence counts only if they
+            // have answered before.
+            if native || session.answers_heartbeats.is_some() {
+                session.answers_heartbeats = Some(false);
+                if let SessionLinkState::Up { stage: SessionStage::Listening { until }, .. } = &mut session.connection
                     && *until < Time::FAR
                 {
                     *until = now;
@@ -389,10 +394,10 @@ impl Worker {
         self.tick(now);
     }
 
-    /// Takes no new jobs, lets the running ones finish within the grace period, then emits [`Notice::Drained`]. A
-    /// second call ends the wait at once.
+    /// Stops accepting jobs, lets the running ones finish within the grace period, and then emits
+    /// [`WorkerNotice::Drained`]. A second call ends the wait immediately.
     pub fn drain(&mut self, now: Time) {
-        if self.draining.is_none() && self.place != Place::Gone {
+        if self.draining.is_none() && self.attachment != AttachState::Gone {
             self.draining = Some(now + self.grace);
             self.reason = "it was told to stop".to_owned();
             if !self.jobs.is_idle() {
@@ -405,24 +410,24 @@ impl Worker {
                 );
                 self.refresh(now);
             }
-        } else if self.place != Place::Gone {
+        } else if self.attachment != AttachState::Gone {
             // Called again: stop waiting.
             self.draining = Some(now);
-            self.overtime = Duration::ZERO;
+            self.extra_drain_time = Duration::ZERO;
         }
         self.tick(now);
     }
 
-    /// Sets whether a drain waits for something else than jobs.
-    pub fn linger(&mut self, lingers: bool, now: Time) {
-        if std::mem::replace(&mut self.lingers, lingers) && !lingers {
+    /// Sets whether a drain must also wait for app instances to move.
+    pub fn set_waits_for_apps(&mut self, waits_for_apps: bool, now: Time) {
+        if std::mem::replace(&mut self.waits_for_apps, waits_for_apps) && !waits_for_apps {
             self.tick(now);
         }
     }
 
-    /// When a drain ends at the latest.
-    fn drain_ends(&self) -> Option<Time> {
-        self.draining.map(|until| if self.lingers { until + self.overtime } else { until })
+    /// The deadline of the current drain, if any.
+    fn drain_deadline(&self) -> Option<Time> {
+        self.draining.map(|until| if self.waits_for_apps { until + self.extra_drain_time } else { until })
     }
 
     pub fn is_draining(&self) -> bool {
@@ -435,213 +440,235 @@ impl Worker {
     }
 
     /// The worker's state, for display.
-    pub fn state(&self) -> Standing {
-        let phase = match &self.place {
-            Place::Gone => Phase::Gone,
-            _ if self.draining.is_some() => Phase::Draining,
-            Place::Seeking => Phase::Discovering,
-            Place::Nowhere { .. } => Phase::Pausing,
-            Place::Tied(tie) if !tie.joined => Phase::Connecting,
-            Place::Tied(tie) if matches!(tie.line, Line::Up { .. }) || tie.away.is_none() => Phase::Serving,
-            Place::Tied(_) => Phase::Away,
+    pub fn state(&self) -> WorkerStateView {
+        let phase = match &self.attachment {
+            AttachState::Gone => WorkerPhase::Gone,
+            _ if self.draining.is_some() => WorkerPhase::Draining,
+            AttachState::Discovering => WorkerPhase::Discovering,
+            AttachState::Detached { .. } => WorkerPhase::BackingOff,
+            AttachState::Attached(session) if !session.joined => WorkerPhase::Connecting,
+            AttachState::Attached(session)
+                if matches!(session.connection, SessionLinkState::Up { .. })
+                    || session.disconnected_since.is_none() =>
+            {
+                WorkerPhase::Serving
+            }
+            AttachState::Attached(_) => WorkerPhase::Reconnecting,
         };
-        let master = self.tied().map(|tie| tie.address.clone());
-        Standing { phase, master, running: self.jobs.running(), reason: self.reason.clone() }
+        let master = self.session().map(|session| session.address.clone());
+        WorkerStateView { phase, master, running: self.jobs.running(), reason: self.reason.clone() }
     }
 
-    /// The id of the owner, if it is native.
+    /// The id of the master that assigned the held jobs, if it is native.
     pub(super) fn native_owner(&self) -> Option<&ServerId> {
-        if let Some(Owner::Native(id)) = &self.owner { Some(id) } else { None }
+        if let Some(AssigningMaster::Native(id)) = &self.job_owner { Some(id) } else { None }
     }
 
-    pub(super) fn tied(&self) -> Option<&Tie> {
-        if let Place::Tied(tie) = &self.place { Some(tie) } else { None }
+    pub(super) fn session(&self) -> Option<&MasterSession> {
+        if let AttachState::Attached(session) = &self.attachment { Some(session) } else { None }
     }
 
-    pub(super) fn tie(&mut self) -> Option<&mut Tie> {
-        if let Place::Tied(tie) = &mut self.place { Some(tie) } else { None }
+    pub(super) fn session_mut(&mut self) -> Option<&mut MasterSession> {
+        if let AttachState::Attached(session) = &mut self.attachment { Some(session) } else { None }
     }
 
-    fn tie_of(&mut self, link: LinkId) -> Option<&mut Tie> {
-        self.tie().filter(|tie| tie.link() == Some(link))
+    fn session_on(&mut self, link: LinkId) -> Option<&mut MasterSession> {
+        self.session_mut().filter(|session| session.link() == Some(link))
     }
 
-    /// When the chosen master becomes TIMEOUT. Other limits apply until it has accepted the worker.
-    fn timeout_due(&self, tie: &Tie) -> Time {
-        match (tie.away, &tie.line) {
-            _ if !tie.joined => Time::FAR,
-            (Some(away), _) => away + self.stays(),
-            // A foreign master may answer no heartbeat while it waits for a result. Its answer to ALIVE decides.
-            _ if self.is_foreign_owner() => Time::FAR,
-            (None, Line::Up { .. } | Line::Down { .. }) if tie.beats == Some(false) => tie.contact + self.stays(),
+    /// When the current master times out. Other timeouts apply until it has accepted the worker.
+    fn timeout_due(&self, session: &MasterSession) -> Time {
+        match (session.disconnected_since, &session.connection) {
+            _ if !session.joined => Time::FAR,
+            (Some(away), _) => away + self.silence_limit(),
+            // A third-party master may ignore heartbeats while it waits for a result, so only its answer to ALIVE
+            // counts.
+            _ if self.is_third_party_owner() => Time::FAR,
+            (None, SessionLinkState::Up { .. } | SessionLinkState::Down { .. })
+                if session.answers_heartbeats == Some(false) =>
+            {
+                session.last_received + self.silence_limit()
+            }
             _ => Time::FAR,
         }
     }
 
     /// How long a master may be silent before the worker tries another. A worker that holds jobs waits at least as long
     /// as its master lets it resume them. Otherwise the jobs would be stopped here and run again there.
-    fn stays(&self) -> Duration {
-        let holds = self.jobs.holds_attempts() && self.native_owner().is_some();
-        if holds { lost_after(self.timeout.max(self.patience)) } else { self.timeout }
+    fn silence_limit(&self) -> Duration {
+        let holds_jobs = self.jobs.holds_attempts() && self.native_owner().is_some();
+        if holds_jobs { lost_after(self.timeout.max(self.master_timeout)) } else { self.timeout }
     }
 
     /// Whether the chosen master is native and owns the held jobs. Then the link to it is kept alive and reopened
     /// quickly (see [`mutirao_state_machine::worker_timing`]).
     pub(super) fn is_native_owner(&self) -> bool {
-        matches!((&self.place, &self.owner), (Place::Tied(tie), Some(Owner::Native(_))) if tie.joined)
+        matches!((&self.attachment, &self.job_owner), (AttachState::Attached(session), Some(AssigningMaster::Native(_))) if session.joined)
     }
 
-    pub(super) fn choose(&mut self, address: Address, elected: Option<String>, now: Time) {
+    pub(super) fn attach(&mut self, address: Address, elected: Option<String>, now: Time) {
         let shown = elected.as_ref().map(|name| format!("{} at ", quote(name, MAX_NAME_BYTES))).unwrap_or_default();
         self.log_search(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
         self.reason = format!("it is connecting to {address}");
-        self.place = Place::Tied(Box::new(Tie::new(address, elected, now)));
-        self.dial(now);
+        self.attachment = AttachState::Attached(Box::new(MasterSession::new(address, elected, now)));
+        self.connect(now);
     }
 
-    fn dial(&mut self, now: Time) {
+    fn connect(&mut self, now: Time) {
         let link = LinkOwner::Worker.link(self.next_link);
-        let owner = self.is_native_owner();
-        // A machine that is switched off must not keep the worker from the master that it awaits.
-        let within =
-            if self.awaited.is_some() { (self.dial_took * 4).clamp(DIAL * 3 / 2, DIAL_WITHIN) } else { DIAL_WITHIN };
+        let is_native_owner = self.is_native_owner();
+        // A powered-off machine must not delay the next attempt to reach the lost master.
+        let within = if self.lost_master.is_some() {
+            (self.last_connect_time * 4).clamp(DIAL * 3 / 2, MAX_CONNECT_TIME)
+        } else {
+            MAX_CONNECT_TIME
+        };
         let within = within.min(self.timeout);
-        let Some(tie) = self.tie() else { return };
-        let within = if owner { tie.usual().max(DIAL) } else { within };
-        tie.away.get_or_insert(now);
-        tie.line = Line::Dialling { link, since: now };
-        let address = tie.address.clone();
+        let Some(session) = self.session_mut() else { return };
+        let within = if is_native_owner { session.base_timeout().max(DIAL) } else { within };
+        session.disconnected_since.get_or_insert(now);
+        session.connection = SessionLinkState::Connecting { link, since: now };
+        let address = session.address.clone();
         self.next_link += 1;
         self.out.output(Output::Open { link, address, within });
     }
 
-    /// Plans the next connection to the same master after the link dropped or could not be opened. `since`: when the
-    /// last attempt began. The first time it reconnects at once. With a native owner the pauses stay short, because
-    /// that holds the jobs open for a limited time only.
-    pub(super) fn redial_later(&mut self, since: Time, now: Time) {
-        let owner = self.is_native_owner();
-        let Place::Tied(tie) = &mut self.place else { return };
-        let refused = tie.away.is_some();
-        tie.away.get_or_insert(now);
-        let due = match tie.drops {
+    /// Schedules a reconnect to the same master after the link dropped or failed to open. `since` is when the last
+    /// attempt began. The first reconnect is immediate. With a native owner the delays stay short, because it keeps the
+    /// jobs for a limited time only.
+    pub(super) fn schedule_reconnect(&mut self, since: Time, now: Time) {
+        let is_native_owner = self.is_native_owner();
+        let AttachState::Attached(session) = &mut self.attachment else { return };
+        let refused = session.disconnected_since.is_some();
+        session.disconnected_since.get_or_insert(now);
+        let due = match session.drops {
             0 if !refused => now,
-            drops if owner => {
-                let pause = Backoff::new(AGAIN, DIAL).pause(drops.saturating_sub(1));
-                (since + pause).max(now + self.rng.shortened(AGAIN))
+            drops if is_native_owner => {
+                let delay = Backoff::new(AGAIN, DIAL).pause(drops.saturating_sub(1));
+                (since + delay).max(now + self.rng.shortened(AGAIN))
             }
-            drops => now + backoff(ROUND_FIRST, drops.saturating_sub(1), &mut self.rng),
+            drops => now + backoff(FIRST_ROUND_DELAY, drops.saturating_sub(1), &mut self.rng),
         };
-        tie.drops = tie.drops.saturating_add(1);
-        tie.line = Line::Down { due };
+        session.drops = session.drops.saturating_add(1);
+        session.connection = SessionLinkState::Down { due };
     }
 
-    /// The native owner has not answered an ALIVE in time, so the worker closes the link and opens a new one.
-    pub(super) fn suspect(&mut self, now: Time) {
-        let Some(tie) = self.tie() else { return };
-        let Line::Up { link, since, .. } = tie.line else { return };
-        if now.since(since) >= STEADY {
-            tie.drops = 0;
+    /// Closes and reopens the link after the native master has failed to answer an ALIVE in time.
+    pub(super) fn on_link_timeout(&mut self, now: Time) {
+        let Some(session) = self.session_mut() else { return };
+        let SessionLinkState::Up { link, since, .. } = session.connection else { return };
+        if now.since(since) >= STABLE_LINK_AGE {
+            session.drops = 0;
         }
-        let waited = Seconds(now.since(tie.said.take().unwrap_or(now)));
-        tie.unanswered = tie.unanswered.saturating_add(1);
-        let first = tie.away.is_none();
-        self.hang_up_calls(link);
+        let waited = Seconds(now.since(session.alive_sent_at.take().unwrap_or(now)));
+        session.unanswered = session.unanswered.saturating_add(1);
+        let first = session.disconnected_since.is_none();
+        self.stop_calls(link);
         self.close(link);
-        self.redial_later(now, now);
-        if let Some(tie) = self.tie().filter(|_| first) {
-            // The master was already gone when it last answered.
-            tie.away = Some(tie.contact);
+        self.schedule_reconnect(now, now);
+        if let Some(session) = self.session_mut().filter(|_| first) {
+            // Count the master's absence from its last message.
+            session.disconnected_since = Some(session.last_received);
         }
         self.out.log(LogLevel::Info, format!("its master has not answered ALIVE for {waited} s: reconnecting"));
         self.reason = format!("its master has not answered ALIVE for {waited} s");
     }
 
-    /// The link is closed as intended. Plans the next one.
-    pub(super) fn set_due(&mut self, due: Time) {
-        if let Some(tie) = self.tie() {
-            tie.line = Line::Down { due };
-            tie.away = None;
+    /// Schedules the next connection after a link was closed on purpose.
+    pub(super) fn reconnect_at(&mut self, due: Time) {
+        if let Some(session) = self.session_mut() {
+            session.connection = SessionLinkState::Down { due };
+            session.disconnected_since = None;
         }
     }
 
-    /// Gives up the master and tries the next. `why` continues a sentence that begins with the master's address.
-    /// Running jobs continue.
+    /// Gives up on the current master and tries the next, leaving jobs running. `why` is logged after the master's
+    /// address.
     pub(super) fn give_up(&mut self, why: &str, now: Time) {
-        let Place::Tied(tie) = std::mem::replace(&mut self.place, Place::Nowhere { due: now }) else { return };
-        self.log_search(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
-        self.reason = format!("master {} {why}", tie.address);
-        if let Some(life) = &mut self.life {
-            life.last_failure = Some(self.reason.clone());
+        let AttachState::Attached(session) =
+            std::mem::replace(&mut self.attachment, AttachState::Detached { due: now })
+        else {
+            return;
+        };
+        self.log_search(LogLevel::Warn, format!("FALLBACK: master {} {why}", session.address));
+        self.reason = format!("master {} {why}", session.address);
+        if let Some(lifetime) = &mut self.lifetime {
+            lifetime.last_failure = Some(self.reason.clone());
         }
-        let is_lost_now = tie.joined && self.native_owner().is_some() && !self.assignment.is_lent_to(&tie.address);
-        if is_lost_now && self.jobs.patience == Patience::Growing {
+        let is_lost_now =
+            session.joined && self.native_owner().is_some() && !self.ownership.is_lent_to(&session.address);
+        if is_lost_now && self.jobs.grace_policy == Patience::Growing {
             self.lost_at = now;
         }
-        if is_lost_now || self.awaited.as_ref().is_some_and(|(address, _)| *address == tie.address) {
-            self.awaited = Some((tie.address.clone(), now + DIAL / 2));
+        if is_lost_now || self.lost_master.as_ref().is_some_and(|(address, _)| *address == session.address) {
+            self.lost_master = Some((session.address.clone(), now + DIAL / 2));
         }
-        self.lost_master(&tie.address, now);
-        if let (Source::Discovery(discovery), Some(name), false) = (&mut self.source, &tie.elected, tie.joined) {
-            discovery.shun(name.clone());
+        self.on_master_lost(&session.address, now);
+        if let (MasterSource::Discovery(discovery), Some(name), false) =
+            (&mut self.source, &session.elected, session.joined)
+        {
+            discovery.skip_once(name.clone());
         }
-        self.untie(*tie, EventKind::WorkerLost, why.to_owned());
+        self.detach(*session, EventKind::WorkerLost, why.to_owned());
     }
 
-    /// Releases a master: closes its link, stops its calls, and ends the heartbeats.
-    fn untie(&mut self, tie: Tie, kind: EventKind, detail: String) {
-        let kept = tie.registered_on.filter(|link| tie.link() != Some(*link));
-        for link in tie.link().into_iter().chain(kept) {
-            self.hang_up_calls(link);
-            self.out.push(Effect::Close { link });
+    /// Ends a session: closes its links, and stops its calls and heartbeats.
+    fn detach(&mut self, session: MasterSession, kind: EventKind, detail: String) {
+        let kept = session.registered_on.filter(|link| session.link() != Some(*link));
+        for link in session.link().into_iter().chain(kept) {
+            self.stop_calls(link);
+            self.out.push(WorkerEffect::Close { link });
         }
         self.watch_only([]);
-        if tie.watched {
-            self.out.notice(Notice::Unwatch(tie.address.clone()));
+        if session.watched {
+            self.out.notice(WorkerNotice::Unwatch(session.address.clone()));
         }
-        if tie.joined {
+        if session.joined {
             let server_id = self.native_owner().cloned();
-            self.out.push(Effect::Event { kind, server_id, address: Some(tie.address), detail });
+            self.out.push(WorkerEffect::Event { kind, server_id, address: Some(session.address), detail });
         }
     }
 
     /// Closes a link to the chosen master.
     pub(super) fn close(&mut self, link: LinkId) {
-        if let Some(tie) = self.tie() {
-            tie.registered_on.take_if(|kept| *kept == link);
+        if let Some(session) = self.session_mut() {
+            session.registered_on.take_if(|kept| *kept == link);
         }
-        self.out.push(Effect::Close { link });
+        self.out.push(WorkerEffect::Close { link });
     }
 
-    /// A link is gone, so the calls from it are stopped.
-    pub fn hang_up_calls(&mut self, link: LinkId) {
-        for run in self.jobs.link_gone(link) {
+    /// Stops the calls received on a link that has closed.
+    pub fn stop_calls(&mut self, link: LinkId) {
+        for run in self.jobs.on_link_closed(link) {
             self.out.output(Output::StopRun { run });
         }
     }
 
-    /// Ends the draining: stops what still runs, and says goodbye.
-    fn leave(&mut self, why: &str) {
-        if let (Some((link, Stage::Working)), Some(Held::Running(_))) = (self.session(), self.jobs.task()) {
+    /// Completes a drain: stops any remaining runs, and signs off from the master.
+    fn finish_drain(&mut self, why: &str) {
+        if let (Some((link, SessionStage::Working)), Some(HeldAttempt::Running(_))) =
+            (self.session_link(), self.jobs.task())
+        {
             self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker stops").body());
         }
-        self.say_goodbye(Place::Gone, "this worker stops".to_owned());
+        self.leave_master(AttachState::Gone, "this worker stops".to_owned());
         self.out.log(LogLevel::Info, format!("drained: {why}"));
         self.reason = format!("it has drained: {why}");
-        self.out.notice(Notice::Drained);
+        self.out.notice(WorkerNotice::Drained);
     }
 
-    /// Leaves the chosen master for `next`, and stops what still runs. A native master is told.
-    pub(super) fn say_goodbye(&mut self, next: Place, detail: String) {
+    /// Leaves the current master, enters the state `next`, and stops any remaining runs. A native master is notified.
+    pub(super) fn leave_master(&mut self, next: AttachState, detail: String) {
         if let Some(link) = self.native_link() {
-            self.send(link, Body::Leave { server_id: self.me.clone() });
+            self.send(link, Body::Leave { server_id: self.server_id.clone() });
         }
-        if let Place::Tied(tie) = std::mem::replace(&mut self.place, next) {
-            self.untie(*tie, EventKind::WorkerLeft, detail);
+        if let AttachState::Attached(session) = std::mem::replace(&mut self.attachment, next) {
+            self.detach(*session, EventKind::WorkerLeft, detail);
         }
         self.stop_all();
     }
 
-    /// Stops and forgets everything that the owner gave.
+    /// Stops and discards all work assigned by the current master.
     pub(super) fn stop_all(&mut self) {
         for run in self.jobs.abandon() {
             self.out.output(Output::StopRun { run });
@@ -650,7 +677,7 @@ impl Worker {
 
     pub(super) fn send(&mut self, link: LinkId, body: Body) {
         if matches!(&body, Body::WorkerStatus(status) if status.attempt.is_none()) {
-            self.out.notice(Notice::TaskReported(link));
+            self.out.notice(WorkerNotice::TaskReported(link));
         }
         let body = match body {
             Body::WorkerStatus(status) if status.attempt.is_none() && self.piggybacks() => self.as_result(*status),
@@ -660,46 +687,46 @@ impl Worker {
     }
 }
 
-impl StateMachine for Worker {
-    type Notice = Notice;
+impl StateMachine for WorkerMachine {
+    type Notice = WorkerNotice;
     const RUNS_WHILE_STOPPING: bool = true;
 
     fn deadline(&self) -> Option<Time> {
-        let due = match &self.place {
-            Place::Gone => return None,
-            Place::Nowhere { due } => *due,
-            Place::Seeking => match &self.source {
-                Source::Discovery(discovery) => discovery.deadline(),
-                Source::List(_) => Time::FAR,
+        let due = match &self.attachment {
+            AttachState::Gone => return None,
+            AttachState::Detached { due } => *due,
+            AttachState::Discovering => match &self.source {
+                MasterSource::Discovery(discovery) => discovery.deadline(),
+                MasterSource::List(_) => Time::FAR,
             },
-            Place::Tied(tie) => {
-                let line = match &tie.line {
-                    Line::Down { due } => *due,
-                    Line::Dialling { .. } => Time::FAR,
-                    Line::Up { stage, .. } => stage.deadline(),
+            AttachState::Attached(session) => {
+                let line = match &session.connection {
+                    SessionLinkState::Down { due } => *due,
+                    SessionLinkState::Connecting { .. } => Time::FAR,
+                    SessionLinkState::Up { stage, .. } => stage.deadline(),
                 };
-                line.min(self.timeout_due(tie))
+                line.min(self.timeout_due(session))
             }
         };
-        let due = due.min(self.ends_deadline());
-        Some(due.min(self.drain_ends().unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
+        let due = due.min(self.lifetime_deadline());
+        Some(due.min(self.drain_deadline().unwrap_or_else(|| self.ownership.deadline()))).filter(|due| *due < Time::FAR)
     }
 
     fn tick(&mut self, now: Time) {
-        for _ in 0..STEPS {
-            self.tick_ends(now);
-            if let Some(until) = self.drain_ends().filter(|_| self.place != Place::Gone) {
-                if self.jobs.is_idle() && !self.lingers {
-                    return self.leave("nothing runs, and every result is acknowledged");
+        for _ in 0..MAX_STEPS {
+            self.tick_lifetime(now);
+            if let Some(until) = self.drain_deadline().filter(|_| self.attachment != AttachState::Gone) {
+                if self.jobs.is_idle() && !self.waits_for_apps {
+                    return self.finish_drain("nothing runs, and every result is acknowledged");
                 }
                 if until <= now {
-                    return self.leave("the time to finish is over");
+                    return self.finish_drain("the time to finish is over");
                 }
-                if self.jobs.running() == 0 && !self.lingers {
-                    self.draining = Some(until.min(now + DELIVER_WITHIN));
+                if self.jobs.running() == 0 && !self.waits_for_apps {
+                    self.draining = Some(until.min(now + DELIVERY_TIMEOUT));
                 }
             }
-            if self.tick_assignment(now) {
+            if self.tick_ownership(now) {
                 continue;
             }
             if self.deadline().is_none_or(|due| due > now) {
@@ -716,19 +743,19 @@ impl StateMachine for Worker {
             assert!(self.jobs.task().is_none(), "never the work of two masters");
         }
         if self.jobs.task().is_some() {
-            assert!(matches!(self.owner, Some(Owner::Foreign(_))), "only foreign masters give tasks");
+            assert!(matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_))), "only foreign masters give tasks");
         }
-        match &self.place {
-            Place::Gone => assert!(self.jobs.is_idle()),
-            Place::Seeking => assert!(matches!(self.source, Source::Discovery(_))),
-            Place::Nowhere { .. } => {}
-            Place::Tied(tie) => {
-                if let Line::Up { stage, .. } = &tie.line {
-                    assert!(*stage != Stage::Fresh, "nothing was sent on an open link");
-                    assert!(tie.joined || !matches!(stage, Stage::Native { .. }));
+        match &self.attachment {
+            AttachState::Gone => assert!(self.jobs.is_idle()),
+            AttachState::Discovering => assert!(matches!(self.source, MasterSource::Discovery(_))),
+            AttachState::Detached { .. } => {}
+            AttachState::Attached(session) => {
+                if let SessionLinkState::Up { stage, .. } = &session.connection {
+                    assert!(*stage != SessionStage::Fresh, "nothing was sent on an open link");
+                    assert!(session.joined || !matches!(stage, SessionStage::Native { .. }));
                 }
-                assert!(!tie.joined || self.owner.is_some());
-                assert!(tie.link().is_none_or(|link| link.0 % 4 == 3 && link.0 < self.next_link * 4));
+                assert!(!session.joined || self.job_owner.is_some());
+                assert!(session.link().is_none_or(|link| link.0 % 4 == 3 && link.0 < self.next_link * 4));
             }
         }
     }

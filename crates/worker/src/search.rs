@@ -1,109 +1,111 @@
 //! The search for a master, through the list of masters or by discovery.
 //!
-//! A native master that the worker has lost stays *awaited* until any master accepts the worker. It is called between
-//! the others, so that the worker is back within 3 s of it after an outage of any length.
+//! Until some master accepts it, the worker keeps retrying its lost native master in between the others. It therefore
+//! reconnects within 3 s of that master's return, however long the outage.
 
 use mutirao_state_machine::worker_timing::DIAL;
 use mutirao_state_machine::{LogLevel, Output};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Datagram, MAX_NAME_BYTES, quote};
 
-use super::discovery::Step;
-use super::masters::Next;
-use super::phases::{Owner, Place, Source, Worker};
+use super::discovery::DiscoveryStep;
+use super::masters::NextMaster;
+use super::phases::{AssigningMaster, AttachState, MasterSource, WorkerMachine};
 
-/// After this many rounds without a master, only one in [`RARE_ROUNDS`] is logged.
+/// After this many rounds without a master, only one in [`LOG_EVERY_ROUNDS`] is logged.
 pub(super) const LOGGED_ROUNDS: u32 = 3;
-pub(super) const RARE_ROUNDS: u32 = 30;
+pub(super) const LOG_EVERY_ROUNDS: u32 = 30;
 
-/// Maximum number of names of masters in a log line.
+/// Maximum number of master names in one log line.
 const MAX_LISTED: usize = 20;
 
-impl Worker {
-    /// Adds a master to the configured ones. The current session goes on.
+impl WorkerMachine {
+    /// Adds a master to the configured ones. The current session continues.
     pub fn add_master(&mut self, address: &Address) {
-        if let Source::List(masters) = &mut self.source {
+        if let MasterSource::List(masters) = &mut self.source {
             masters.add(address);
         }
     }
 
-    /// Names the master that is called when nobody answers a discovery.
+    /// Sets the master to connect to when nobody answers a discovery.
     pub fn set_fallback(&mut self, master: Option<Address>) {
-        if let Source::Discovery(discovery) = &mut self.source {
+        if let MasterSource::Discovery(discovery) = &mut self.source {
             discovery.fallback = master;
         }
     }
 
     /// Connects to the next master, or starts a discovery.
-    pub(super) fn call_next(&mut self, now: Time) {
-        if let Some(address) = self.assignment.next.take() {
-            return self.choose(address, None, now);
+    pub(super) fn connect_next(&mut self, now: Time) {
+        if let Some(address) = self.ownership.next.take() {
+            return self.attach(address, None, now);
         }
-        if let (Source::List(masters), Some((address, due))) = (&self.source, &self.awaited)
+        if let (MasterSource::List(masters), Some((address, due))) = (&self.source, &self.lost_master)
             && *due <= now
             && !masters.is_next(address)
         {
-            return self.choose(address.clone(), None, now);
+            return self.attach(address.clone(), None, now);
         }
         match &mut self.source {
-            Source::Discovery(discovery) => {
-                discovery.awaited = self.awaited.as_ref().map(|(address, _)| address.clone());
+            MasterSource::Discovery(discovery) => {
+                discovery.awaited = self.lost_master.as_ref().map(|(address, _)| address.clone());
                 discovery.begin(now);
-                self.place = Place::Seeking;
+                self.attachment = AttachState::Discovering;
             }
-            Source::List(masters) => match masters.next(&mut self.rng) {
-                Next::Call(address) => self.choose(address, None, now),
-                Next::Pause(pause) => {
-                    // Only the programs of the course expect pauses that keep growing.
-                    let is_foreign = matches!(self.owner, Some(Owner::Foreign(_)));
-                    let pause = if is_foreign { pause } else { pause.min(self.rng.shortened(DIAL)) };
-                    let text = format!("no master can be reached; all are tried again in {} s", Seconds(pause));
+            MasterSource::List(masters) => match masters.next(&mut self.rng) {
+                NextMaster::Connect(address) => self.attach(address, None, now),
+                NextMaster::Pause(delay) => {
+                    // Only third-party course masters expect the backoff to keep growing.
+                    let is_third_party = matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_)));
+                    let delay = if is_third_party { delay } else { delay.min(self.rng.shortened(DIAL)) };
+                    let text = format!("no master can be reached; all are tried again in {} s", Seconds(delay));
                     self.log_search(LogLevel::Info, text);
-                    self.place = Place::Nowhere { due: now + pause };
+                    self.attachment = AttachState::Detached { due: now + delay };
                 }
             },
         }
     }
 
     /// How many rounds through the list of masters have failed in a row.
-    fn rounds(&self) -> u32 {
-        if let Source::List(masters) = &self.source { masters.rounds } else { 0 }
+    fn failed_rounds(&self) -> u32 {
+        if let MasterSource::List(masters) = &self.source { masters.failed_rounds } else { 0 }
     }
 
     /// Logs a step of the search for a master, without filling the log during a long outage.
     pub(super) fn log_search(&mut self, level: LogLevel, text: String) {
-        let is_foreign = matches!(self.owner, Some(Owner::Foreign(_)));
-        let is_shown = is_foreign || self.rounds() <= LOGGED_ROUNDS || self.rounds().is_multiple_of(RARE_ROUNDS);
+        let is_third_party = matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_)));
+        let is_shown = is_third_party
+            || self.failed_rounds() <= LOGGED_ROUNDS
+            || self.failed_rounds().is_multiple_of(LOG_EVERY_ROUNDS);
         self.out.log(if is_shown { level } else { LogLevel::Debug }, text);
     }
 
-    pub(super) fn seek(&mut self, now: Time) {
-        let Source::Discovery(discovery) = &mut self.source else { return };
+    pub(super) fn tick_discovery(&mut self, now: Time) {
+        let MasterSource::Discovery(discovery) = &mut self.source else { return };
         match discovery.tick(now, &mut self.rng) {
             None => {}
-            Some(Step::Ask { first }) => {
+            Some(DiscoveryStep::Broadcast { first }) => {
                 if first {
                     self.out.log(LogLevel::Info, "DISCOVERY: looking for masters for 3 s".to_owned());
                     self.reason = "it is looking for a master".to_owned();
                 }
-                let datagram = Datagram::Discovery { worker: self.me.clone() };
+                let datagram = Datagram::Discovery { worker: self.server_id.clone() };
                 self.out.output(Output::Datagram { to: None, datagram });
             }
-            Some(Step::Nobody { pause }) => {
+            Some(DiscoveryStep::NoAnswer { delay }) => {
                 let fallback = discovery.fallback.clone();
                 let meanwhile = fallback.as_ref().map(|it| format!(", unless a master is at {it}")).unwrap_or_default();
                 let text = format!(
                     "NO_MASTER_FOUND: nobody answered; discovery again in {} s{meanwhile}. Name a master with --master \
                      HOST:PORT, or start one with --discovery",
-                    Seconds(pause)
+                    Seconds(delay)
                 );
                 self.out.log(LogLevel::Warn, text);
                 self.reason = "no master answered its discovery".to_owned();
                 if let Some(address) = fallback {
-                    self.choose(address, None, now);
+                    self.attach(address, None, now);
                 }
             }
-            Some(Step::Elected { name, address, all }) => {
+            Some(DiscoveryStep::Elected { name, address, all }) => {
                 let more = if all.len() > MAX_LISTED { ", ..." } else { "" };
                 let listed: Vec<String> = all.iter().take(MAX_LISTED).map(|name| quote(name, MAX_NAME_BYTES)).collect();
                 let listed = listed.join(", ");
@@ -111,7 +113,7 @@ impl Worker {
                 let answered = all.len();
                 let text = format!("ELECTION: {answered} answered: {listed}{more}; elected {shown} at {address}");
                 self.out.log(LogLevel::Info, text);
-                self.choose(address, Some(name), now);
+                self.attach(address, Some(name), now);
             }
         }
     }

@@ -1,20 +1,20 @@
-//! The conversation on the session link. A native master pushes jobs; a foreign one is asked for one task at a time.
-//! The first answer to ALIVE shows which kind it is.
+//! The protocol on the session link. A native master pushes jobs, while a third-party one is asked for one task at a
+//! time. The first answer to ALIVE shows which kind it is.
 //!
 //! ```text
 //!             ACCEPTED, silence                welcome
-//!   Electing ───────────────────> Asked ───────────────────> Native: JOB, STOP ─>  <─ STATUS; ALIVE again as refresh
+//!   Electing ───────────────> AliveSent ───────────────────> Native: JOB, STOP ─>  <─ STATUS; ALIVE again as refresh
 //!                 QUERY           │ ^ │ ACK
 //!        ┌────────────────────────┤ │ └────> Requested (TASK REQUEST) ──┐ silence
-//!        v              NO_TASK,  │ │   interval is over               │ NO_TASK
-//!     Working          KEEPALIVE  └─────────> Resting <─────────────────┘
+//!        v              NO_TASK,  │ │   interval elapsed               │ NO_TASK
+//!     Working          KEEPALIVE  └─────────> Idle <────────────────────┘
 //!        │ done   ACK, silence: ALIVE │  ^
-//!        └─────> Reported ────────────┘  │ NO_TASK      A pushed QUERY is taken in every state, and waits in Working.
+//!        └─────> Reported ────────────┘  │ NO_TASK      A pushed QUERY is accepted in any state; Working queues it.
 //! ```
 //!
-//! Many foreign masters read only the first line of what arrives together. So the worker never sends them two lines
-//! without an answer or five seconds of silence in between. The exceptions are PONG, and 250 ms if the master has
-//! pushed several tasks.
+//! Many third-party masters process only the first line of each read. The worker therefore never sends them a second
+//! line until it has had an answer or five seconds of silence. The exceptions are PONG, and a shorter wait of 250 ms if
+//! the master has pushed several tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,88 +31,87 @@ use mutirao_wire::{
     MAX_SERVICES, Message, NativeWorker, Piggyback, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
 };
 
-use super::jobs::{Held, Taken};
-use super::phases::{Owner, Place, Source, Worker};
-use super::tie::Line;
-use super::{Effect, Notice};
-use crate::small_dialects::{Beat, Variant};
+use super::jobs::{AcceptResult, HeldAttempt};
+use super::master_session::SessionLinkState;
+use super::phases::{AssigningMaster, AttachState, MasterSource, WorkerMachine};
+use super::{WorkerEffect, WorkerNotice};
+use crate::small_dialects::{MasterDialect, Version1Heartbeat};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
-pub(super) const ANSWER: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between a STATUS and the next task if the master has already pushed that one. Such masters often send no ACK,
-/// and the next STATUS must not arrive together with this one.
-const BETWEEN: Duration = Duration::from_millis(250);
+/// The delay between a STATUS and the next task if the master has already pushed that one. Such masters often send no
+/// ACK, and the next STATUS must not arrive together with this one.
+const PUSHED_TASK_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of pushed tasks that wait for the running one. More than one is rare.
+/// Maximum number of pushed tasks queued behind the running one. More than one is rare.
 const MAX_PUSHED: usize = 64;
 
 /// Maximum number of bytes for `SERVICES` in an ALIVE, so that it fits on a line with the held attempts.
 const MAX_SERVICES_BYTES: usize = 16 * 1024;
 
-/// Maximum number of bytes for `SERVICES` in the first ALIVE to an unknown master. Many programs read 1024 bytes and
-/// take them for a line. A native master is told the rest after its welcome.
+/// Maximum size of `SERVICES` in the first ALIVE to an unknown master, because many programs treat one 1024-byte read
+/// as a whole line. A native master gets the full list after its welcome.
 const FIRST_SERVICES_BYTES: usize = 520;
 
-/// The same for `HAS`, which is otherwise sent without its names.
-const FIRST_STOCK_BYTES: usize = 128;
+/// Maximum number of bytes for `HAS` in the first ALIVE. If it is longer, it is sent without the named resources.
+const FIRST_RESOURCES_BYTES: usize = 128;
 
-/// What a session waits for.
+/// The protocol state of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Stage {
-    /// Nothing was sent yet. This state never lasts.
+pub(super) enum SessionStage {
+    /// Nothing has been sent yet. This state is transient.
     Fresh,
-    /// Waits for the answer to HELLO, which says whether this is the master of the held jobs.
+    /// Waiting for the answer to HELLO, which shows whether this master assigned the held jobs.
     Identifying { until: Time },
-    /// Waits for the master to accept its election.
+    /// Waiting for the master to accept its election.
     Electing { until: Time },
-    /// Waits for an answer to the registration of a borrowed worker or to the notice of its return, if there is one.
+    /// Waiting for the optional answer to a borrowed worker's registration or return notice.
     Registering { until: Time },
-    /// Waits for the answer to ALIVE.
-    Asked { until: Time },
-    /// Takes orders from a native master. At `refresh` the worker sends ALIVE again; at `asked` the answer to the last
-    /// one is late.
-    Native { refresh: Time, asked: Option<Time> },
-    /// Waits for the answer to TASK REQUEST. `first`: that was the first line on this link.
+    /// Waiting for the answer to ALIVE.
+    AliveSent { until: Time },
+    /// Serving a native master. The next ALIVE is sent at `refresh`, and the last one times out at `answer_due`.
+    Native { refresh: Time, answer_due: Option<Time> },
+    /// Waiting for the answer to TASK REQUEST. `first` is true if that was the first message on this link.
     Requested { until: Time, first: bool },
     /// There was no task. The worker sends ALIVE again at `until`.
-    Resting { until: Time },
-    /// Waits for the running task to end.
+    Idle { until: Time },
+    /// Waiting for the running task to finish.
     Working,
-    /// Waits for the ACK of a STATUS.
+    /// Waiting for the ACK of a STATUS.
     Reported { until: Time },
-    /// The master does not answer ALIVE, but answers heartbeats or pushes tasks. It may be one that only pushes. The
-    /// worker sends ALIVE again at `until`.
+    /// The master ignores ALIVE but answers heartbeats or pushes tasks, so it may be push-only. The worker resends
+    /// ALIVE at `until`.
     Listening { until: Time },
-    /// The master speaks generation 2026/2, and `course` has the state.
+    /// The master uses generation 2026/2. The protocol state is in `CourseClient`.
     Course { until: Time },
     /// The master speaks version 1.0.
-    Version1(Beat),
+    Version1(Version1Heartbeat),
 }
 
-impl Stage {
-    /// When the wait is over.
+impl SessionStage {
+    /// When this stage times out.
     pub(super) fn deadline(&self) -> Time {
         match self {
-            Stage::Fresh | Stage::Working => Time::FAR,
-            Stage::Version1(beat) => beat.deadline(),
-            Stage::Native { refresh, asked } => asked.unwrap_or(Time::FAR).min(*refresh),
-            Stage::Electing { until }
-            | Stage::Identifying { until }
-            | Stage::Registering { until }
-            | Stage::Asked { until }
-            | Stage::Requested { until, .. }
-            | Stage::Resting { until }
-            | Stage::Listening { until }
-            | Stage::Course { until }
-            | Stage::Reported { until } => *until,
+            SessionStage::Fresh | SessionStage::Working => Time::FAR,
+            SessionStage::Version1(beat) => beat.deadline(),
+            SessionStage::Native { refresh, answer_due } => answer_due.unwrap_or(Time::FAR).min(*refresh),
+            SessionStage::Electing { until }
+            | SessionStage::Identifying { until }
+            | SessionStage::Registering { until }
+            | SessionStage::AliveSent { until }
+            | SessionStage::Requested { until, .. }
+            | SessionStage::Idle { until }
+            | SessionStage::Listening { until }
+            | SessionStage::Course { until }
+            | SessionStage::Reported { until } => *until,
         }
     }
 }
 
-/// Messages from a foreign master.
+/// Messages from a third-party master.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Said {
+enum ThirdPartyMessage {
     Query(Json),
     NoTask,
     Ack,
@@ -120,34 +119,34 @@ enum Said {
     Refused,
 }
 
-impl Worker {
+impl WorkerMachine {
     /// Handles a message. Returns false, without any change, if the message is not for a session or did not come on a
     /// link to the master.
-    pub fn message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
-        if self.session().is_none_or(|(session, _)| session != link) {
-            return self.beside_session(link, body, now);
+    pub fn on_message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
+        if self.session_link().is_none_or(|(session, _)| session != link) {
+            return self.on_registration_link_message(link, body, now);
         }
-        if let Some((_, Stage::Course { .. })) = self.session() {
+        if let Some((_, SessionStage::Course { .. })) = self.session_link() {
             return false;
         }
-        if let (Some((_, Stage::Identifying { .. })), Body::HelloAnswer(answer)) = (self.session(), &body) {
-            self.identified(link, Some(&answer.presence.server_id), now);
+        if let (Some((_, SessionStage::Identifying { .. })), Body::HelloAnswer(answer)) = (self.session_link(), &body) {
+            self.on_master_identified(link, Some(&answer.presence.server_id), now);
             self.tick(now);
             return true;
         }
         let native = self.native_link().is_some();
         match body {
             Body::WorkerWelcome(welcome) => {
-                self.heard(now);
-                self.welcomed(link, *welcome, now);
+                self.record_activity(now);
+                self.on_welcome(link, *welcome, now);
             }
             Body::Job(order) => {
-                self.heard(now);
-                self.order(link, Arc::unwrap_or_clone(order), now);
+                self.record_activity(now);
+                self.on_job(link, Arc::unwrap_or_clone(order), now);
             }
-            Body::JobNeeds(needs) => self.announced(needs),
+            Body::JobNeeds(needs) => self.on_job_needs(needs),
             Body::JobStop(stop) => {
-                self.heard(now);
+                self.record_activity(now);
                 if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
                     let Attempt { job_id, attempt } = stop.attempt;
                     let reason = quote(&stop.reason, MAX_QUOTE);
@@ -156,56 +155,60 @@ impl Worker {
                 }
             }
             Body::StatusAck(ack) => {
-                self.heard(now);
+                self.record_activity(now);
                 if native {
-                    self.jobs.acknowledged(&ack);
+                    self.jobs.on_ack(&ack);
                 } else {
-                    self.foreign(link, Said::Ack, now);
+                    self.on_third_party_message(link, ThirdPartyMessage::Ack, now);
                 }
             }
             Body::OutputTaken(taken) => {
-                self.heard(now);
-                if native && let Some(run) = self.jobs.taken(&taken) {
+                self.record_activity(now);
+                if native && let Some(run) = self.jobs.on_output_ack(&taken) {
                     self.out.output(Output::Taken { run, through: taken.through });
                 }
             }
             Body::Move(order) => {
-                self.heard(now);
-                self.moved(*order, now);
+                self.record_activity(now);
+                self.on_move_command(*order, now);
             }
             Body::Query { user } => {
-                self.heard(now);
-                self.foreign(link, Said::Query(user), now);
+                self.record_activity(now);
+                self.on_third_party_message(link, ThirdPartyMessage::Query(user), now);
             }
             Body::NoTask => {
-                self.heard(now);
-                self.foreign(link, Said::NoTask, now);
+                self.record_activity(now);
+                self.on_third_party_message(link, ThirdPartyMessage::NoTask, now);
             }
-            Body::Version1(line) => self.version1_says(link, &line, now),
+            Body::Version1(line) => self.on_version1_line(link, &line, now),
             Body::Piggyback(line) if !native => {
                 let Piggyback::Ack(task) = *line else { return false };
-                self.heard(now);
-                self.adopt_variant(Variant::Piggyback);
-                self.foreign(link, task.map_or(Said::NoTask, Said::Query), now);
+                self.record_activity(now);
+                self.set_dialect(MasterDialect::Piggyback);
+                self.on_third_party_message(
+                    link,
+                    task.map_or(ThirdPartyMessage::NoTask, ThirdPartyMessage::Query),
+                    now,
+                );
             }
             Body::KeepAlive => {
-                self.heard(now);
-                let pong = Body::Pong { worker: Some(self.me.clone()) };
+                self.record_activity(now);
+                let pong = Body::Pong { worker: Some(self.server_id.clone()) };
                 self.out.send(link, Message { id, body: pong });
-                self.note_pushes();
-                self.foreign(link, Said::KeepAlive, now);
+                self.mark_master_pushes();
+                self.on_third_party_message(link, ThirdPartyMessage::KeepAlive, now);
             }
             Body::ElectionAccepted { master } => {
-                self.heard(now);
-                if let Some((_, Stage::Electing { .. })) = self.session() {
+                self.record_activity(now);
+                if let Some((_, SessionStage::Electing { .. })) = self.session_link() {
                     let text = format!("{} accepted its election", quote(&master, MAX_NAME_BYTES));
                     self.out.log(LogLevel::Info, text);
                     self.begin_cycle(link, now);
                 }
             }
             Body::Error(error) => {
-                self.heard(now);
-                self.error(link, &error, now);
+                self.record_activity(now);
+                self.on_error(link, &error, now);
             }
             _ => return false,
         }
@@ -213,234 +216,238 @@ impl Worker {
         true
     }
 
-    /// The link is open: reports the election, or starts to ask for work.
+    /// Starts the protocol on a newly opened link: reports the election, or starts asking for work.
     pub(super) fn open_session(&mut self, link: LinkId, now: Time) {
-        if self.ask_who_is_there(link, now) || self.open_course(now) {
+        if self.identify_master(link, now) || self.open_course(now) {
             return;
         }
-        let election =
-            self.tie().and_then(|tie| tie.elected.clone().filter(|_| std::mem::take(&mut tie.tell_election)));
+        let election = self
+            .session_mut()
+            .and_then(|session| session.elected.clone().filter(|_| std::mem::take(&mut session.must_report_election)));
         let Some(selected) = election else { return self.begin_cycle(link, now) };
-        self.send(link, Body::ElectionAck { worker: self.me.clone(), selected });
-        self.turn(Stage::Electing { until: now + ANSWER });
+        self.send(link, Body::ElectionAck { worker: self.server_id.clone(), selected });
+        self.set_stage(SessionStage::Electing { until: now + ANSWER_TIMEOUT });
     }
 
-    /// Sends the first line on a link: the STATUS of a task that is done, or else ALIVE.
+    /// Sends the first message on a link: the STATUS of a finished task, or else ALIVE.
     pub(super) fn begin_cycle(&mut self, link: LinkId, now: Time) {
-        let here = self.is_foreign_owner();
-        let Some(tie) = self.tie() else { return };
-        let ask_task = std::mem::take(&mut tie.ask_task);
-        let address = tie.address.clone();
-        if tie.variant != Some(Variant::Piggyback) && !std::mem::replace(&mut tie.watched, true) {
-            self.out.notice(Notice::Watch(address));
+        let here = self.is_third_party_owner();
+        let Some(session) = self.session_mut() else { return };
+        let ask_task = std::mem::take(&mut session.request_task_first);
+        let address = session.address.clone();
+        if session.dialect != Some(MasterDialect::Piggyback) && !std::mem::replace(&mut session.watched, true) {
+            self.out.notice(WorkerNotice::Watch(address));
         }
         if self.register(link, now) || self.report_return(link, now) {
             return;
         }
         match self.jobs.task() {
-            Some(Held::Done(_)) if here => self.report(link, now),
-            Some(Held::Running(_)) if here => self.turn(Stage::Working),
-            _ if ask_task => self.request(link, true, now),
-            _ => self.say_alive(link, now),
+            Some(HeldAttempt::Done(_)) if here => self.report_task(link, now),
+            Some(HeldAttempt::Running(_)) if here => self.set_stage(SessionStage::Working),
+            _ if ask_task => self.request_task(link, true, now),
+            _ => self.poll_with_alive(link, now),
         }
     }
 
-    /// Sends ALIVE to a master that is foreign, or not known yet on this link.
-    pub(super) fn say_alive(&mut self, link: LinkId, now: Time) {
-        let joined = self.tie().is_some_and(|tie| tie.joined);
-        let room = match &self.owner {
-            Some(Owner::Foreign(_)) if joined && self.is_foreign_owner() => None,
-            Some(Owner::Native(_)) if joined => Some(MAX_SERVICES_BYTES),
+    /// Sends ALIVE to a master that is third-party, or not known yet on this link.
+    pub(super) fn poll_with_alive(&mut self, link: LinkId, now: Time) {
+        let joined = self.session_mut().is_some_and(|session| session.joined);
+        let capacity = match &self.job_owner {
+            Some(AssigningMaster::ThirdParty(_)) if joined && self.is_third_party_owner() => None,
+            Some(AssigningMaster::Native(_)) if joined => Some(MAX_SERVICES_BYTES),
             _ => Some(FIRST_SERVICES_BYTES),
         };
-        let services = room.map(|room| fitting(&self.services, room));
-        let abridged = services.as_ref().is_some_and(|told| *told != self.services);
-        if let Some(tie) = self.tie() {
-            tie.abridged = abridged;
-            // Answers to an ALIVE on another link will not come any more.
-            tie.said = None;
+        let services = capacity.map(|capacity| services_that_fit(&self.services, capacity));
+        let abridged = services.as_ref().is_some_and(|listed| *listed != self.services);
+        if let Some(session) = self.session_mut() {
+            session.needs_refresh = abridged;
+            // An ALIVE sent on an earlier link can no longer be answered.
+            session.alive_sent_at = None;
         }
         self.send_alive(link, services, now);
-        let wait = if self.is_native_owner() { self.answer_due() } else { ANSWER };
-        self.turn(Stage::Asked { until: now + wait });
+        let wait = if self.is_native_owner() { self.answer_timeout() } else { ANSWER_TIMEOUT };
+        self.set_stage(SessionStage::AliveSent { until: now + wait });
     }
 
-    /// Sends TASK REQUEST. `first`: this is the first line on the link.
-    fn request(&mut self, link: LinkId, first: bool, now: Time) {
-        self.send(link, Body::TaskRequest { worker: Some(self.me.clone()) });
-        self.turn(Stage::Requested { until: now + ANSWER, first });
+    /// Sends TASK REQUEST. `first` is true if it is the first message on the link.
+    fn request_task(&mut self, link: LinkId, first: bool, now: Time) {
+        self.send(link, Body::TaskRequest { worker: Some(self.server_id.clone()) });
+        self.set_stage(SessionStage::Requested { until: now + ANSWER_TIMEOUT, first });
     }
 
-    /// Sends the STATUS of the task that is done.
-    fn report(&mut self, link: LinkId, now: Time) {
-        let Some(Held::Done(status)) = self.jobs.task() else { return };
+    /// Sends the STATUS of the finished task.
+    fn report_task(&mut self, link: LinkId, now: Time) {
+        let Some(HeldAttempt::Done(status)) = self.jobs.task() else { return };
         let status = status.clone();
         self.send(link, status.body());
-        let more = self.piggybacks() || self.tie().is_some_and(|tie| !tie.pushed.is_empty());
-        self.turn(Stage::Reported { until: now + if more { BETWEEN } else { ANSWER } });
+        let more = self.piggybacks() || self.session_mut().is_some_and(|session| !session.pushed.is_empty());
+        self.set_stage(SessionStage::Reported { until: now + if more { PUSHED_TASK_DELAY } else { ANSWER_TIMEOUT } });
     }
 
     /// Sends ALIVE to a native master, with the held attempts and the services.
     pub(super) fn refresh(&mut self, now: Time) {
         let Some(link) = self.native_link() else { return };
-        if let Some(tie) = self.tie() {
-            tie.abridged = false;
+        if let Some(session) = self.session_mut() {
+            session.needs_refresh = false;
         }
-        self.send_alive(link, Some(fitting(&self.services, MAX_SERVICES_BYTES)), now);
-        let late = match self.session() {
-            Some((_, Stage::Native { asked: Some(late), .. })) => late,
-            _ => now + self.answer_due(),
+        self.send_alive(link, Some(services_that_fit(&self.services, MAX_SERVICES_BYTES)), now);
+        let late = match self.session_link() {
+            Some((_, SessionStage::Native { answer_due: Some(late), .. })) => late,
+            _ => now + self.answer_timeout(),
         };
-        self.turn(Stage::Native { refresh: self.next_refresh(now), asked: Some(late) });
+        self.set_stage(SessionStage::Native { refresh: self.next_refresh(now), answer_due: Some(late) });
     }
 
-    /// When to send ALIVE again, at the latest. Soon enough to learn of each renewal before the lease ends.
+    /// The deadline for the next ALIVE, early enough to learn of each renewal before the lease expires.
     fn next_refresh(&self, now: Time) -> Time {
-        now + refresh_within(self.patience, self.assignment.rest_of_lease(now))
+        now + refresh_within(self.master_timeout, self.ownership.lease_left(now))
     }
 
-    /// Sends ALIVE. Without `services`, it has none of the fields for native masters.
+    /// Sends ALIVE. If `services` is `None`, the native-only fields are omitted.
     fn send_alive(&mut self, link: LinkId, mut services: Option<Vec<ServiceOffer>>, now: Time) {
         if self.piggybacks() {
-            return self.send(link, Piggyback::Heartbeat(self.me.clone()).into());
+            return self.send(link, Piggyback::Heartbeat(self.server_id.clone()).into());
         }
-        // With an `ID`, the answer of a native master need not wait for results that are still being recorded. Its
-        // value tells that master that this is the process that it has welcomed before.
+        // An `ID` lets a native master answer without waiting for results that are still being persisted. Its value
+        // tells the master that it has welcomed this process before.
         let id = self.native_owner().and_then(|owner| RequestId::new(owner.as_str()));
         let mut jobs = self.jobs.attempts();
-        // A master that has not answered yet may be the one that waits for the shelved results.
-        if self.tied().is_some_and(|tie| !tie.joined) {
-            jobs.extend(self.jobs.shelved_attempts());
+        // A master that has not answered yet may be the one that is waiting for the stashed results.
+        if self.session().is_some_and(|session| !session.joined) {
+            jobs.extend(self.jobs.stashed_attempts());
         }
-        if let Some(tie) = self.tie() {
-            tie.said.get_or_insert(now);
+        if let Some(session) = self.session_mut() {
+            session.alive_sent_at.get_or_insert(now);
         }
-        let room = self.jobs.bookings.for_jobs(self.jobs.slots);
-        let mut slots = if self.takes_nothing() { 0 } else { room.slots() };
-        if let Some((services, mut stock)) = services.as_mut().zip(room.stock().clone()) {
+        let capacity = self.jobs.reservations.free_for_jobs(self.jobs.slots);
+        let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
+        if let Some((services, mut resources)) = services.as_mut().zip(capacity.stock().clone()) {
             let is_native = self.is_native_owner() || self.native_link().is_some();
-            let is_too_long = !is_native && stock.as_offer().name.as_str().len() > FIRST_STOCK_BYTES;
-            if let Some(tie) = self.tie().filter(|_| is_too_long) {
-                tie.abridged = true;
-                stock.named = Default::default();
+            let is_too_long = !is_native && resources.as_offer().name.as_str().len() > FIRST_RESOURCES_BYTES;
+            if let Some(session) = self.session_mut().filter(|_| is_too_long) {
+                session.needs_refresh = true;
+                resources.named = Default::default();
             }
-            if stock.owners.is_some() && stock.not_lent.is_some() {
-                stock.owner_slots = Some(std::mem::take(&mut slots));
+            if resources.owners.is_some() && resources.not_lent.is_some() {
+                resources.owner_slots = Some(std::mem::take(&mut slots));
             }
-            if stock.lend_slots.is_some() && stock.not_lent.is_none() {
-                stock.not_lent = Some("it has --lend-slots, which its master is too old to count".to_owned());
-                stock.is_only_limited = true;
+            if resources.lend_slots.is_some() && resources.not_lent.is_none() {
+                resources.not_lent = Some("it has --lend-slots, which its master is too old to count".to_owned());
+                resources.is_only_limited = true;
             }
-            stock.time = self.time_left(now);
-            services.push(stock.as_offer());
+            resources.time = self.time_left(now);
+            services.push(resources.as_offer());
         }
-        let here = self.tied().map(|tie| &tie.address);
+        let here = self.session().map(|session| &session.address);
         let native = services.map(|services| NativeWorker {
             name: self.name.clone(),
             slots,
             services,
             jobs,
-            epoch: self.assignment.epoch,
-            loan_id: here.and_then(|here| self.assignment.loan_at(here)),
+            epoch: self.ownership.epoch,
+            loan_id: here.and_then(|here| self.ownership.loan_at(here)),
         });
-        let owner = here.and_then(|here| self.assignment.owner_said_at(here));
-        let listens = self.listens.clone().filter(|_| self.native_owner().is_none()).map(Into::into);
-        let alive = WorkerAlive { worker: self.me.clone(), owner, listens, native: native.map(Box::new) };
+        let owner = here.and_then(|here| self.ownership.owner_reported_to(here));
+        let listens = self.listen_address.clone().filter(|_| self.native_owner().is_none()).map(Into::into);
+        let alive = WorkerAlive { worker: self.server_id.clone(), owner, listens, native: native.map(Box::new) };
         self.out.send(link, Message { id, body: Body::WorkerAlive(Box::new(alive)) });
     }
 
-    /// How long the native owner has to answer.
-    fn answer_due(&mut self) -> Duration {
-        self.tie().map_or(ANSWER, |tie| tie.patience())
+    /// The timeout for the native master's answer to ALIVE.
+    fn answer_timeout(&mut self) -> Duration {
+        self.session_mut().map_or(ANSWER_TIMEOUT, |session| session.answer_timeout())
     }
 
-    /// Does what is due for the session.
+    /// Handles the timeout of the current session stage.
     pub(super) fn session_tick(&mut self, now: Time) {
-        let Some((link, stage)) = self.session() else { return };
+        let Some((link, stage)) = self.session_link() else { return };
         match stage {
-            Stage::Fresh | Stage::Working => {}
-            Stage::Course { .. } => self.course_tick(now),
-            Stage::Version1(beat) => self.version1_tick(link, beat, now),
-            Stage::Electing { .. } => self.begin_cycle(link, now),
-            Stage::Identifying { .. } => self.identified(link, None, now),
-            Stage::Registering { .. } => self.registered(link, now),
-            Stage::Asked { .. } if self.is_native_owner() => self.suspect(now),
-            Stage::Asked { .. } => self.alive_unanswered(link, now),
-            Stage::Native { asked: Some(late), .. } if late <= now => self.suspect(now),
-            Stage::Native { .. } => self.refresh(now),
-            Stage::Requested { .. } => self.rest(now),
-            Stage::Resting { .. } | Stage::Listening { .. } => self.say_alive(link, now),
-            Stage::Reported { .. } => {
-                self.note_pushes();
-                self.go_on(false, link, now);
+            SessionStage::Fresh | SessionStage::Working => {}
+            SessionStage::Course { .. } => self.course_tick(now),
+            SessionStage::Version1(beat) => self.version1_tick(link, beat, now),
+            SessionStage::Electing { .. } => self.begin_cycle(link, now),
+            SessionStage::Identifying { .. } => self.on_master_identified(link, None, now),
+            SessionStage::Registering { .. } => self.on_registered(link, now),
+            SessionStage::AliveSent { .. } if self.is_native_owner() => self.on_link_timeout(now),
+            SessionStage::AliveSent { .. } => self.on_alive_timeout(link, now),
+            SessionStage::Native { answer_due: Some(late), .. } if late <= now => self.on_link_timeout(now),
+            SessionStage::Native { .. } => self.refresh(now),
+            SessionStage::Requested { .. } => self.wait_idle(now),
+            SessionStage::Idle { .. } | SessionStage::Listening { .. } => self.poll_with_alive(link, now),
+            SessionStage::Reported { .. } => {
+                self.mark_master_pushes();
+                self.continue_after_report(false, link, now);
             }
         }
     }
 
-    /// The link to a master that had accepted this worker is closed.
-    pub(super) fn session_closed(&mut self, stage: Stage, reason: &str, now: Time) {
+    /// Handles the loss of the link to a master that had accepted this worker.
+    pub(super) fn on_session_closed(&mut self, stage: SessionStage, reason: &str, now: Time) {
         match stage {
-            Stage::Resting { until } => self.set_due(until),
+            SessionStage::Idle { until } => self.reconnect_at(until),
             // There is nothing to send before the task is done.
-            Stage::Working => self.set_due(Time::FAR),
+            SessionStage::Working => self.reconnect_at(Time::FAR),
             // Many masters close the link instead of sending ACK. They would count a repeated STATUS twice, so it is
             // not repeated.
-            Stage::Reported { .. } => {
+            SessionStage::Reported { .. } => {
                 self.jobs.task_reported();
-                self.set_due(now);
+                self.reconnect_at(now);
             }
-            Stage::Requested { first: true, .. } => self.set_due(now + self.interval),
-            Stage::Requested { first: false, .. } => {
-                self.set_due(now);
-                if let Some(tie) = self.tie() {
-                    tie.ask_task = true;
+            SessionStage::Requested { first: true, .. } => self.reconnect_at(now + self.interval),
+            SessionStage::Requested { first: false, .. } => {
+                self.reconnect_at(now);
+                if let Some(session) = self.session_mut() {
+                    session.request_task_first = true;
                 }
             }
-            Stage::Fresh
-            | Stage::Electing { .. }
-            | Stage::Identifying { .. }
-            | Stage::Registering { .. }
-            | Stage::Asked { .. }
-            | Stage::Native { .. }
-            | Stage::Course { .. }
-            | Stage::Version1(_)
-            | Stage::Listening { .. } => {
-                self.redial_later(now, now);
+            SessionStage::Fresh
+            | SessionStage::Electing { .. }
+            | SessionStage::Identifying { .. }
+            | SessionStage::Registering { .. }
+            | SessionStage::AliveSent { .. }
+            | SessionStage::Native { .. }
+            | SessionStage::Course { .. }
+            | SessionStage::Version1(_)
+            | SessionStage::Listening { .. } => {
+                self.schedule_reconnect(now, now);
                 self.reason = format!("the link to its master dropped: {reason}");
             }
         }
     }
 
-    /// The task of a foreign master is done. Reports it, on a new link if the old one is gone.
-    pub(super) fn task_done(&mut self, now: Time) {
-        if !self.is_foreign_owner() {
+    /// Reports a third-party master's finished task, reconnecting first if the link has closed.
+    pub(super) fn on_task_done(&mut self, now: Time) {
+        if !self.is_third_party_owner() {
             return;
         }
-        if let Some((link, Stage::Working)) = self.session() {
-            self.report(link, now);
-        } else if let Some((_, Stage::Course { .. })) = self.session() {
+        if let Some((link, SessionStage::Working)) = self.session_link() {
+            self.report_task(link, now);
+        } else if let Some((_, SessionStage::Course { .. })) = self.session_link() {
             self.course_task_done(now);
-        } else if self.tie().is_some_and(|tie| tie.joined && tie.away.is_none() && tie.link().is_none()) {
-            self.set_due(now);
+        } else if self
+            .session_mut()
+            .is_some_and(|session| session.joined && session.disconnected_since.is_none() && session.link().is_none())
+        {
+            self.reconnect_at(now);
         }
     }
 
-    /// A native master accepts this worker, or confirms it.
-    fn welcomed(&mut self, link: LinkId, welcome: WorkerWelcome, now: Time) {
+    /// Handles a native master's welcome, which accepts this worker or answers a refresh.
+    fn on_welcome(&mut self, link: LinkId, welcome: WorkerWelcome, now: Time) {
         let known = self.native_link().is_some();
         let name = quote(&welcome.name, MAX_NAME_BYTES);
-        let said = self.tie().and_then(|tie| tie.said).unwrap_or(now);
-        self.assignment.has_registered();
-        self.assignment.has_native_master();
-        // A borrower's failover list does not say where to go when the owner is gone.
-        let lent = self.tied().is_some_and(|tie| self.assignment.is_lent_to(&tie.address));
+        let said = self.session_mut().and_then(|session| session.alive_sent_at).unwrap_or(now);
+        self.ownership.mark_registered();
+        self.ownership.mark_native_master();
+        // Ignore a borrower's failover list, because only the owner's says where to go if the owner is lost.
+        let lent = self.session().is_some_and(|session| self.ownership.is_lent_to(&session.address));
         let failover = Some(&welcome.failover[..]).filter(|_| !lent);
-        self.join(Owner::Native(welcome.server_id.clone()), Some(&name), failover);
-        let was_to_go = self.assignment.moving.is_some();
-        self.bound(&welcome.server_id, welcome.terms.map(|terms| *terms), said);
-        self.patience = welcome.timeout;
-        if let Some(tie) = self.tie() {
-            tie.answered(now);
+        self.join(AssigningMaster::Native(welcome.server_id.clone()), Some(&name), failover);
+        let was_moving = self.ownership.moving.is_some();
+        self.apply_terms(&welcome.server_id, welcome.terms.map(|terms| *terms), said);
+        self.master_timeout = welcome.timeout;
+        if let Some(session) = self.session_mut() {
+            session.on_alive_answered(now);
         }
         for attempt in &welcome.drop {
             if let Some(run) = self.jobs.drop_attempt(attempt) {
@@ -448,31 +455,31 @@ impl Worker {
             }
         }
         let next = self.next_refresh(now);
-        let refresh = match self.session() {
+        let refresh = match self.session_link() {
             // The lease may be shorter than when ALIVE was last sent.
-            Some((_, Stage::Native { refresh, .. })) => next.min(refresh),
+            Some((_, SessionStage::Native { refresh, .. })) => next.min(refresh),
             _ => next,
         };
-        self.turn(Stage::Native { refresh, asked: None });
-        if known && was_to_go && self.assignment.moving.is_none() {
-            // The master was told that the worker takes no new jobs. That has changed.
+        self.set_stage(SessionStage::Native { refresh, answer_due: None });
+        if known && was_moving && self.ownership.moving.is_none() {
+            // The move was cancelled, so tell the master that the worker accepts jobs again.
             self.refresh(now);
         }
         if !known {
-            // Repeat what may have been lost with earlier links.
-            for output in self.jobs.unread.all() {
+            // Resend the output and results that may have been lost on earlier links.
+            for output in self.jobs.unacked_output.all() {
                 self.send(link, Body::JobOutput(Box::new(output)));
             }
             for status in self.jobs.results() {
                 self.send(link, status.body());
             }
-            if self.tie().is_some_and(|tie| std::mem::take(&mut tie.abridged)) {
+            if self.session_mut().is_some_and(|session| std::mem::take(&mut session.needs_refresh)) {
                 self.refresh(now);
             }
         }
     }
 
-    fn order(&mut self, link: LinkId, mut order: JobOrder, now: Time) {
+    fn on_job(&mut self, link: LinkId, mut order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
             let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
@@ -480,284 +487,308 @@ impl Worker {
         }
         let is_admitted = self.admit_circle(&mut order);
         let guest = self.as_guest(&order);
-        let person = self.person_of(&order);
-        let is_covered = self.covers(guest.is_some(), person.as_deref());
-        let timed = self.life.as_ref().map(|life| life.timed(&order, now));
-        if let Some(timed) = timed {
-            self.close_if_too_late(timed, now);
+        let user = self.user_of(&order);
+        let is_covered = self.policy_covers(guest.is_some(), user.as_deref());
+        let timing = self.lifetime.as_ref().map(|lifetime| lifetime.timing(&order, now));
+        if let Some(timing) = timing {
+            self.close_if_too_late(timing, now);
         }
-        let closed = match (self.draining, &self.assignment.moving) {
+        let closed = match (self.draining, &self.ownership.moving) {
             _ if !is_admitted => Some((Cause::NoGuests, NO_GUESTS)),
             _ if self.is_closed || self.is_ending() => Some((Cause::HandedBack, DRAINING)),
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
-            (None, None) => (is_covered && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
+            (None, None) => (is_covered && self.lending_block.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
         };
-        let taken = self.jobs.take(order, link, closed);
-        if let Some((life, timed)) = self.life.as_mut().zip(timed)
+        let taken = self.jobs.accept(order, link, closed);
+        if let Some((lifetime, timing)) = self.lifetime.as_mut().zip(timing)
             && let Some(run) = self.jobs.run_of(&Attempt { job_id: job_id.clone(), attempt })
         {
-            life.runs.entry(run).or_insert(timed);
+            lifetime.runs.entry(run).or_insert(timing);
         }
-        if guest.is_some() || person.is_some() {
-            self.note_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, person);
+        if guest.is_some() || user.is_some() {
+            self.record_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, user);
         }
-        if self.jobs.patience == Patience::Growing {
-            self.jobs.note_start(Attempt { job_id: job_id.clone(), attempt }, now);
+        if self.jobs.grace_policy == Patience::Growing {
+            self.jobs.record_start(Attempt { job_id: job_id.clone(), attempt }, now);
         }
         match taken {
-            Taken::Start(run) => self.out.notice(Notice::Start(run)),
-            Taken::Say(status) => self.send(link, status.body()),
-            Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
-            Taken::Booked => self.start_booked(),
+            AcceptResult::Start(run) => self.out.notice(WorkerNotice::Start(run)),
+            AcceptResult::Reply(status) => self.send(link, status.body()),
+            AcceptResult::AlreadyRunning => {
+                self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running"))
+            }
+            AcceptResult::Reserved => self.start_waiting_runs(),
         }
     }
 
-    /// Starts the booked runs for which there is room now.
+    /// Starts the waiting runs whose resources are free now.
     #[inline]
-    pub(super) fn start_booked(&mut self) {
+    pub(super) fn start_waiting_runs(&mut self) {
         while let Some(run) = self.jobs.next_start() {
-            self.out.notice(Notice::Start(run));
+            self.out.notice(WorkerNotice::Start(run));
         }
     }
 
-    /// Handles a message from a foreign master.
-    fn foreign(&mut self, link: LinkId, said: Said, now: Time) {
-        let Some((_, mut stage)) = self.session() else { return };
+    /// Handles a message from a third-party master.
+    fn on_third_party_message(&mut self, link: LinkId, said: ThirdPartyMessage, now: Time) {
+        let Some((_, mut stage)) = self.session_link() else { return };
         match (stage, &said) {
-            (Stage::Native { .. }, Said::Query(_) | Said::NoTask) => {
+            (SessionStage::Native { .. }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
                 return self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
             }
-            (Stage::Native { .. }, _) => return,
-            (Stage::Registering { .. }, Said::Ack | Said::Refused) => return self.registered(link, now),
-            // A master that pushes keeps its connection, and will answer the registration soon.
-            (Stage::Registering { .. }, Said::KeepAlive) => return,
-            // Treat it like an answer to ALIVE.
-            (Stage::Registering { until }, Said::Query(_) | Said::NoTask) => {
-                self.assignment.has_registered();
-                stage = Stage::Asked { until };
-                self.turn(stage);
+            (SessionStage::Native { .. }, _) => return,
+            (SessionStage::Registering { .. }, ThirdPartyMessage::Ack | ThirdPartyMessage::Refused) => {
+                return self.on_registered(link, now);
             }
-            // This does not answer the election.
-            (Stage::Electing { .. }, Said::KeepAlive) => return,
-            // Any other message but a task counts as the answer to the election.
-            (Stage::Electing { .. }, Said::NoTask | Said::Ack | Said::Refused) => return self.begin_cycle(link, now),
+            // A master that pushes tasks keeps the connection open, and will answer the registration soon.
+            (SessionStage::Registering { .. }, ThirdPartyMessage::KeepAlive) => return,
+            // Treat it like an answer to ALIVE.
+            (SessionStage::Registering { until }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
+                self.ownership.mark_registered();
+                stage = SessionStage::AliveSent { until };
+                self.set_stage(stage);
+            }
+            // KEEPALIVE is not an answer to the election.
+            (SessionStage::Electing { .. }, ThirdPartyMessage::KeepAlive) => return,
+            // Any other message except a task counts as the answer to the election.
+            (
+                SessionStage::Electing { .. },
+                ThirdPartyMessage::NoTask | ThirdPartyMessage::Ack | ThirdPartyMessage::Refused,
+            ) => return self.begin_cycle(link, now),
             _ => {}
         }
-        self.join_foreign();
+        self.join_third_party();
         // Many masters close each link after one answer. Those links do not count as dropped.
-        if let (Said::Query(_) | Said::NoTask | Said::Ack, Some(tie)) = (&said, self.tie()) {
-            tie.drops = 0;
-            tie.declines |= said == Said::NoTask;
+        if let (ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask | ThirdPartyMessage::Ack, Some(session)) =
+            (&said, self.session_mut())
+        {
+            session.drops = 0;
+            session.sends_no_task |= said == ThirdPartyMessage::NoTask;
         }
-        if let (Said::NoTask, Some(usage)) = (&said, self.assignment.usage()) {
+        if let (ThirdPartyMessage::NoTask, Some(usage)) = (&said, self.ownership.usage()) {
             usage.found_no_task();
         }
-        if let Said::Query(_) = said {
-            self.got_task(now);
-            if matches!(stage, Stage::Resting { .. } | Stage::Listening { .. } | Stage::Working) {
-                self.note_pushes();
+        if let ThirdPartyMessage::Query(_) = said {
+            self.on_task_received(now);
+            if matches!(stage, SessionStage::Idle { .. } | SessionStage::Listening { .. } | SessionStage::Working) {
+                self.mark_master_pushes();
             }
         }
         match (stage, said) {
-            (_, Said::Query(_)) if self.takes_nothing() => {
+            (_, ThirdPartyMessage::Query(_)) if self.refuses_jobs() => {
                 self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
             }
-            (_, Said::Query(user)) if matches!(self.jobs.task(), Some(Held::Running(_))) => {
-                self.put_behind(user);
-                self.turn(Stage::Working);
+            (_, ThirdPartyMessage::Query(user)) if matches!(self.jobs.task(), Some(HeldAttempt::Running(_))) => {
+                self.queue_pushed_task(user);
+                self.set_stage(SessionStage::Working);
             }
-            (_, Said::Query(user)) => {
-                if matches!(self.jobs.task(), Some(Held::Done(_))) && !matches!(stage, Stage::Reported { .. }) {
-                    return self.report(link, now);
+            (_, ThirdPartyMessage::Query(user)) => {
+                if matches!(self.jobs.task(), Some(HeldAttempt::Done(_)))
+                    && !matches!(stage, SessionStage::Reported { .. })
+                {
+                    return self.report_task(link, now);
                 }
-                self.put_behind(user);
-                self.reported();
+                self.queue_pushed_task(user);
+                self.start_next_pushed_task();
             }
-            (Stage::Reported { .. }, Said::Ack | Said::Refused) => self.go_on(false, link, now),
-            (Stage::Reported { .. }, Said::NoTask) => self.go_on(true, link, now),
-            (Stage::Asked { .. }, Said::Ack) => self.request(link, false, now),
+            (SessionStage::Reported { .. }, ThirdPartyMessage::Ack | ThirdPartyMessage::Refused) => {
+                self.continue_after_report(false, link, now)
+            }
+            (SessionStage::Reported { .. }, ThirdPartyMessage::NoTask) => self.continue_after_report(true, link, now),
+            (SessionStage::AliveSent { .. }, ThirdPartyMessage::Ack) => self.request_task(link, false, now),
             (
-                Stage::Asked { .. } | Stage::Requested { .. } | Stage::Listening { .. },
-                Said::NoTask | Said::KeepAlive,
+                SessionStage::AliveSent { .. } | SessionStage::Requested { .. } | SessionStage::Listening { .. },
+                ThirdPartyMessage::NoTask | ThirdPartyMessage::KeepAlive,
             ) => {
-                self.rest(now);
+                self.wait_idle(now);
             }
-            (Stage::Requested { .. }, Said::Refused) => self.rest(now),
+            (SessionStage::Requested { .. }, ThirdPartyMessage::Refused) => self.wait_idle(now),
             // A late or unrequested message.
             _ => {}
         }
     }
 
-    /// The master answered with an error.
-    fn error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
+    /// Handles an error response from the master.
+    fn on_error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
         let code = quote(error.code.as_str(), 40);
         let detail = quote(&error.detail, MAX_QUOTE);
-        match self.session() {
-            Some((_, Stage::Identifying { .. })) => self.identified(link, None, now),
-            Some((_, Stage::Asked { .. })) => {
-                let joined = self.tie().is_some_and(|tie| tie.joined);
+        match self.session_link() {
+            Some((_, SessionStage::Identifying { .. })) => self.on_master_identified(link, None, now),
+            Some((_, SessionStage::AliveSent { .. })) => {
+                let joined = self.session_mut().is_some_and(|session| session.joined);
                 if joined && error.retry {
                     self.close(link);
-                    self.redial_later(now, now);
+                    self.schedule_reconnect(now, now);
                     self.reason = format!("its master answered ALIVE with {code}: {detail}");
                 } else if !joined && matches!(error.code, ErrorCode::Other(_) | ErrorCode::UnknownTask) {
-                    self.turned_away(&format!("answered ALIVE with {code}: {detail}"), now);
+                    self.on_alive_rejected(&format!("answered ALIVE with {code}: {detail}"), now);
                 } else {
                     self.give_up(&format!("answered ALIVE with {code}: {detail}"), now);
                 }
             }
-            Some((_, Stage::Native { .. })) if error.code == ErrorCode::NotAMaster => {
+            Some((_, SessionStage::Native { .. })) if error.code == ErrorCode::NotAMaster => {
                 self.give_up(&format!("is not a master any more: {detail}"), now);
             }
             _ => {
                 self.out.log(LogLevel::Warn, format!("the master answered with {code}: {detail}"));
-                self.foreign(link, Said::Refused, now);
+                self.on_third_party_message(link, ThirdPartyMessage::Refused, now);
             }
         }
     }
 
-    /// Queues a pushed task.
-    fn put_behind(&mut self, user: Json) {
-        let Some(tie) = self.tie() else { return };
-        if tie.pushed.len() < MAX_PUSHED {
-            tie.pushed.push_back(user);
+    fn queue_pushed_task(&mut self, user: Json) {
+        let Some(session) = self.session_mut() else { return };
+        if session.pushed.len() < MAX_PUSHED {
+            session.pushed.push_back(user);
         } else {
             self.out.log(LogLevel::Warn, format!("QUERY is ignored: {MAX_PUSHED} tasks are already waiting"));
         }
     }
 
-    /// The task is reported, so the next pushed one begins. Returns false if there is none.
-    fn reported(&mut self) -> bool {
+    /// Discards the reported task and starts the next pushed one. Returns false if there is none.
+    fn start_next_pushed_task(&mut self) -> bool {
         self.jobs.task_reported();
-        let closed = self.takes_nothing();
-        let Some(user) = self.tie().filter(|_| !closed).and_then(|tie| tie.pushed.pop_front()) else { return false };
-        let run = self.jobs.take_task(&user);
-        self.out.notice(Notice::Start(Box::new(run)));
-        self.turn(Stage::Working);
+        let closed = self.refuses_jobs();
+        let Some(user) = self.session_mut().filter(|_| !closed).and_then(|session| session.pushed.pop_front()) else {
+            return false;
+        };
+        let run = self.jobs.accept_task(&user);
+        self.out.notice(WorkerNotice::Start(Box::new(run)));
+        self.set_stage(SessionStage::Working);
         true
     }
 
-    /// Continues after a report: with the next pushed task, or else with ALIVE. `rests`: pause first, because the
-    /// master has said that it has no task.
-    fn go_on(&mut self, rests: bool, link: LinkId, now: Time) {
-        match (self.reported(), rests) {
+    /// Continues after a report, with the next pushed task or else with ALIVE. If the master answered `no_task`, the
+    /// worker waits before sending ALIVE.
+    fn continue_after_report(&mut self, no_task: bool, link: LinkId, now: Time) {
+        match (self.start_next_pushed_task(), no_task) {
             (true, _) => {}
-            (false, true) => self.rest(now),
-            // A worker that drains or is about to leave does not ask for more.
-            (false, false) if self.takes_nothing() => self.turn(Stage::Listening { until: Time::FAR }),
-            (false, false) => self.say_alive(link, now),
+            (false, true) => self.wait_idle(now),
+            // A worker that is draining or about to move does not ask for more work.
+            (false, false) if self.refuses_jobs() => self.set_stage(SessionStage::Listening { until: Time::FAR }),
+            (false, false) => self.poll_with_alive(link, now),
         }
     }
 
-    fn rest(&mut self, now: Time) {
+    fn wait_idle(&mut self, now: Time) {
         let until = now + self.rng.shortened(self.interval);
-        self.turn(Stage::Resting { until });
+        self.set_stage(SessionStage::Idle { until });
     }
 
-    pub(super) fn join_foreign(&mut self) {
-        if let Some(address) = self.tie().map(|tie| tie.address.clone()) {
-            let elected = self.tie().and_then(|tie| tie.elected.as_ref()).map(|name| quote(name, MAX_NAME_BYTES));
-            self.join(Owner::Foreign(address), elected.as_deref(), None);
+    pub(super) fn join_third_party(&mut self) {
+        if let Some(address) = self.session_mut().map(|session| session.address.clone()) {
+            let elected =
+                self.session_mut().and_then(|session| session.elected.as_ref()).map(|name| quote(name, MAX_NAME_BYTES));
+            self.join(AssigningMaster::ThirdParty(address), elected.as_deref(), None);
         }
     }
 
-    /// The master has accepted this worker. If another master owns the running jobs, they are stopped, because a worker
-    /// never works for two masters.
-    fn join(&mut self, owner: Owner, name: Option<&str>, failover: Option<&[mutirao_wire::Address]>) {
-        if self.owner.as_ref() != Some(&owner) {
+    /// Records that the master has accepted this worker. Any jobs of another master are stopped, because a worker never
+    /// serves two masters.
+    fn join(&mut self, owner: AssigningMaster, name: Option<&str>, failover: Option<&[mutirao_wire::Address]>) {
+        if self.job_owner.as_ref() != Some(&owner) {
             let running = self.jobs.running();
             if running > 0 {
                 let text = format!("stops {}, which its former master will run again", counted(running as u64, "job"));
                 self.out.log(LogLevel::Warn, text);
             }
-            if let Some(Owner::Native(former)) = &self.owner {
-                self.jobs.shelve(former);
+            if let Some(AssigningMaster::Native(former)) = &self.job_owner {
+                self.jobs.stash_results(former);
             }
             self.stop_all();
-            if let Owner::Native(master) = &owner {
-                self.jobs.unshelve(master);
+            if let AssigningMaster::Native(master) = &owner {
+                self.jobs.unstash_results(master);
             }
-            self.owner = Some(owner.clone());
-            if let Some(tie) = self.tie() {
-                tie.pushed.clear();
+            self.job_owner = Some(owner.clone());
+            if let Some(session) = self.session_mut() {
+                session.pushed.clear();
             }
         }
-        let Some(tie) = self.tie() else { return };
-        tie.away = None;
-        let news = !std::mem::replace(&mut tie.joined, true);
-        let address = tie.address.clone();
-        if let Some(trials) = &mut self.course.trials {
-            trials.end(&address);
+        let Some(session) = self.session_mut() else { return };
+        session.disconnected_since = None;
+        let is_new = !std::mem::replace(&mut session.joined, true);
+        let address = session.address.clone();
+        if let Some(probes) = &mut self.course.dialect_probes {
+            probes.end(&address);
         }
-        if let Source::List(masters) = &mut self.source
-            && !self.assignment.is_lent_to_stranger(&address)
+        if let MasterSource::List(masters) = &mut self.source
+            && !self.ownership.is_lent_to_third_party(&address)
         {
-            masters.joined(&address, failover);
+            masters.on_joined(&address, failover);
         }
-        if news {
-            self.awaited = None;
-            // The owner needs a link on which it can call the worker home.
-            if self.assignment.owner.is_some() && self.assignment.is_lent_to_stranger(&address) {
-                self.watch_only(&self.assignment.home.clone());
+        if is_new {
+            self.lost_master = None;
+            // Keep a heartbeat link to the owner, on which it can recall the worker.
+            if self.ownership.owner.is_some() && self.ownership.is_lent_to_third_party(&address) {
+                self.watch_only(&self.ownership.home.clone());
             }
             let (server_id, form) = match owner {
-                Owner::Native(id) => (Some(id), "native"),
-                Owner::Foreign(address) => {
-                    self.out.notice(Notice::Served(address));
+                AssigningMaster::Native(id) => (Some(id), "native"),
+                AssigningMaster::ThirdParty(address) => {
+                    self.out.notice(WorkerNotice::AcceptedBy(address));
                     (None, "foreign")
                 }
             };
             let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
             let detail = format!("works for {name}a {form} master at {address}");
             self.reason = format!("it {detail}");
-            self.out.push(Effect::Event { kind: EventKind::WorkerJoined, server_id, address: Some(address), detail });
+            self.out.push(WorkerEffect::Event {
+                kind: EventKind::WorkerJoined,
+                server_id,
+                address: Some(address),
+                detail,
+            });
         }
     }
 
-    pub(super) fn heard(&mut self, now: Time) {
-        let Some(tie) = self.tie() else { return };
-        tie.contact = now;
-        if let Line::Up { stage: Stage::Native { asked, .. }, .. } = &mut tie.line {
-            *asked = None;
+    pub(super) fn record_activity(&mut self, now: Time) {
+        let Some(session) = self.session_mut() else { return };
+        session.last_received = now;
+        if let SessionLinkState::Up { stage: SessionStage::Native { answer_due, .. }, .. } = &mut session.connection {
+            *answer_due = None;
         }
     }
 
-    /// Whether the chosen master is foreign and owns what the worker holds.
-    pub(super) fn is_foreign_owner(&self) -> bool {
-        let Place::Tied(tie) = &self.place else { return false };
-        matches!(&self.owner, Some(Owner::Foreign(address)) if *address == tie.address)
+    /// Whether the current master is third-party and is the one that assigned the held work.
+    pub(super) fn is_third_party_owner(&self) -> bool {
+        let AttachState::Attached(session) = &self.attachment else { return false };
+        matches!(&self.job_owner, Some(AssigningMaster::ThirdParty(address)) if *address == session.address)
     }
 
     /// The session link, if the master on it is native.
     pub fn native_link(&self) -> Option<LinkId> {
-        if let (link, Stage::Native { .. }) = self.session()? { Some(link) } else { None }
+        if let (link, SessionStage::Native { .. }) = self.session_link()? { Some(link) } else { None }
     }
 
     /// The session link and its stage, if it is open.
-    pub(super) fn session(&self) -> Option<(LinkId, Stage)> {
-        if let Line::Up { link, stage, .. } = self.tied()?.line { Some((link, stage)) } else { None }
+    pub(super) fn session_link(&self) -> Option<(LinkId, SessionStage)> {
+        if let SessionLinkState::Up { link, stage, .. } = self.session()?.connection {
+            Some((link, stage))
+        } else {
+            None
+        }
     }
 
-    pub(super) fn turn(&mut self, next: Stage) {
-        if let Some(Line::Up { stage, .. }) = self.tie().map(|tie| &mut tie.line) {
+    pub(super) fn set_stage(&mut self, next: SessionStage) {
+        if let Some(SessionLinkState::Up { stage, .. }) = self.session_mut().map(|session| &mut session.connection) {
             *stage = next;
         }
     }
 }
 
-/// The services that fit into `room` bytes.
-fn fitting(services: &[ServiceOffer], mut room: usize) -> Vec<ServiceOffer> {
+/// The services that fit into `capacity` bytes.
+fn services_that_fit(services: &[ServiceOffer], mut capacity: usize) -> Vec<ServiceOffer> {
     let bytes = |offer: &ServiceOffer| {
         let names = offer.methods.iter().chain(&offer.idempotent).map(|name| name.as_str().len() + 3);
         offer.name.as_str().len() + 48 + names.sum::<usize>()
     };
-    // Descriptions must not take the room of services, even if JSON escapes each of their characters.
-    let is_crowded = services.iter().map(bytes).sum::<usize>() > room / 2;
+    // Descriptions must not crowd out services, even if JSON escapes every character in them.
+    let is_crowded = services.iter().map(bytes).sum::<usize>() > capacity / 2;
     let shown = |offer: &ServiceOffer| if is_crowded { offer.clone().described("", "") } else { offer.clone() };
-    let fits = |offer: &ServiceOffer| match room.checked_sub(bytes(offer)) {
+    let fits = |offer: &ServiceOffer| match capacity.checked_sub(bytes(offer)) {
         Some(rest) if offer.methods.len() <= MAX_METHODS => {
-            room = rest;
+            capacity = rest;
             true
         }
         _ => false,

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_core::Ends;
+use mutirao_core::LifetimeLimits;
 use mutirao_runtime::in_process::NodeControls;
 use mutirao_service::SlurmAllocation;
 use mutirao_wire::MAX_JOB_TIME;
@@ -22,13 +22,13 @@ pub(super) fn from_options(
     when_idle: Option<DurationArg>,
     after: Option<DurationArg>,
     max_stop_within: Option<DurationArg>,
-) -> Result<Option<Ends>, OptionError> {
+) -> Result<Option<LifetimeLimits>, OptionError> {
     let checked = |name: &str, duration: Option<DurationArg>| {
         let time = duration.map(|duration| duration.0);
         let is_valid = time.is_none_or(|time| !time.is_zero() && time <= MAX_JOB_TIME);
         check(is_valid, || format!("{name}: expected a time above 0 and up to 365 days, such as 5m")).map(|()| time)
     };
-    let lifetime = Ends {
+    let lifetime = LifetimeLimits {
         when_idle: checked("--end-when-idle", when_idle)?,
         after: checked("--end-after", after)?,
         max_stop_within: max_stop_within
@@ -39,9 +39,9 @@ pub(super) fn from_options(
 }
 
 /// Passes the lifetime limits to a running worker. `used` is how much of `--end-after` has elapsed.
-pub(crate) fn apply(lifetime: Ends, used: Duration, controls: &NodeControls) {
+pub(crate) fn apply(lifetime: LifetimeLimits, used: Duration, controls: &NodeControls) {
     let allocation_time_left = || ALLOCATION_END.map(|end| end.duration_since(SystemTime::now()).unwrap_or_default());
-    controls.set_lifetime_limits(Ends {
+    controls.set_lifetime_limits(LifetimeLimits {
         after: lifetime.after.map(|after| after.saturating_sub(used)).or_else(allocation_time_left),
         ..lifetime
     });
@@ -49,7 +49,7 @@ pub(crate) fn apply(lifetime: Ends, used: Duration, controls: &NodeControls) {
 
 /// Queries Slurm for the allocation's end time, which may take a while. A worker that connected before knowing it could
 /// get jobs that do not fit.
-pub(super) fn prepare(lifetime: Option<Ends>) {
+pub(super) fn prepare(lifetime: Option<LifetimeLimits>) {
     if lifetime.is_some_and(|lifetime| lifetime.after.is_none()) {
         LazyLock::force(&ALLOCATION_END);
     }

@@ -44,7 +44,7 @@ pub(crate) struct NodeOptions {
     /// The options of the MQTT bridge.
     pub(crate) mqtt: Option<MqttOptions>,
     /// The limits after which a worker stops by itself.
-    pub(crate) lifetime: Option<mutirao_core::Ends>,
+    pub(crate) lifetime: Option<mutirao_core::LifetimeLimits>,
     /// The paths of the team manifests that were read.
     pub(crate) manifests: Vec<PathBuf>,
     pub(crate) log_level: LogLevelArg,

@@ -12,7 +12,7 @@ use std::{env, fs, process};
 use mutirao_builders::setup::{last_written_text, listen};
 use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
-use mutirao_core::Ending;
+use mutirao_core::WorkerExitReason;
 use mutirao_os::PROGRAM;
 use mutirao_runtime::in_process::run_with_link;
 use mutirao_runtime::{Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
@@ -152,7 +152,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     }
     // Write pending log lines before the final error.
     console.finish();
-    if let Some(Ending::NeverServed(why)) = exit_reason {
+    if let Some(WorkerExitReason::NeverServed(why)) = exit_reason {
         Err(NodeRunError::NeverServed(NeverServed(why)))
     } else {
         outcome

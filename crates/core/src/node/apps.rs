@@ -10,7 +10,7 @@ use mutirao_state_machine::LinkId;
 use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};
-use mutirao_worker::Worker;
+use mutirao_worker::WorkerMachine;
 
 use super::subjects::{GroupHandler, WorkerSide};
 
@@ -65,7 +65,7 @@ impl WorkerSide<'_> {
             // Ignore a failed report, since the next one is due soon.
             Body::Error(_) if id.is_some_and(is_report) => return None,
             Body::WorkerWelcome(welcome) => {
-                let is_home = |it: &Worker| it.native_link() == Some(link) && it.away_from_home().is_none();
+                let is_home = |it: &WorkerMachine| it.native_link() == Some(link) && it.away_from_home().is_none();
                 if self.instance_runner.as_ref().is_some_and(|it| it.has_instances())
                     && self.worker.as_deref().is_some_and(is_home)
                 {
@@ -87,12 +87,12 @@ impl WorkerSide<'_> {
         runner.report_template.open = self.exec_policy.master_is_exposed;
         match id {
             Some(id) => {
-                worker.majority_answered();
+                worker.on_majority_answered();
                 runner.on_orders(id, *orders, now);
                 self.allocate_instances(now);
             }
             None if orders.elsewhere.is_empty() => self.begin_reports(link, now),
-            None => worker.master_misses(&orders.elsewhere, runner.is_lease_at_risk(now), now),
+            None => worker.on_master_in_minority(&orders.elsewhere, runner.is_lease_at_risk(now), now),
         }
         None
     }
@@ -109,7 +109,7 @@ impl WorkerSide<'_> {
     pub(super) fn allocate_instances(&mut self, now: Time) {
         let Some((worker, runner)) = self.worker.as_mut().zip(self.instance_runner.as_mut()) else { return };
         worker.set_has_apps(runner.has_live_instances(), now);
-        for (fence, grant) in worker.set_aside(&runner.needs(), now) {
+        for (fence, grant) in worker.reserve_for_instances(&runner.needs(), now) {
             runner.set_grant(fence, grant);
         }
     }
@@ -118,16 +118,16 @@ impl WorkerSide<'_> {
     pub(super) fn stop_worker(&mut self, now: Time) {
         let waits = self.instance_runner.as_mut().is_some_and(|runner| runner.begin_handover(now));
         if let Some(worker) = &mut self.worker {
-            worker.overtime =
+            worker.extra_drain_time =
                 self.instance_runner.as_ref().and_then(|runner| runner.handover_time()).unwrap_or_default();
-            worker.linger(waits, now);
+            worker.set_waits_for_apps(waits, now);
             worker.drain(now);
         }
     }
 
     pub(super) fn on_instance_runner(&mut self, (): (), now: Time) {
         if let Some(worker) = self.worker.as_mut() {
-            worker.linger(false, now);
+            worker.set_waits_for_apps(false, now);
         }
     }
 }

@@ -11,7 +11,7 @@ use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::inner_call::InnerCall;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Call, ErrorAnswer, ErrorCode, RequestId};
-use mutirao_worker::Worker;
+use mutirao_worker::WorkerMachine;
 
 use super::Node;
 use super::outbox::stopping_error;
@@ -60,13 +60,13 @@ impl Node {
     fn origin_of(&self, run: RunId) -> Option<&Attempt> {
         match CallKey::from_run_id(run) {
             Some(call) => self.calls.origin(call),
-            None => self.worker.as_ref()?.order_of(run),
+            None => self.worker.as_ref()?.attempt_of(run),
         }
     }
 }
 
 /// A worker's master, as the target for nested calls that the worker cannot serve itself.
-fn master_candidate(worker: &Worker) -> Option<CallCandidate> {
+fn master_candidate(worker: &WorkerMachine) -> Option<CallCandidate> {
     let (server_id, link) = worker.native_master()?;
     Some(CallCandidate { server_id: server_id.clone(), route: CallRoute::Peer(link), idempotent: false })
 }

@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    pub(super) fn with_worker(&mut self, now: Time, act: impl FnOnce(&mut mutirao_worker::Worker, Time)) {
+    pub(super) fn with_worker(&mut self, now: Time, act: impl FnOnce(&mut mutirao_worker::WorkerMachine, Time)) {
         self.settle(now);
         let now = self.begin_input(now);
         if let Some(worker) = self.worker.as_mut().filter(|_| !self.own.stopped) {

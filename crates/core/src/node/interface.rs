@@ -78,13 +78,13 @@ pub enum CoreInput {
     /// The cause code of a failed run. Pass it before [`Input::Finished`], which has no field for it.
     FailureCause(mutirao_state_machine::RunId, Cause),
     /// The machine's lending policy forbids lending this worker or, with `None`, allows it again.
-    RestrictLending(Option<mutirao_worker::Withheld>),
+    RestrictLending(Option<mutirao_worker::LendingBlock>),
     /// The lending policy applies to the jobs of all users except these or, with `None`, only to other masters' jobs.
     Owners(Option<Vec<String>>),
     /// The owner's programs leave this many cores free for sandboxed guests; `None` means all.
     FreeCores(Option<u32>),
     /// The owner of this machine changes its worker's settings.
-    Adjust(Box<mutirao_worker::Adjustment>),
+    Adjust(Box<mutirao_worker::WorkerAdjustment>),
     /// Do not wait for running jobs during the current or next shutdown.
     SkipGracePeriod,
     /// A local service makes a call. Exactly one answer follows on [`super::SERVICES_LINK`].
@@ -306,17 +306,17 @@ impl Core {
                 self.node.settle(now);
             }
             CoreInput::FailureCause(run, cause) => {
-                self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause))
+                self.node.worker.iter_mut().for_each(|worker| worker.set_failure_cause(run, cause))
             }
             CoreInput::RestrictLending(restriction) => {
-                self.node.with_worker(now, |worker, now| worker.withhold(restriction, now))
+                self.node.with_worker(now, |worker, now| worker.set_lending_block(restriction, now))
             }
             CoreInput::Owners(owners) => self.node.with_worker(now, |worker, now| worker.set_owners(owners, now)),
             CoreInput::FreeCores(cores) => self.node.with_worker(now, |worker, now| worker.set_free_cores(cores, now)),
             CoreInput::Adjust(change) => self.node.with_worker(now, |worker, now| worker.adjust(*change, now)),
             CoreInput::SkipGracePeriod => {
                 self.node.maintenance.skip_grace_period(now);
-                self.node.with_worker(now, |worker, now| worker.hurry(now));
+                self.node.with_worker(now, |worker, now| worker.shorten_grace(now));
             }
             CoreInput::Announce(announcement) => self.node.own.record_announcement(*announcement, now),
             CoreInput::ServiceCall(call) => self.node.on_service_call(*call, now),

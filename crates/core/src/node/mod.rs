@@ -113,7 +113,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, EventKind, LoadAnswer, Message};
-use mutirao_worker::Worker;
+use mutirao_worker::WorkerMachine;
 use outbox::NodeOutbox;
 use own_state::OwnState;
 pub use pending_workers::{AllocationBacklog, LoginAnnouncement, PendingWorker};
@@ -145,7 +145,7 @@ machines::node! {
         distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in call_handler,
         searches: HistorySearches = HistorySearches::default() => no_handler,
         /// `None` on a master.
-        worker: Option<Box<Worker>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
+        worker: Option<Box<WorkerMachine>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
         /// `None` until this worker's master has apps.
         instance_runner: Option<Box<InstanceRunner>> = None => on_instance_runner in worker_side,
         /// `None` if this node takes no part in a consensus group.
@@ -367,8 +367,8 @@ impl Node {
                 let callable = self.directory().reachable_address_on(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => {
-                        worker.listens_at(callable);
-                        worker.opened(link, now);
+                        worker.set_listen_address(callable);
+                        worker.on_opened(link, now);
                     }
                     _ if outgoing => self.lending().on_outgoing_opened(link, now),
                     _ if link.is_outbound() => self.registry.opened(link, local, remote, now),
@@ -379,7 +379,7 @@ impl Node {
                 self.lending().on_outgoing_closed(link, &reason, now)
             }
             Input::LinkRefused { link, reason } => match &mut self.worker {
-                Some(worker) if worker.is_session(link) => worker.refused(link, &reason, now),
+                Some(worker) if worker.is_session(link) => worker.on_connect_failed(link, &reason, now),
                 _ => self.registry.refused(link, reason, now),
             },
             Input::LinkClosed { link, reason } => {
@@ -387,7 +387,7 @@ impl Node {
                 self.peers().probe_peer_on(link, now);
                 self.dialects().on_peer_disconnected(link);
                 match &mut self.worker {
-                    Some(worker) if worker.is_session(link) => worker.closed(link, &reason, now),
+                    Some(worker) if worker.is_session(link) => worker.on_closed(link, &reason, now),
                     _ => self.registry.closed(link, reason, now),
                 }
             }
@@ -401,7 +401,7 @@ impl Node {
                 self.lending().fail_outgoing(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
             }
             Input::Stray { link, line, .. } => match &mut self.worker {
-                Some(worker) if worker.is_session(link) => worker.heard_unknown_line(now),
+                Some(worker) if worker.is_session(link) => worker.on_unknown_line(now),
                 _ => self.registry.stray(link, &line, now),
             },
             Input::Ignored { link, turn, why, line, refusal } => {
@@ -423,12 +423,12 @@ impl Node {
             Input::Finished { run, outcome } => self.on_run_finished(run, outcome, now),
             Input::Printed { run, stream, data, at } => {
                 if let Some(worker) = &mut self.worker {
-                    worker.printed(run, stream, data, at);
+                    worker.on_output(run, stream, data, at);
                 }
             }
             Input::Offers(offers) => {
                 if let Some(worker) = &mut self.worker {
-                    worker.offers(offers.clone(), now);
+                    worker.set_services(offers.clone(), now);
                 }
                 self.own.offers = offers;
             }
@@ -463,7 +463,7 @@ impl Node {
                 if !self.outbox.has_causes
                     && matches!(&outcome, Outcome::Failed { detail, .. } if sentences::is_terminated(detail))
                 {
-                    worker.fails(run, Cause::Terminated);
+                    worker.set_failure_cause(run, Cause::Terminated);
                 }
                 worker.finished(run, outcome, now);
             }
@@ -625,7 +625,7 @@ impl Node {
             group.on_link_closed(link, now);
         }
         if let Some(worker) = &mut self.worker {
-            worker.hang_up_calls(link);
+            worker.stop_calls(link);
             self.registry.go_on(link, now);
         }
         if let Some(slots) = &mut self.slots {

@@ -162,20 +162,20 @@ impl Node {
         }
     }
 
-    pub(super) fn on_worker(&mut self, notice: mutirao_worker::Notice, now: Time) {
-        use mutirao_worker::Notice;
+    pub(super) fn on_worker(&mut self, notice: mutirao_worker::WorkerNotice, now: Time) {
+        use mutirao_worker::WorkerNotice;
         match notice {
-            Notice::Start(run) => self.worker_side().run_for_master(run, now),
-            Notice::Watch(address) => self.registry.watch(&address, now),
-            Notice::Unwatch(address) => self.registry.unwatch(&address),
-            Notice::Served(address) => self.registry.saw(&address, "serves this worker"),
-            Notice::Pushes(address) => self.registry.keep_connection_to(&address),
-            Notice::Stands(state) => self.course.edit().standing = state,
-            Notice::Say(link, envelope) => self.course.send(link, *envelope),
-            Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
-            Notice::Ends => self.worker_side().stop_worker(now),
-            Notice::Drained => self.stop_now(),
-            Notice::TaskReported(link) => self.registry.go_on(link, now),
+            WorkerNotice::Start(run) => self.worker_side().run_for_master(run, now),
+            WorkerNotice::Watch(address) => self.registry.watch(&address, now),
+            WorkerNotice::Unwatch(address) => self.registry.unwatch(&address),
+            WorkerNotice::AcceptedBy(address) => self.registry.saw(&address, "serves this worker"),
+            WorkerNotice::MasterPushes(address) => self.registry.keep_connection_to(&address),
+            WorkerNotice::StoreCourseState(state) => self.course.edit().standing = state,
+            WorkerNotice::SendCourse(link, envelope) => self.course.send(link, *envelope),
+            WorkerNotice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
+            WorkerNotice::LifetimeEnded => self.worker_side().stop_worker(now),
+            WorkerNotice::Drained => self.stop_now(),
+            WorkerNotice::TaskReported(link) => self.registry.go_on(link, now),
         }
     }
 

@@ -154,7 +154,7 @@ impl Node {
         }
         let Some(body) = self.worker_side().intercept_app_message(link, id.as_ref(), body, now) else { return };
         if let Some(worker) = &mut self.worker {
-            worker.message(link, id, body, now);
+            worker.on_message(link, id, body, now);
         }
     }
 

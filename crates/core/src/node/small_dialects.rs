@@ -160,7 +160,7 @@ impl DialectHandler<'_> {
             }
             (Piggyback::Ack(task), true, _) => {
                 if let (Some(worker), Some(row)) = (&mut self.worker, self.registry.row_on(link))
-                    && worker.meets_piggyback(&row.address, task, now)
+                    && worker.on_piggyback_detected(&row.address, task, now)
                 {
                     return;
                 }

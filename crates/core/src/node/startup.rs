@@ -243,11 +243,11 @@ impl Startup {
         node.maintenance.grace = self.stop_grace;
         node.exec_policy.instance_session = self.instance_session;
         if let Some((worker, resources)) = node.worker.as_mut().zip(self.resources) {
-            worker.set_stock(resources);
+            worker.set_resources(resources);
         }
         if let Some(worker) = &mut node.worker {
             worker.set_fallback(self.fallback);
-            worker.set_patience(grace_policy);
+            worker.set_grace_policy(grace_policy);
         }
         if let Some(history) = self.history {
             node.history = history;
@@ -439,7 +439,7 @@ impl Node {
         let is_durable = state.is_some();
         let state = state.unwrap_or_default();
         if let Some(worker) = &mut self.worker {
-            worker.enrol(settings.clone(), state.standing.clone(), (wall, now));
+            worker.init_course(settings.clone(), state.standing.clone(), (wall, now));
         }
         // Course protocol masters cannot host or return orphaned workers, so remove them from the failover list.
         self.farm.retain_failover(|peer| !settings.speaks(peer));

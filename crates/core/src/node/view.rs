@@ -15,7 +15,7 @@ use mutirao_wire::{
     Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, Score, ServerId,
     ServiceName, ServiceOffer, SetName, WorkerView,
 };
-use mutirao_worker::{AssignmentView, Phase};
+use mutirao_worker::{OwnershipView, WorkerPhase};
 
 use super::Node;
 use super::interface::Core;
@@ -71,7 +71,9 @@ impl<'a> CoreView<'a> {
     pub fn readiness(self, now: Time) -> Vec<(&'static str, bool)> {
         let node = self.node();
         match node.worker.as_ref().map(|worker| worker.state().phase) {
-            Some(phase) => vec![("shutdown", phase != Phase::Draining), ("master", phase == Phase::Serving)],
+            Some(phase) => {
+                vec![("shutdown", phase != WorkerPhase::Draining), ("master", phase == WorkerPhase::Serving)]
+            }
             None => vec![
                 ("shutdown", !node.own.stopped && !node.maintenance.is_stopping()),
                 ("drain", !node.availability().is_drained()),
@@ -557,8 +559,8 @@ impl<'a> CoreView<'a> {
     }
 
     /// Why this worker has shut itself down, if it has.
-    pub fn exit_reason(self) -> Option<mutirao_worker::Ending> {
-        self.node().worker.as_ref()?.ending()
+    pub fn exit_reason(self) -> Option<mutirao_worker::WorkerExitReason> {
+        self.node().worker.as_ref()?.exit_reason()
     }
 
     /// The master of this worker.
@@ -586,7 +588,7 @@ impl<'a> CoreView<'a> {
         self,
         run: mutirao_state_machine::RunId,
     ) -> Option<&'a std::sync::Arc<mutirao_wire::needs::Allotment>> {
-        self.node().worker.as_ref()?.allotment(run)
+        self.node().worker.as_ref()?.grant(run)
     }
 
     /// How many jobs this worker runs.
@@ -600,7 +602,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The owner and the current master of this worker.
-    pub fn ownership_view(self) -> Option<AssignmentView> {
-        self.node().worker.as_ref().map(|worker| worker.assignment_view())
+    pub fn ownership_view(self) -> Option<OwnershipView> {
+        self.node().worker.as_ref().map(|worker| worker.ownership_view())
     }
 }

@@ -7,7 +7,7 @@ use mutirao_wire::{
     Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, Message, MoveKind, RequestId,
     ServerId, StatusAck, WorkerMove,
 };
-use mutirao_worker::Worker;
+use mutirao_worker::WorkerMachine;
 
 use super::peer_tasks::ResultFormat;
 use super::subjects::WorkerSide;
@@ -25,7 +25,7 @@ impl WorkerSide<'_> {
             return self.run_peer_task(link, user, ResultFormat::Status);
         };
         let Some(address) = self.registry.pause(link) else { return };
-        if !worker.task_after_heartbeat(link, &address, user, now) {
+        if !worker.on_out_of_band_task(link, &address, user, now) {
             self.registry.go_on(link, now);
         }
     }
@@ -46,7 +46,7 @@ impl WorkerSide<'_> {
     /// Handles a move command received on one of this node's outbound heartbeat links.
     pub(super) fn on_heartbeat_link_move(&mut self, link: LinkId, order: WorkerMove, now: Time) {
         if let (Some(worker), Some(address)) = (&mut self.worker, self.registry.address_of(link)) {
-            worker.ordered_by(address, order, now);
+            worker.on_heartbeat_link_command(address, order, now);
         }
     }
 
@@ -64,7 +64,8 @@ impl WorkerSide<'_> {
         });
         let is_native = order.native.is_some();
         let kind = order.kind;
-        let obeyed = from.is_some() && from == known && self.worker.as_mut().is_some_and(|it| it.called(order, now));
+        let obeyed =
+            from.is_some() && from == known && self.worker.as_mut().is_some_and(|it| it.on_inbound_command(order, now));
         if obeyed {
             let ack = StatusAck { worker: Some(self.own.identity.server_id.clone()), attempt: None };
             return self.outbox.reply(reply, Body::StatusAck(Box::new(ack)));
@@ -90,7 +91,7 @@ impl WorkerSide<'_> {
     /// Handles a discovery datagram.
     pub(super) fn on_datagram(&mut self, from: std::net::SocketAddr, datagram: Datagram, now: Time) {
         if let Some(worker) = &mut self.worker {
-            return worker.datagram(from, datagram, now);
+            return worker.on_datagram(from, datagram, now);
         }
         if self.own.stopped {
             return;
@@ -114,7 +115,7 @@ impl WorkerSide<'_> {
     pub(super) fn on_master_status(&mut self, kind: EventKind, id: Option<&ServerId>, address: &Address, now: Time) {
         let Some(worker) = &mut self.worker else { return };
         if let Some(id) = id {
-            worker.master_named(address, id);
+            worker.set_master_id(address, id);
         }
         match kind {
             EventKind::PeerAlive => worker.master_alive(address, now),
@@ -144,13 +145,21 @@ pub(super) fn release_as_move(body: Body, own: &ServerId) -> Body {
 }
 
 /// Creates the worker state machine, or returns `None` if this node is not a worker.
-pub(super) fn new_worker(config: &Config, identity: &Identity, seed: u64, now: Time) -> Option<Box<Worker>> {
+pub(super) fn new_worker(config: &Config, identity: &Identity, seed: u64, now: Time) -> Option<Box<WorkerMachine>> {
     let Identity { server_id, name } = identity.clone();
-    Some(Box::new(Worker::new(config.worker.clone()?, server_id, name, config.interval, config.timeout, seed, now)))
+    Some(Box::new(WorkerMachine::new(
+        config.worker.clone()?,
+        server_id,
+        name,
+        config.interval,
+        config.timeout,
+        seed,
+        now,
+    )))
 }
 
 /// The error for requests that only a master can serve. `None` on a master.
-pub(super) fn not_a_master(worker: Option<&Worker>, task: &str) -> Option<ErrorAnswer> {
+pub(super) fn not_a_master(worker: Option<&WorkerMachine>, task: &str) -> Option<ErrorAnswer> {
     let detail = match worker?.state().master {
         Some(master) => format!("this node is a worker and keeps no jobs; ask its master at {master}"),
         None => "this node is a worker and keeps no jobs; it has no master now".to_owned(),

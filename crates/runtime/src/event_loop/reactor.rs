@@ -325,7 +325,7 @@ impl Reactor {
         if self.shutdown.is_in_allocation {
             // Never force the stop: Slurm and a batch script may each send a signal, and checkpoints must still be
             // saved.
-            self.adjust(mutirao_core::Adjustment::Signalled);
+            self.adjust(mutirao_core::WorkerAdjustment::Signalled);
             return self.stop(false);
         }
         if self.shutdown.has_begun() || self.shutdown.signalled_at.replace(self.scheduler.now).is_some() {

@@ -3,7 +3,7 @@
 use std::io;
 
 use crossbeam_channel::{Sender, bounded};
-use mutirao_core::{Adjustment, CoreInput, Ending, Ends};
+use mutirao_core::{CoreInput, LifetimeLimits, WorkerAdjustment, WorkerExitReason};
 use mutirao_service::Service;
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::Attempt;
@@ -38,26 +38,26 @@ impl NodeControls {
 
     /// Sets whether a worker refuses new jobs.
     pub fn set_closed(&self, is_closed: bool) {
-        self.0.run_on_loop(move |reactor| reactor.adjust(Adjustment::Closed(is_closed)));
+        self.0.run_on_loop(move |reactor| reactor.adjust(WorkerAdjustment::Closed(is_closed)));
     }
 
     /// Sets the limits at which a worker exits by itself.
-    pub fn set_lifetime_limits(&self, limits: Ends) {
+    pub fn set_lifetime_limits(&self, limits: LifetimeLimits) {
         self.0.run_on_loop(move |reactor| {
             reactor.shutdown.is_in_allocation = limits.is_in_allocation;
-            reactor.adjust(Adjustment::Ends(limits));
+            reactor.adjust(WorkerAdjustment::Lifetime(limits));
         });
     }
 
     /// Registers a channel that receives the reason if the worker exits by itself. The channel must have spare
     /// capacity.
-    pub fn on_exit(&self, listener: Sender<Ending>) {
+    pub fn on_exit(&self, listener: Sender<WorkerExitReason>) {
         self.0.run_on_loop(move |reactor| reactor.shutdown.on_exit = Some(listener));
     }
 
     /// Tells a worker in an allocation that its jobs may be about to get SIGTERM.
     pub fn expect_signal(&self) {
-        self.0.run_on_loop(|reactor| reactor.adjust(Adjustment::SignalExpected));
+        self.0.run_on_loop(|reactor| reactor.adjust(WorkerAdjustment::SignalExpected));
     }
 
     /// The attempts that a restart of this worker would lose. Blocks until the next loop iteration.
@@ -79,7 +79,7 @@ impl NodeControls {
 }
 
 impl Reactor {
-    pub(super) fn adjust(&mut self, adjustment: Adjustment) {
+    pub(super) fn adjust(&mut self, adjustment: WorkerAdjustment) {
         self.pass_core_input(CoreInput::Adjust(Box::new(adjustment)));
     }
 
@@ -97,10 +97,10 @@ impl Reactor {
         if let Some((services, shell)) = self.work.services.as_mut().zip(reload.shell) {
             let plain_commands = services.replace_shell(shell);
             if reload.begins_sandboxing {
-                self.adjust(Adjustment::HandBack(plain_commands));
+                self.adjust(WorkerAdjustment::HandBack(plain_commands));
             }
         }
-        self.adjust(Adjustment::Limits { slots, stock: Box::new(resources), grace });
+        self.adjust(WorkerAdjustment::Limits { slots, resources: Box::new(resources), grace });
         Ok(())
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Shutdown {
     /// Whether this is a worker in a Slurm allocation, which skips its grace period after a signal.
     pub(super) is_in_allocation: bool,
     /// Receives the reason if a worker exits by itself.
-    pub(super) on_exit: Option<crossbeam_channel::Sender<mutirao_core::Ending>>,
+    pub(super) on_exit: Option<crossbeam_channel::Sender<mutirao_core::WorkerExitReason>>,
     /// The maximum time from the first stop request until the loop exits.
     timeout: Duration,
     /// Whether to serve peers and clients after the first request to stop, until the node has stopped. A worker does,

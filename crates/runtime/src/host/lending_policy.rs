@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_core::{CoreInput, Withheld};
+use mutirao_core::{CoreInput, LendingBlock};
 use mutirao_os::wall_clock;
 use mutirao_service::Report;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
@@ -87,14 +87,14 @@ impl HostSample {
 
 impl LendingPolicy {
     /// Why the machine may not be lent now, if there is a reason. `unix` is in seconds since 1970.
-    fn evaluate(&self, host: &HostSample, unix: u64, minute: impl Fn() -> u16) -> Option<Withheld> {
+    fn evaluate(&self, host: &HostSample, unix: u64, minute: impl Fn() -> u16) -> Option<LendingBlock> {
         if let Some(pause) = host.pause.as_ref().filter(|pause| pause.until.is_none_or(|until| unix < until)) {
-            return Some(Withheld { reason: pause.reason.clone(), evicts: true });
+            return Some(LendingBlock { reason: pause.reason.clone(), evicts: true });
         }
         let is_outside = |&(from, to): &(u16, u16)| (from.min(to)..from.max(to)).contains(&minute()) == (to < from);
         if let Some((from, to)) = self.hours.filter(is_outside) {
             let [from, to] = [from, to].map(|minute| format!("{:02}:{:02}", minute / 60, minute % 60));
-            return Some(Withheld { reason: format!("the owner lends only from {from} to {to}"), evicts: true });
+            return Some(LendingBlock { reason: format!("the owner lends only from {from} to {to}"), evicts: true });
         }
         let reason = match host.busy_samples_left {
             _ if !self.only_idle => return None,
@@ -103,10 +103,10 @@ impl LendingPolicy {
             Some(0) => return None,
             Some(_) => "other programs are busy on the machine",
         };
-        Some(Withheld { reason: reason.to_owned(), evicts: false })
+        Some(LendingBlock { reason: reason.to_owned(), evicts: false })
     }
 
-    fn sample(&self, host: &mut HostSample, others: &mut ExternalLoadMeter) -> Option<Withheld> {
+    fn sample(&self, host: &mut HostSample, others: &mut ExternalLoadMeter) -> Option<LendingBlock> {
         // While the file cannot be read, the last request stays in force.
         if let Some(Ok(pause)) = self.pauses.as_ref().map(PauseDir::read) {
             host.pause = pause;
@@ -167,7 +167,7 @@ impl LendingPolicy {
     }
 }
 
-fn apply(mailbox: &MailboxSender, verdict: Option<Withheld>) {
+fn apply(mailbox: &MailboxSender, verdict: Option<LendingBlock>) {
     mailbox.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::RestrictLending(verdict)));
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView};
-use mutirao_worker::AssignmentView;
+use mutirao_worker::OwnershipView;
 use serde_json::Value;
 
 use crate::context::InvariantResult;
@@ -50,7 +50,7 @@ impl LoanInconsistencies {
 /// Finds all inconsistencies between the loan records of native masters and workers.
 pub(super) fn find_inconsistencies(
     masters: &[MasterLoanRecords],
-    workers: &SortedMap<HostId, AssignmentView>,
+    workers: &SortedMap<HostId, OwnershipView>,
 ) -> SortedSet<String> {
     let mut all = SortedSet::new();
     let of = |host: HostId| masters.iter().find(|one| one.host == host);

@@ -8,7 +8,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Epoch, LoanId};
-use mutirao_worker::AssignmentView;
+use mutirao_worker::OwnershipView;
 
 use crate::context::InvariantResult;
 use crate::host::host_at;
@@ -28,7 +28,7 @@ impl WorkerEpochChecker {
         &mut self,
         worker: HostId,
         incarnation: u64,
-        assignment: &AssignmentView,
+        assignment: &OwnershipView,
     ) -> InvariantResult {
         let Some(epoch) = assignment.epoch else { return Ok(()) };
         let before = self.seen.insert((worker, incarnation), epoch).unwrap_or_default();
@@ -44,7 +44,7 @@ impl WorkerEpochChecker {
         worker: HostId,
         incarnation: u64,
         master: HostId,
-        assignment: &AssignmentView,
+        assignment: &OwnershipView,
     ) -> InvariantResult {
         let at = assignment.at.as_ref().map(host_at);
         if at != Some(master) {
@@ -68,8 +68,8 @@ mod tests {
     use super::*;
     use crate::host::address;
 
-    fn assignment(counter: u64, owner: HostId, at: HostId, loan: Option<&str>) -> AssignmentView {
-        AssignmentView {
+    fn assignment(counter: u64, owner: HostId, at: HostId, loan: Option<&str>) -> OwnershipView {
+        OwnershipView {
             epoch: Some(Epoch { generation: 0, counter }),
             owner: ServerId::new(format!("master-{owner}")),
             loan_id: loan.and_then(LoanId::new),

@@ -1,39 +1,43 @@
 //! Tests of a worker whose options change while it runs.
 
 use super::*;
-use crate::Adjustment;
+use crate::WorkerAdjustment;
 
-/// Returns the slots that the master is told.
-fn adjust(harness: &mut Harness, adjustment: Adjustment) -> u32 {
+/// Applies an adjustment, and returns the slot count reported to the master.
+fn adjust(harness: &mut WorkerHarness, adjustment: WorkerAdjustment) -> u32 {
     harness.take();
     harness.worker.adjust(adjustment, harness.now);
     harness.collect();
     assert_eq!(harness.stopped(), 0);
-    let Body::WorkerAlive(alive) = harness.said().remove(0) else { panic!("the master is not told") };
+    let Body::WorkerAlive(alive) = harness.sent().remove(0) else { panic!("the master is not told") };
     alive.native.unwrap().slots
 }
 
 #[test]
-fn fewer_slots_and_closing_keep_new_jobs_away_and_stop_none() {
-    let limits = |slots| Adjustment::Limits { slots, stock: Box::default(), grace: Duration::ZERO };
-    let (mut harness, link) = Harness::native();
-    harness.say(link, job(one(1, 1)));
-    harness.say(link, job(one(2, 1)));
-    let steps =
-        [(limits(1), 1, 2), (limits(4), 4, 3), (Adjustment::Closed(true), 0, 3), (Adjustment::Closed(false), 4, 4)];
-    for (number, (adjustment, told, running)) in (3..).zip(steps) {
-        assert_eq!(adjust(&mut harness, adjustment), told);
-        harness.say(link, job(one(number, 1)));
+fn reducing_slots_or_closing_refuses_new_jobs_but_stops_none() {
+    let limits = |slots| WorkerAdjustment::Limits { slots, resources: Box::default(), grace: Duration::ZERO };
+    let (mut harness, link) = WorkerHarness::native();
+    harness.deliver(link, job(attempt_id(1, 1)));
+    harness.deliver(link, job(attempt_id(2, 1)));
+    let steps = [
+        (limits(1), 1, 2),
+        (limits(4), 4, 3),
+        (WorkerAdjustment::Closed(true), 0, 3),
+        (WorkerAdjustment::Closed(false), 4, 4),
+    ];
+    for (number, (adjustment, reported_slots, running)) in (3..).zip(steps) {
+        assert_eq!(adjust(&mut harness, adjustment), reported_slots);
+        harness.deliver(link, job(attempt_id(number, 1)));
         assert_eq!(harness.worker.running(), running);
     }
 }
 
 #[test]
-fn a_hurry_shortens_a_drain_that_has_begun() {
-    let (mut harness, link) = Harness::native();
-    harness.say(link, job(one(1, 1)));
+fn shortening_the_grace_affects_a_running_drain() {
+    let (mut harness, link) = WorkerHarness::native();
+    harness.deliver(link, job(attempt_id(1, 1)));
     harness.worker.drain(harness.now);
-    harness.worker.hurry(harness.now);
-    harness.pass(Duration::from_secs(3));
-    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)));
+    harness.worker.shorten_grace(harness.now);
+    harness.advance(Duration::from_secs(3));
+    assert!(harness.seen.contains(&WorkerEffect::Notice(WorkerNotice::Drained)));
 }

@@ -1,12 +1,12 @@
-//! Whose jobs the terms of a desktop cover.
+//! Tests which users' jobs a desktop's lending policy covers.
 
 use super::*;
 
-fn whose(nth: u32, person: &str) -> Body {
-    let user = Some(person.to_owned());
+fn announce_user(nth: u32, name: &str) -> Body {
+    let user = Some(name.to_owned());
     Body::JobNeeds(Box::new(needs::JobNeeds {
         timeout: None,
-        attempt: one(nth, 1),
+        attempt: attempt_id(nth, 1),
         is_guest: false,
         circle: None,
         user,
@@ -16,19 +16,19 @@ fn whose(nth: u32, person: &str) -> Body {
 
 #[test]
 fn a_new_desktop_stops_a_running_job_only_when_it_learns_that_the_job_is_not_its_owners() {
-    let (mut harness, link) = Harness::native();
-    harness.worker.set_stock(needs::Stock { terms: true, ..Default::default() });
-    (1..=2).for_each(|nth| harness.say(link, job(one(nth, 1))));
+    let (mut harness, link) = WorkerHarness::native();
+    harness.worker.set_resources(needs::Stock { terms: true, ..Default::default() });
+    (1..=2).for_each(|nth| harness.deliver(link, job(attempt_id(nth, 1))));
     harness.worker.set_owners(Some(vec!["ana".to_owned()]), harness.now);
-    harness.worker.withhold(Some(Withheld { reason: "paused".to_owned(), evicts: true }), harness.now);
-    harness.say(link, whose(1, "ana"));
+    harness.worker.set_lending_block(Some(LendingBlock { reason: "paused".to_owned(), evicts: true }), harness.now);
+    harness.deliver(link, announce_user(1, "ana"));
     assert_eq!(harness.stopped(), 0);
-    harness.say(link, whose(2, "bob"));
+    harness.deliver(link, announce_user(2, "bob"));
     assert_eq!(harness.stopped(), 1);
 
-    harness.say(link, job(one(3, 1)));
+    harness.deliver(link, job(attempt_id(3, 1)));
     assert_eq!(harness.started().len(), 2, "a job without a name is refused");
-    harness.say(link, whose(4, "ana"));
-    harness.say(link, job(one(4, 1)));
+    harness.deliver(link, announce_user(4, "ana"));
+    harness.deliver(link, job(attempt_id(4, 1)));
     assert_eq!(harness.started().len(), 3);
 }

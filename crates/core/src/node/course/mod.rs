@@ -44,7 +44,7 @@ impl Node {
             self.farm.on_pong(link, None, now);
         }
         if let Some(worker) = self.worker.as_mut().filter(|worker| worker.is_session(link)) {
-            worker.course_message(&envelope, now);
+            worker.on_course_message(&envelope, now);
         }
         let is_request = match envelope.payload {
             Heartbeat { .. } | Unreadable { is_error: false, .. } => true,

@@ -82,7 +82,7 @@ impl DialectHandler<'_> {
             return;
         }
         if let Some(worker) = &mut self.worker {
-            return worker.meets_course_master(party.at(&address), now);
+            return worker.on_course_master_detected(party.at(&address), now);
         }
         let own = self.directory().address_on(link);
         let problem = match (&answer.payload, self.course.settings.master_at(&address)) {

@@ -2,7 +2,7 @@
 
 use mutirao_state_machine::{Effect, Output, StateMachine, WorkerConfig};
 use mutirao_wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
-use mutirao_worker::Worker;
+use mutirao_worker::WorkerMachine;
 use proptest::prelude::*;
 
 use super::*;
@@ -45,7 +45,7 @@ fn loan_of(loan: Option<u8>) -> Option<LoanId> {
 
 /// The real worker, with one session at a time.
 struct Running {
-    worker: Worker,
+    worker: WorkerMachine,
     link: LinkId,
 }
 
@@ -54,7 +54,7 @@ impl Running {
         let config = WorkerConfig { masters: vec![master(B).address], slots: 1, grace: seconds(1) };
         let second = seconds(1);
         let id = id("w");
-        let mut worker = Worker::new(config, id, "w".to_owned(), second, seconds(3600), 1, at(0));
+        let mut worker = WorkerMachine::new(config, id, "w".to_owned(), second, seconds(3600), 1, at(0));
         worker.tick(at(0));
         let mut running = Running { worker, link: LinkId(0) };
         running.arrives(B, Epoch::default());
@@ -76,7 +76,7 @@ impl Running {
     }
 
     fn say(&mut self, body: Body) {
-        assert!(self.worker.message(self.link, None, body, at(0)));
+        assert!(self.worker.on_message(self.link, None, body, at(0)));
     }
 
     fn welcome(&mut self, by: usize, terms: Terms) {
@@ -99,8 +99,8 @@ impl Running {
     /// The worker is connected to the master that it called, and gets a proper welcome.
     fn arrives(&mut self, at_master: usize, epoch: Epoch) {
         assert_eq!(self.called(), Some(at_master));
-        self.worker.opened(self.link, at(0));
-        let view = self.worker.assignment_view();
+        self.worker.on_opened(self.link, at(0));
+        let view = self.worker.ownership_view();
         let terms = |epoch, loan_id: Option<LoanId>| {
             let lease = loan_id.as_ref().map(|_| seconds(3600));
             Terms { owner: master(B).server_id, owner_address: None, epoch, loan_id, lease }
@@ -132,7 +132,7 @@ impl Running {
 
 /// Compares the two workers after a step.
 fn agree(running: &Running, checked: &Checked) -> Result<(), TestCaseError> {
-    let view = running.worker.assignment_view();
+    let view = running.worker.ownership_view();
     let at_master = checked.at.unwrap();
     prop_assert_eq!(view.epoch.unwrap_or_default(), checked.seen.unwrap_or_default());
     prop_assert_eq!(view.at, Some(master(at_master).address));

@@ -1,0 +1,219 @@
+//! The lending policy of the machine's owner. The worker enforces it itself, so it holds while the master is
+//! unreachable.
+//!
+//! A *guest* is a job that the master has marked as one, or any job while the worker is lent whole. While lending is
+//! blocked, the worker refuses guests, tells its master why, and leaves any borrower.
+//!
+//! On a *desktop*, the policy instead covers the jobs of all users except the machine's owners, and these jobs get the
+//! lowest priority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
+use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::files::FileOrder;
+use mutirao_wire::needs::{Allotment, JobNeeds};
+use mutirao_wire::slots::{CIRCLE, GUEST, is_open_to_circles};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobOrder, ServiceName};
+
+use super::phases::WorkerMachine;
+
+/// How long a borrower has to acknowledge the jobs that are handed back, before the worker leaves it.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reason why a worker may not currently be lent.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct LendingBlock {
+    /// A short clause, such as `the machine is on battery`.
+    pub reason: String,
+    /// Whether running guests are handed back. Otherwise they may finish.
+    pub evicts: bool,
+}
+
+/// How a worker knows that a job is a guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum GuestKind {
+    /// The master has marked the job as a guest, and wants reports of its resource usage.
+    Marked { is_sandboxed: bool },
+    /// The whole worker is on loan, or an older master has named a borrower in the job's file instructions.
+    Inferred,
+}
+
+impl WorkerMachine {
+    /// Blocks lending, or allows it again with `None`. The worker must have resources set, because the master learns of
+    /// the block through them.
+    pub fn set_lending_block(&mut self, lending_block: Option<LendingBlock>, now: Time) {
+        if self.lending_block == lending_block {
+            return self.evict();
+        }
+        let Some(resources) = &mut self.jobs.reservations.resources else { return };
+        resources.not_lent = lending_block.as_ref().map(|it| it.reason.clone());
+        let text = resources.not_lent.as_ref().map_or("may be lent".to_owned(), |why| format!("is not lent: {why}"));
+        self.out.log(LogLevel::Info, format!("this worker {text}"));
+        self.lending_block = lending_block;
+        if let Some(session) = self.session_mut() {
+            // If a welcome is still pending, the change is sent to the master after it.
+            session.needs_refresh = true;
+        }
+        // The master must learn of the block before any slot is freed, or it would send the next guest.
+        self.leave_borrower(now);
+        self.refresh(now);
+        self.evict();
+        self.tick(now);
+    }
+
+    /// Reports to the master how many cores the machine owner's programs leave free for sandboxed guests, if this
+    /// worker can run any. `None` means all cores.
+    pub fn set_free_cores(&mut self, cores: Option<u32>, now: Time) {
+        let can_sandbox = self.services.iter().flat_map(|offer| &offer.methods).any(|method| method.as_str() == GUEST);
+        if can_sandbox && let Some(resources) = &mut self.jobs.reservations.resources {
+            resources.free_cores = cores;
+            if let Some(session) = self.session_mut() {
+                session.needs_refresh = true;
+            }
+            self.refresh(now);
+        }
+    }
+
+    /// Makes this worker the desktop of these users, or an ordinary worker with `None`. Running jobs keep their
+    /// priority. Call [`WorkerMachine::set_lending_block`] next, so that the old lending hours are not enforced with
+    /// the new owners.
+    pub fn set_owners(&mut self, owners: Option<Vec<String>>, now: Time) {
+        let Some(resources) = self.jobs.reservations.resources.as_mut().filter(|resources| resources.owners != owners)
+        else {
+            return;
+        };
+        resources.owners = owners;
+        if let Some(session) = self.session_mut() {
+            session.needs_refresh = true;
+        }
+        self.refresh(now);
+    }
+
+    fn is_desktop(&self) -> bool {
+        self.jobs.reservations.resources.as_ref().is_some_and(|resources| resources.owners.is_some())
+    }
+
+    /// Whether the lending policy covers a job. A job that started before this worker became a desktop is exempt until
+    /// its user is known.
+    pub(super) fn policy_covers(&self, is_guest: bool, user: Option<&str>) -> bool {
+        match self.jobs.reservations.resources.as_ref().zip(user) {
+            Some((resources, user)) if self.is_desktop() && !self.is_at_borrower() => resources.covers(user),
+            _ => is_guest,
+        }
+    }
+
+    /// The runs that the lending policy covers. A run may appear twice.
+    fn covered_runs(&self) -> impl Iterator<Item = RunId> {
+        let users = &self.jobs.reservations.users;
+        let known = self.jobs.guests.keys().chain(users.keys()).copied();
+        known.filter(|run| self.policy_covers(self.jobs.guests.contains_key(run), users.get(run).map(String::as_str)))
+    }
+
+    /// Handles the master's announcement of the needs of the next job, or an update for a running one.
+    pub(super) fn on_job_needs(&mut self, needs: Box<JobNeeds>) {
+        if let Some(timeout) = needs.timeout {
+            if let Some(run) = self.jobs.run_of(&needs.attempt) {
+                self.jobs.reservations.raise(run, timeout, needs.needs.memory());
+            }
+            return;
+        }
+        if let Some((run, user)) = self.jobs.run_of(&needs.attempt).zip(needs.user.as_ref()) {
+            self.jobs.reservations.users.insert(run, user.clone());
+            self.evict();
+        }
+        self.jobs.reservations.announced = Some(needs);
+    }
+
+    /// The user of a job that has just arrived. On a desktop, a job without a user does not count as an owner's.
+    pub(super) fn user_of(&self, order: &JobOrder) -> Option<String> {
+        let announced = self.jobs.reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
+        announced.and_then(|needs| needs.user.clone()).or((self.is_desktop() && !order.call).then(String::new))
+    }
+
+    /// Records a running attempt's user, and whether it is a guest.
+    pub(super) fn record_origin(&mut self, attempt: &Attempt, guest: Option<GuestKind>, user: Option<String>) {
+        let Some(run) = self.jobs.run_of(attempt) else { return };
+        if self.is_desktop() && self.policy_covers(guest.is_some(), user.as_deref()) {
+            let grant = Allotment { yields: true, ..Allotment::default() };
+            self.jobs.reservations.low_priority.entry(run).or_insert(Arc::new(grant));
+        }
+        self.jobs.guests.extend(guest.map(|guest| (run, guest)));
+        self.jobs.reservations.users.extend(user.map(|user| (run, user)));
+    }
+
+    /// Hands back the jobs that the lending policy does not allow to finish.
+    fn evict(&mut self) {
+        if !self.lending_block.as_ref().is_some_and(|lending_block| lending_block.evicts) {
+            return;
+        }
+        // A borrower gets the message text for a move, which all releases recognise.
+        let (cause, why) =
+            if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
+        for run in Vec::from_iter(self.covered_runs()) {
+            let Some(status) = self.jobs.hand_back(run, cause, why) else { continue };
+            self.out.output(Output::StopRun { run });
+            if let Some(link) = self.native_link() {
+                self.send(link, status.body());
+            }
+        }
+    }
+
+    fn is_at_borrower(&self) -> bool {
+        self.session().is_some_and(|session| self.ownership.is_lent_to(&session.address))
+    }
+
+    /// Ends a loan of the whole worker if lending is blocked.
+    pub(super) fn leave_borrower(&mut self, now: Time) {
+        let Some(lending_block) = self.lending_block.as_ref().filter(|_| self.is_at_borrower()) else { return };
+        let until = if lending_block.evicts { now + LEAVE_TIMEOUT } else { Time::FAR };
+        match (&mut self.ownership.moving, self.ownership.home.clone()) {
+            (Some(moving), _) => moving.until = moving.until.min(until),
+            (None, Some(home)) => self.begin_move(home, None, until, NO_GUESTS, now),
+            (None, None) => {}
+        }
+    }
+
+    /// Gives a job from a trusted circle the extra permissions that the machine's owner has granted. Returns false if
+    /// the job is from an untrusted circle and needs them.
+    pub(super) fn admit_circle(&self, order: &mut JobOrder) -> bool {
+        let reservations = &self.jobs.reservations;
+        let announced = reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
+        let Some(circle) = announced.and_then(|needs| needs.circle.as_deref()) else { return true };
+        let is_trusted = reservations.resources.as_ref().is_some_and(|resources| resources.trusts(circle));
+        let service = FileOrder::service_of(order);
+        if is_trusted && service == "shell" {
+            order.method = ServiceName::new(GUEST).expect("a name of letters");
+        }
+        is_trusted || is_open_to_circles(&service)
+    }
+
+    /// Whether a job that has just arrived is a guest.
+    pub(super) fn as_guest(&self, order: &JobOrder) -> Option<GuestKind> {
+        let reservations = &self.jobs.reservations;
+        reservations.resources.as_ref().filter(|resources| resources.terms && !order.call)?;
+        if reservations.announced.as_ref().is_some_and(|it| it.is_guest && it.attempt == order.attempt) {
+            return Some(GuestKind::Marked { is_sandboxed: matches!(order.method.as_str(), GUEST | CIRCLE) });
+        }
+        // The substring search avoids parsing the parameters of most jobs.
+        let has_borrower = order.params.as_str().contains("\"SCOPE\"")
+            && FileOrder::of(&order.service, &order.params).is_some_and(|(files, _)| files.scope.is_some());
+        (has_borrower || self.is_at_borrower()).then_some(GuestKind::Inferred)
+    }
+
+    /// Whether the worker is on loan, or any job that the lending policy covers is still running or stopping.
+    pub fn has_guests(&self) -> bool {
+        self.covered_runs().next().is_some() || self.is_at_borrower()
+    }
+
+    /// The running guests whose resource usage is reported to the master, each with whether it is sandboxed.
+    pub fn measured_guests(&self) -> impl Iterator<Item = (RunId, &Attempt, bool)> {
+        self.jobs.guests.iter().filter_map(|(run, guest)| match guest {
+            GuestKind::Marked { is_sandboxed } => Some((*run, self.jobs.attempt_of(*run)?, *is_sandboxed)),
+            GuestKind::Inferred => None,
+        })
+    }
+}

@@ -1,0 +1,293 @@
+//! The worker's own accounting of the resources that its runs use, so that it is never overcommitted, whatever its
+//! master believes.
+//!
+//! A stopped run keeps its resources until the executor reports its end. The master frees them immediately, so the next
+//! job may arrive earlier, and then waits here. The exception is a job without needs, which does not wait for another
+//! such job.
+//!
+//! Resources used by app instances are not offered to any master. A new instance waits for the jobs that still hold
+//! them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::room::Room;
+use mutirao_state_machine::{Run, RunId};
+use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
+use mutirao_wire::time::Time;
+use mutirao_wire::traffic::SLOTS_RELEASED;
+use mutirao_wire::{Attempt, Json, Needs, Progress};
+
+use super::phases::WorkerMachine;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum RunReservation {
+    /// The run is waiting for stopped runs to end.
+    Waiting(Needs, Box<Run>),
+    Started(Arc<Allotment>),
+    /// The run was told to stop, and still holds this grant. `None` if it had no needs.
+    Stopped(Option<Arc<Allotment>>),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct ResourceReservations {
+    /// The worker's resources. `None` if it does not report any, and so gets no jobs with needs.
+    pub(super) resources: Option<Stock>,
+    /// The needs that the master announced for the next job.
+    pub(super) announced: Option<Box<JobNeeds>>,
+    /// The reservation of each run. Running jobs without needs have none.
+    runs: SortedMap<RunId, RunReservation>,
+    /// The user of each run, if the master named one. A stopped run keeps its entry until it has ended.
+    pub(super) users: SortedMap<RunId, String>,
+    /// The runs with the lowest priority, each with the grant to use if it has no needs.
+    pub(super) low_priority: SortedMap<RunId, Arc<Allotment>>,
+    /// Keeps alive the original grants of runs whose memory was raised. The executor has only a weak reference until a
+    /// run starts.
+    replaced: SortedMap<RunId, Arc<Allotment>>,
+    /// Raised time limits that have not been passed to the executor yet.
+    raised: SortedMap<RunId, Duration>,
+    /// The app instances with needs, by fencing token, each with its grant unless it is still waiting.
+    instances: SortedMap<u64, (Needs, Option<Arc<Allotment>>)>,
+}
+
+impl ResourceReservations {
+    /// Takes the announced needs of a job that has just arrived.
+    #[inline]
+    pub(super) fn needs_of(&mut self, attempt: &Attempt) -> Needs {
+        self.announced.take().filter(|it| it.attempt == *attempt).map(|it| it.needs).unwrap_or_default()
+    }
+
+    /// The resources left after subtracting the runs without a reservation. `held` counts all runs that are not
+    /// stopped.
+    fn free_after_plain_runs(&self, slots: u32, held: usize) -> Room<'_> {
+        let reserved =
+            self.runs.values().filter(|reservation| !matches!(reservation, RunReservation::Stopped(_))).count();
+        let mut available = Room::new(slots, self.resources.as_ref());
+        available.take_slots(u32::try_from(held.saturating_sub(reserved)).unwrap_or(u32::MAX));
+        available
+    }
+
+    /// Whether a job fits alongside the current runs. `held` counts the runs that are not stopped.
+    #[inline]
+    pub(super) fn admits(&self, needs: &Needs, slots: u32, held: usize) -> bool {
+        if needs.is_plain() && self.runs.is_empty() && self.instances.is_empty() {
+            return true;
+        }
+        let mut available = self.free_after_plain_runs(slots, held);
+        self.instances.values().for_each(|(needs, _)| available.take(needs));
+        for reservation in self.runs.values() {
+            match reservation {
+                RunReservation::Waiting(needs, _) => available.take(needs),
+                RunReservation::Started(grant) => available.take(&grant.needs),
+                RunReservation::Stopped(_) => {}
+            }
+        }
+        available.fits(needs)
+    }
+
+    /// Reserves resources for an admitted run. Returns the run if it needs no reservation; otherwise
+    /// [`ResourceReservations::next_start`] returns it later.
+    #[inline]
+    pub(super) fn add(&mut self, needs: Needs, run: Box<Run>) -> Option<Box<Run>> {
+        if needs.is_plain()
+            && !self.runs.values().any(|reservation| matches!(reservation, RunReservation::Stopped(Some(_))))
+        {
+            return Some(run);
+        }
+        self.runs.insert(run.run, RunReservation::Waiting(needs, run));
+        None
+    }
+
+    /// The runs that are waiting for resources.
+    pub(super) fn waiting(&self) -> Vec<RunId> {
+        self.runs
+            .iter()
+            .filter(|(_, reservation)| matches!(reservation, RunReservation::Waiting(..)))
+            .map(|(run, _)| *run)
+            .collect()
+    }
+
+    fn grants(&self) -> impl Iterator<Item = &Allotment> {
+        let run_grants = self.runs.values().filter_map(|reservation| match reservation {
+            RunReservation::Started(grant) | RunReservation::Stopped(Some(grant)) => Some(&**grant),
+            _ => None,
+        });
+        run_grants.chain(self.instances.values().filter_map(|(_, grant)| grant.as_deref()))
+    }
+
+    /// The resources that are not in use now. `held` counts the runs that are not stopped, including waiting ones.
+    fn unused(&self, slots: u32, held: usize) -> Room<'_> {
+        let mut available = self.free_after_plain_runs(slots, held);
+        self.grants().for_each(|grant| available.take(&grant.needs));
+        self.runs
+            .values()
+            .filter(|reservation| **reservation == RunReservation::Stopped(None))
+            .for_each(|_| available.take_slots(1));
+        available
+    }
+
+    /// The resources that app instances leave for jobs.
+    pub(super) fn free_for_jobs(&self, slots: u32) -> Room<'_> {
+        let mut available = Room::new(slots, self.resources.as_ref());
+        self.instances.values().for_each(|(needs, _)| available.take(needs));
+        available
+    }
+
+    /// Reserves resources for exactly these instances. Returns whether the set has changed.
+    pub(super) fn set_instances(&mut self, wanted: &SortedMap<u64, Needs>) -> bool {
+        let is_change = !self.instances.keys().eq(wanted.keys());
+        self.instances.retain(|fencing_token, _| wanted.contains_key(fencing_token));
+        for (fencing_token, needs) in wanted.iter() {
+            self.instances.entry(*fencing_token).or_insert((needs.clone(), None));
+        }
+        is_change
+    }
+
+    /// Returns an instance's grant, creating it if the resources are free now.
+    pub(super) fn grant_instance(&mut self, fencing_token: u64, slots: u32, held: usize) -> Option<Arc<Allotment>> {
+        let (needs, mut grant) = self.instances.get(&fencing_token)?.clone();
+        if grant.is_none() && self.unused(slots, held).fits(&needs) {
+            grant = Some(Arc::new(self.new_grant(needs.clone())));
+            self.instances.insert(fencing_token, (needs, grant.clone()));
+        }
+        grant
+    }
+
+    /// Takes a waiting run whose resources are now free. `held` counts the runs that are not stopped, including waiting
+    /// ones.
+    #[inline]
+    pub(super) fn next_start(&mut self, slots: u32, held: usize) -> Option<Box<Run>> {
+        if self.runs.is_empty() {
+            return None;
+        }
+        let available = self.unused(slots, held);
+        let fits = |reservation: &RunReservation| matches!(reservation, RunReservation::Waiting(needs, _) if available.fits(needs));
+        let id = *self.runs.iter().find(|(_, reservation)| fits(reservation))?.0;
+        let Some(RunReservation::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
+        if needs.is_large() {
+            let grant = Allotment { yields: self.low_priority.contains_key(&id), ..self.new_grant(needs) };
+            self.runs.insert(id, RunReservation::Started(Arc::new(grant)));
+        }
+        Some(run)
+    }
+
+    /// Creates a grant with the lowest free unit numbers of each counted resource.
+    fn new_grant(&self, needs: Needs) -> Allotment {
+        let counts =
+            Room::new(0, self.resources.as_ref()).demands(&needs).map(|demand| demand.map_or(0, |(_, count)| count));
+        let units = needs.named().iter().zip(counts).filter(|(_, count)| *count > 0).map(|((name, _), count)| {
+            let others = self.grants().flat_map(|grant| &grant.units).filter(|(it, _)| it == name);
+            let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();
+            (name.clone(), (0..).filter(|unit| !taken.contains(unit)).take(count as usize).collect())
+        });
+        Allotment { units: units.collect(), needs, yields: false }
+    }
+
+    /// A run's resource grant, if it has needs or runs at low priority.
+    pub(super) fn grant(&self, run: RunId) -> Option<&Arc<Allotment>> {
+        if let Some(RunReservation::Started(grant)) = self.runs.get(&run) {
+            Some(grant)
+        } else {
+            self.low_priority.get(&run)
+        }
+    }
+
+    /// Raises a run's time limit. Also raises its memory limit to `memory` bytes, if enough is free.
+    pub(super) fn raise(&mut self, run: RunId, timeout: Duration, memory: Option<u64>) {
+        self.raised.insert(run, timeout);
+        let mut available = self.unused(0, 0);
+        for reservation in self.runs.values() {
+            if let RunReservation::Waiting(needs, _) = reservation {
+                available.take(needs);
+            }
+        }
+        let free = available.memory();
+        if let Some(RunReservation::Started(grant)) = self.runs.get_mut(&run)
+            && let Some((old, new)) = grant.needs.memory().zip(memory)
+            && (1..=free).contains(&new.saturating_sub(old))
+        {
+            let needs = grant.needs.clone().with_memory(new);
+            let larger = Arc::new(Allotment { needs, units: grant.units.clone(), yields: grant.yields });
+            self.replaced.entry(run).or_insert(std::mem::replace(grant, larger));
+        }
+    }
+
+    /// Records that a run was told to stop.
+    pub(super) fn stop(&mut self, run: RunId) {
+        match self.runs.remove(&run) {
+            Some(RunReservation::Started(grant)) => _ = self.runs.insert(run, RunReservation::Stopped(Some(grant))),
+            None if self.resources.is_some() => _ = self.runs.insert(run, RunReservation::Stopped(None)),
+            _ => {}
+        }
+    }
+
+    /// Frees the resources of a run whose command has exited.
+    pub(super) fn release(&mut self, run: RunId) {
+        self.runs.remove(&run);
+    }
+
+    /// Whether a run was told to stop but has not been reported as ended yet.
+    pub(super) fn is_stopping(&self, run: RunId) -> bool {
+        matches!(self.runs.get(&run), Some(RunReservation::Stopped(_)))
+    }
+
+    /// Removes all state of a run that the executor has reported as ended.
+    #[inline]
+    pub(super) fn end(&mut self, run: RunId) {
+        self.runs.remove(&run);
+        self.users.remove(&run);
+        self.replaced.remove(&run);
+        self.raised.remove(&run);
+        self.low_priority.remove(&run);
+    }
+}
+
+impl WorkerMachine {
+    /// Sets this worker's resources other than slots. Must be called before the first input.
+    pub fn set_resources(&mut self, resources: Stock) {
+        self.jobs.reservations.resources = Some(resources);
+    }
+
+    /// Frees the slots of a run that is only delivering outputs, and tells the master. Does nothing if too many runs
+    /// are delivering.
+    pub fn release_slots(&mut self, run: RunId) {
+        if let Some(attempt) = self.jobs.release_slots(run) {
+            self.progress(Box::new(Progress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
+            self.start_waiting_runs();
+        }
+    }
+
+    /// The worker's slots and other resources.
+    pub fn capacity(&self) -> (u32, Option<&Stock>) {
+        (self.jobs.slots, self.jobs.reservations.resources.as_ref())
+    }
+
+    /// A run's resource grant, if its job has needs.
+    pub fn grant(&self, run: RunId) -> Option<&Arc<Allotment>> {
+        self.jobs.reservations.grant(run)
+    }
+
+    /// The next run whose limits were raised, with its time limit and its memory in bytes.
+    pub fn poll_raised(&mut self) -> Option<(RunId, Duration, Option<u64>)> {
+        let (run, timeout) = self.jobs.reservations.raised.pop_first()?;
+        Some((run, timeout, self.grant(run).and_then(|grant| grant.needs.memory())))
+    }
+
+    /// Reserves resources for these app instances, keyed by fencing token. Returns the grants of those that have got
+    /// theirs.
+    pub fn reserve_for_instances(&mut self, wanted: &SortedMap<u64, Needs>, now: Time) -> Vec<(u64, Arc<Allotment>)> {
+        if self.jobs.reservations.set_instances(wanted) {
+            // If a welcome is still pending, the new amounts are sent after it arrives.
+            if let Some(session) = self.session_mut() {
+                session.needs_refresh = true;
+            }
+            self.refresh(now);
+            self.start_waiting_runs();
+        }
+        wanted
+            .keys()
+            .filter_map(|fencing_token| Some((*fencing_token, self.jobs.grant_instance(*fencing_token)?)))
+            .collect()
+    }
+}
