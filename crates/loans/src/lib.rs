@@ -1,7 +1,7 @@
-//! The state machines of loans between masters: of free `slots`, which is the default, of `whole` workers, and of
-//! workers in generation 2026/2 of the `course`.
+//! The state machines for loans between masters: `slots` lends free slots (the default), `whole` lends whole workers,
+//! and `course` lends workers with the course's protocol generation 2026/2.
 //!
-//! It uses `state-machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+//! This crate depends on `state-machine` and `wire`. It uses no sockets, clocks, threads or sources of randomness.
 
 pub mod course;
 pub mod slots;

@@ -73,7 +73,7 @@ impl StorageConfig {
 #[derive(Clone, Debug, Default)]
 pub struct ProtocolConfig {
     pub(crate) no_udp: bool,
-    pub(crate) course: course::Settings,
+    pub(crate) course: course::CourseSettings,
     pub(crate) reporting: ReportOptions,
     pub(crate) slots: SlotConfig,
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
@@ -100,13 +100,13 @@ impl ProtocolConfig {
     }
 
     /// Sets the identities used in generation 2026/2.
-    pub fn set_course(&mut self, course: course::Settings) {
+    pub fn set_course(&mut self, course: course::CourseSettings) {
         self.course = course;
     }
 
     /// Sets the nodes that are known to use generation 2026/2 of the course protocol.
     pub fn set_course_peers(&mut self, peers: Vec<Address>) {
-        self.course.speakers = peers;
+        self.course.course_addresses = peers;
     }
 
     /// Sets how a master lends and borrows slots.

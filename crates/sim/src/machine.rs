@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_group::apps::WorkerIncarnation;
-use mutirao_loans::course::Book;
+use mutirao_loans::course::CourseState;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::masters::Occupant;
@@ -76,8 +76,8 @@ pub(super) struct SimMachine {
     pub(super) backup: Option<DiskSnapshot>,
     pub(super) restore_history: Lineage,
     /// The stored loan state of protocol generation 2026/2, and the version that is being written.
-    pub(super) course_state: Book,
-    pub(super) pending_course_state: Option<Book>,
+    pub(super) course_state: CourseState,
+    pub(super) pending_course_state: Option<CourseState>,
     /// The guest jobs that the master saved at its last shutdown. `None` if it returns them to the borrower instead of
     /// saving them.
     pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
@@ -109,7 +109,7 @@ impl SimMachine {
             disk: SimDisk::new(plan.injected == Planted::EndsLost, rng),
             backup: None,
             restore_history: Lineage::default(),
-            course_state: Book::default(),
+            course_state: CourseState::default(),
             pending_course_state: None,
             guests: None,
             expected_masters: Vec::new(),

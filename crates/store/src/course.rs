@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mutirao_loans::course::Book;
+use mutirao_loans::course::CourseState;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;
@@ -19,10 +19,10 @@ struct CourseFile<B> {
 
 /// Reads the state, which is empty if there is no file. A damaged file is an error, because a worker could be lent
 /// twice.
-pub fn load(dir: &DataDir) -> io::Result<Book> {
+pub fn load(dir: &DataDir) -> io::Result<CourseState> {
     let path = dir.join(FILE);
-    let read = || -> io::Result<Book> {
-        let Some(bytes) = dir.read(FILE)? else { return Ok(Book::default()) };
+    let read = || -> io::Result<CourseState> {
+        let Some(bytes) = dir.read(FILE)? else { return Ok(CourseState::default()) };
         match serde_json::from_slice(&bytes)? {
             CourseFile { format: FORMAT, state } => Ok(serde_json::from_value(state)?),
             CourseFile { format, .. } => Err(io::Error::other(format!("it has format {format}; expected {FORMAT}"))),
@@ -33,6 +33,6 @@ pub fn load(dir: &DataDir) -> io::Result<Book> {
 }
 
 /// Replaces the stored state atomically and durably.
-pub fn save(dir: &DataDir, state: &Book) -> io::Result<()> {
+pub fn save(dir: &DataDir, state: &CourseState) -> io::Result<()> {
     dir.replace_json(FILE, &CourseFile { format: FORMAT, state })
 }

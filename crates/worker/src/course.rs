@@ -11,7 +11,10 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials};
+use mutirao_loans::course::{
+    CourseSettings, CourseWorkerState, DialectProbes, EnvelopeStamper, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT,
+    MAX_SENDS, REQUEST_TIMEOUT, TASK_TIMEOUT,
+};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Run, StateMachine};
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
@@ -24,7 +27,7 @@ use super::phases::WorkerMachine;
 use super::session::SessionStage;
 
 /// The minimum and maximum polling delay after `no_task`.
-const NO_TASK_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
+const NO_TASK_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(20), HEARTBEAT_INTERVAL);
 
 /// Maximum number of consecutive epochs that a worker tries in order to find the one its owner expects.
 const MAX_EPOCH_GUESSES: u32 = 64;
@@ -36,13 +39,13 @@ const MAX_REFUSALS: u32 = 6;
 /// A worker's state for protocol generation 2026/2.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct CourseClient {
-    settings: Settings,
-    pub(super) stamper: Stamper,
+    settings: CourseSettings,
+    pub(super) stamper: EnvelopeStamper,
     /// Masters that have identified themselves.
     known_masters: SortedMap<Address, Master>,
     /// `None` until the worker has its settings. Until then it probes no master for generation 2026/2.
-    pub(super) dialect_probes: Option<Trials>,
-    stored_state: Standing,
+    pub(super) dialect_probes: Option<DialectProbes>,
+    stored_state: CourseWorkerState,
     /// The loan of the last `command_redirect`.
     loan: Option<Box<Loan>>,
     /// Selects the number in the worker's generated label, if none was configured.
@@ -66,7 +69,7 @@ pub(super) struct CourseClient {
 impl CourseClient {
     pub(super) fn new(seed: u64) -> CourseClient {
         let (settings, known_masters, stored_state, due) = Default::default();
-        let stamper = Stamper::new(seed);
+        let stamper = EnvelopeStamper::new(seed);
         let loan = None;
         let request = None;
         let next_heartbeat = None;
@@ -102,11 +105,11 @@ impl CourseClient {
 
 impl WorkerMachine {
     /// Sets the course settings, the persisted state and the wall clock reference.
-    pub fn init_course(&mut self, settings: Settings, stored_state: Standing, wall: (Duration, Time)) {
+    pub fn init_course(&mut self, settings: CourseSettings, stored_state: CourseWorkerState, wall: (Duration, Time)) {
         self.course.settings = settings;
         self.course.stored_state = stored_state;
-        self.course.stamper.wall = wall;
-        self.course.dialect_probes = Some(Trials::default());
+        self.course.stamper.wall_clock = wall;
+        self.course.dialect_probes = Some(DialectProbes::default());
     }
 
     /// The loan under which the worker serves its current master.
@@ -158,8 +161,9 @@ impl WorkerMachine {
     /// Registers on a new link. Returns false if the master is not known to use generation 2026/2.
     pub(super) fn open_course(&mut self, now: Time) -> bool {
         let Some(address) = self.session().map(|session| session.address.clone()) else { return false };
-        let is_probe = self.course.dialect_probes.as_mut().is_some_and(|probes| probes.begins(&address, 0));
-        let should_try = self.course.settings.speaks(&address) || (is_probe && !self.ownership.is_lent_to(&address));
+        let is_probe = self.course.dialect_probes.as_mut().is_some_and(|probes| probes.start_if_due(&address, 0));
+        let should_try =
+            self.course.settings.uses_course_protocol(&address) || (is_probe && !self.ownership.is_lent_to(&address));
         // A worker with a native owner does not probe or register by itself: the owner decides which protocol the
         // borrower uses, and where the worker fails over to.
         let is_free = self.ownership.owner.is_none();
@@ -167,7 +171,7 @@ impl WorkerMachine {
             (Some(loan), _) => Payload::RegisterGuest { loan: Box::new(loan.clone()) },
             (None, Some(home)) => {
                 let own = Some(&self.course.stored_state).filter(|it| it.home == Some(home.party.node_id));
-                let Standing { epoch, loan_id, .. } = own.cloned().unwrap_or_default();
+                let CourseWorkerState { epoch, loan_id, .. } = own.cloned().unwrap_or_default();
                 Payload::Register { home_master: home.clone(), assignment_epoch: epoch, loan_id }
             }
             (None, None) if should_try && is_free => Payload::GetStatus { loan_id: self.course.stamper.id() },
@@ -197,7 +201,7 @@ impl WorkerMachine {
     fn send_request(&mut self, request: Envelope, sent: u32, now: Time) {
         self.send_envelope(request.clone());
         self.course.request = Some((request, sent + 1));
-        self.wait_until(now + ANSWER_WITHIN);
+        self.wait_until(now + REQUEST_TIMEOUT);
     }
 
     fn wait_until(&mut self, due: Time) {
@@ -210,7 +214,7 @@ impl WorkerMachine {
     }
 
     fn store_course_state(&mut self, epoch: u64, loan_id: Option<uuid::Uuid>) {
-        let stored_state = Standing { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
+        let stored_state = CourseWorkerState { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
         if stored_state != self.course.stored_state {
             self.course.stored_state = stored_state.clone();
             self.out.notice(WorkerNotice::StoreCourseState(stored_state));
@@ -224,7 +228,7 @@ impl WorkerMachine {
             now + self
                 .ownership
                 .lease_left(now)
-                .map_or(BEAT, |rest| (rest / 3).clamp(NO_TASK_DELAY_RANGE.0 * 10, BEAT)),
+                .map_or(HEARTBEAT_INTERVAL, |rest| (rest / 3).clamp(NO_TASK_DELAY_RANGE.0 * 10, HEARTBEAT_INTERVAL)),
         )
     }
 
@@ -234,7 +238,7 @@ impl WorkerMachine {
             return;
         };
         if self.course.next_heartbeat.is_some_and(|due| due <= now) {
-            if contact + SILENCE <= now {
+            if contact + HEARTBEAT_TIMEOUT <= now {
                 return self.give_up("has not answered three heartbeats", now);
             }
             self.course.next_heartbeat = self.next_heartbeat_at(now);
@@ -247,7 +251,7 @@ impl WorkerMachine {
             return self.wait_until(self.course.due);
         }
         match self.course.request.take() {
-            Some((request, sent)) if sent < SENDS => self.send_request(request, sent, now),
+            Some((request, sent)) if sent < MAX_SENDS => self.send_request(request, sent, now),
             Some((result @ Envelope { payload: Payload::Result(_), .. }, _)) => {
                 self.jobs.task_reported();
                 self.out.notice(WorkerNotice::Deliver(address, Box::new(result)));
@@ -256,9 +260,9 @@ impl WorkerMachine {
             // A master that implements only the course's sprint 1 may ignore task requests, but still answers
             // heartbeats.
             Some((Envelope { payload: Payload::TaskRequest { .. }, .. }, _))
-                if now.since(contact) < ANSWER_WITHIN * SENDS && self.course_loan().is_none() =>
+                if now.since(contact) < REQUEST_TIMEOUT * MAX_SENDS && self.course_loan().is_none() =>
             {
-                self.wait_until(now + BEAT)
+                self.wait_until(now + HEARTBEAT_INTERVAL)
             }
             Some((request, _)) => {
                 // A different program may be listening at this address by now.
@@ -326,7 +330,7 @@ impl WorkerMachine {
 
     /// Handles `command_redirect`. Only the owner may lend a worker, and only with a newer epoch.
     fn on_course_redirect(&mut self, loan: &Loan, now: Time) {
-        let Standing { epoch, loan_id, .. } = self.course.stored_state;
+        let CourseWorkerState { epoch, loan_id, .. } = self.course.stored_state;
         let is_unregistered = self.course.next_heartbeat.is_none() && loan_id != Some(loan.loan_id);
         let is_new = self.ownership.moving.is_none() && (loan.assignment_epoch > epoch || is_unregistered);
         if is_new && self.course_loan().is_none() && loan.worker.node_id == self.parties().0.node_id {
@@ -349,7 +353,7 @@ impl WorkerMachine {
         let delay = match (&request.payload, &answer.payload) {
             (Payload::GetStatus { .. }, _) => {
                 let is_unconfirmed =
-                    self.course.dialect_probes.as_mut().and_then(|probes| probes.doubts(address)).is_some();
+                    self.course.dialect_probes.as_mut().and_then(|probes| probes.on_answer(address)).is_some();
                 return match self.session_link().filter(|_| is_unconfirmed) {
                     Some((link, _)) => {
                         self.course.request = None;
@@ -406,7 +410,7 @@ impl WorkerMachine {
                 }
                 let text = format!("master {address} {why}; this worker stays, and asks again every 10 s");
                 self.out.log(if self.course.refusals <= 2 { LogLevel::Warn } else { LogLevel::Debug }, text);
-                BEAT
+                HEARTBEAT_INTERVAL
             }
             _ => return,
         };
@@ -449,8 +453,12 @@ impl WorkerMachine {
         let Some(service) = ServiceName::new(&task_kind).filter(|_| fault.is_none()) else {
             return self.send_request(result, 0, now);
         };
-        let run =
-            Run { service, params: Json::of(&parameters), timeout: TASK_TIME, ..self.jobs.accept_task(&Json::null()) };
+        let run = Run {
+            service,
+            params: Json::of(&parameters),
+            timeout: TASK_TIMEOUT,
+            ..self.jobs.accept_task(&Json::null())
+        };
         self.out.notice(WorkerNotice::Start(Box::new(run)));
         self.course.request = None;
         self.course.result = Some(result);

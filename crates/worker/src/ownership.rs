@@ -34,7 +34,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::whole::longest_stay;
+use mutirao_loans::whole::third_party_loan_limit;
 use mutirao_state_machine::{LogLevel, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
@@ -195,12 +195,12 @@ impl WorkerOwnership {
     }
 
     /// Applies the lease in the borrower's answer to a message sent at `sent_at`. One answer extends the lease by at
-    /// most `longest_stay`. At a third-party master, that also limits the whole loan.
+    /// most `third_party_loan_limit`. At a third-party master, that also limits the whole loan.
     fn extend_lease(&mut self, terms: &Terms, sent_at: Time) {
         let Some(loan) = &mut self.loan else { return };
         let Some(lease) = loan.lease.filter(|_| terms.loan_id.is_none() || terms.loan_id == loan.id) else { return };
         loan.lease_end = match terms.lease {
-            Some(rest) if terms.loan_id.is_some() => sent_at + rest.min(longest_stay(lease)),
+            Some(rest) if terms.loan_id.is_some() => sent_at + rest.min(third_party_loan_limit(lease)),
             // A third-party master says nothing about leases, so any answer counts as a sign of life.
             _ if loan.is_third_party => sent_at + lease,
             _ => return,
@@ -388,7 +388,7 @@ impl WorkerMachine {
         }
         let loan = native.loan_id.map(|id| {
             let lease = native.lease.unwrap_or_default();
-            let hard_limit = now + native.stay.unwrap_or_else(|| longest_stay(lease));
+            let hard_limit = now + native.stay.unwrap_or_else(|| third_party_loan_limit(lease));
             let is_third_party = native.stay.is_some() || order.registers;
             let lease_end = native.lease.map_or(hard_limit, |lease| now + lease);
             let lease = native.lease;

@@ -264,7 +264,7 @@ impl WorkerMachine {
                 if self.job_owner != Some(AssigningMaster::ThirdParty(address.clone()))
                     && let Some(probes) = &mut self.course.dialect_probes
                 {
-                    probes.hung_up(&address);
+                    probes.on_disconnect(&address);
                 }
                 self.on_alive_rejected(&format!("closed the link before it answered: {reason}"), now);
             }

@@ -710,7 +710,7 @@ impl WorkerMachine {
         let is_new = !std::mem::replace(&mut session.joined, true);
         let address = session.address.clone();
         if let Some(probes) = &mut self.course.dialect_probes {
-            probes.end(&address);
+            probes.remove(&address);
         }
         if let MasterSource::List(masters) = &mut self.source
             && !self.ownership.is_lent_to_third_party(&address)

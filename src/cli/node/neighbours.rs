@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::PeerArg;
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_loans::slots::{Grant, Neighbour};
+use mutirao_loans::slots::{NeighbourConfig, NeighbourGrant};
 use mutirao_os::PROGRAM;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_transport::{CertificateFiles, Certificates};
@@ -38,8 +38,8 @@ pub(super) fn read(
     values: &[String],
     peers: &[PeerArg],
     own: Option<&Certificates>,
-) -> Result<(Vec<Neighbour>, Vec<NeighbourLogin>), OptionError> {
-    let mut neighbours: Vec<Neighbour> = Vec::new();
+) -> Result<(Vec<NeighbourConfig>, Vec<NeighbourLogin>), OptionError> {
+    let mut neighbours: Vec<NeighbourConfig> = Vec::new();
     let mut logins = Vec::new();
     // Skip empty values, which come from an empty `NODE_NEIGHBOUR`.
     for value in values.iter().filter(|value| !value.is_empty()) {
@@ -59,14 +59,14 @@ pub(super) fn read(
         }
         let parts = NeighbourSpec::parse(rest).map_err(invalid)?;
         logins.push(parts.login(&address, own).map_err(|error| invalid(error.0))?);
-        let grant = Grant {
+        let grant = NeighbourGrant {
             name: name_of(&address),
             slots: parts.slots,
             methods: parts.methods,
-            confined: parts.sandboxed == Some(true),
+            sandboxed: parts.sandboxed == Some(true),
             circle: None,
         };
-        neighbours.push(Neighbour { address, grant });
+        neighbours.push(NeighbourConfig { address, grant });
     }
     Ok((neighbours, logins))
 }
@@ -169,15 +169,15 @@ mod tests {
             let values: Vec<String> = line.split(' ').map(filled).collect();
             read(&values, &["peer:1".parse().unwrap()], None).map(|(neighbours, _)| neighbours).map_err(|error| error.0)
         };
-        let grant = Grant {
+        let grant = NeighbourGrant {
             name: "a:1".into(),
             slots: Some(2),
             methods: vec!["a.*".into(), "b.c".into()],
-            confined: false,
+            sandboxed: false,
             circle: None,
         };
         assert_eq!(read("a:1,method=a.*,slots=2,token-file=DIR/good,method=b.c").unwrap()[0].grant, grant);
-        assert!(read("a:1,token-file=DIR/good,confined=yes").unwrap()[0].grant.confined);
+        assert!(read("a:1,token-file=DIR/good,confined=yes").unwrap()[0].grant.sandboxed);
         for (line, what) in [
             ("a:1,token-file=DIR/good,confined=1", "confined=yes"),
             ("a,token-file=DIR/good", "has no port"),

@@ -8,7 +8,7 @@ use mutirao_builders::{Setup, StatePlace};
 use mutirao_cli_support::option_types::{DurationArg, PeerArg, PeerListArg, SupervisorArg};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_group::AgreementConfig;
-use mutirao_loans::slots::{Rule, SlotConfig};
+use mutirao_loans::slots::{LendingRule, SlotConfig};
 use mutirao_loans::whole::{Lend, LoanConfig};
 use mutirao_mqtt::MqttOptions;
 use mutirao_runtime::{ReportOptions, Security};
@@ -285,8 +285,8 @@ fn loan_config(args: &RunArgs) -> Result<LoanConfig, OptionError> {
 fn slot_config(args: &RunArgs) -> SlotConfig {
     SlotConfig {
         rule: args.lending.map(|rule| match rule {
-            LendingRuleArg::Slots => Rule::Slots,
-            LendingRuleArg::Threshold => Rule::Threshold,
+            LendingRuleArg::Slots => LendingRule::Slots,
+            LendingRuleArg::Threshold => LendingRule::Threshold,
         }),
         sets_threshold: args.capacity.is_some() || args.release.is_some() || args.hold.is_some(),
         sets_keep: args.keep.is_some(),

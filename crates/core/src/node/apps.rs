@@ -27,7 +27,8 @@ impl GroupHandler<'_> {
             }
             Body::FleetSync(report) if self.farm.native_on(link) == Some(&report.worker) => {
                 // A worker borrowed from another group would lose its instances when it is returned.
-                let loan = self.loans.iter().flat_map(|loans| loans.guests()).find(|(id, _)| **id == report.worker);
+                let loan =
+                    self.loans.iter().flat_map(|loans| loans.borrowed_workers()).find(|(id, _)| **id == report.worker);
                 let is_from_other_group =
                     loan.zip(self.group.as_ref()).is_some_and(|((_, owner), group)| !group.has_member(owner));
                 report.drained = is_from_other_group || self.farm.is_drained(&report.worker);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_loans::whole::{FOREIGN_SERVICE, Guest, Party};
+use mutirao_loans::whole::{ArrivingWorker, LoanParty, THIRD_PARTY_SERVICE};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
@@ -100,7 +100,8 @@ impl Arrivals<'_> {
     /// being released. A worker that names its owner by address always counts as borrowed.
     fn has_stayed_after_release(&self, worker: &ServerId, owner: &str, now: Time) -> bool {
         let is_own = self.farm.is_borrowed(worker) == Some(false);
-        self.loans.as_ref().is_some_and(|loans| loans.stays(worker, is_own, now)) && owner.parse::<Address>().is_err()
+        self.loans.as_ref().is_some_and(|loans| loans.is_actually_local(worker, is_own, now))
+            && owner.parse::<Address>().is_err()
     }
 
     /// The owner of a third-party worker, or `None` if it is this master's own. `claimed` is the owner that it names.
@@ -115,12 +116,12 @@ impl Arrivals<'_> {
 
     /// Whether a native worker without an epoch was lent by a third-party master, whose loans have no id. `lender` is
     /// its owner, if that is a known master. A worker whose owner is alive is not an orphan.
-    fn is_lent_by_third_party(&self, worker: &ServerId, lender: Option<&Party>, now: Time) -> bool {
+    fn is_lent_by_third_party(&self, worker: &ServerId, lender: Option<&LoanParty>, now: Time) -> bool {
         let Some(loans) = self.loans.as_ref() else { return false };
-        let is_alive = |lender: &Party| {
+        let is_alive = |lender: &LoanParty| {
             self.registry.neighbours().iter().any(|it| it.peer == lender.peer && it.alive && !it.native)
         };
-        loans.is_guest(worker) || loans.lender_of(worker, None, now).is_some() || lender.is_some_and(is_alive)
+        loans.is_borrowed(worker) || loans.lender_of(worker, None, now).is_some() || lender.is_some_and(is_alive)
     }
 
     /// Reports a worker's arrival to the loans state machine. `home` is its owner's address, if it gave one.
@@ -145,7 +146,7 @@ impl Arrivals<'_> {
             let at_home = || self.directory().resolve_peer(&home.as_ref()?.to_string());
             self.directory().resolve_peer(owner.as_str()).or_else(at_home)
         });
-        let older = |lender: &&Party| {
+        let older = |lender: &&LoanParty| {
             let hint = lender.address.as_ref().and_then(|address| self.own.config.hints.get(address));
             hint.is_some_and(|hint| hint.older)
         };
@@ -155,20 +156,20 @@ impl Arrivals<'_> {
         let Some(loans) = &mut self.loans else { return ArrivalStatus { terms, ..ArrivalStatus::default() } };
         if let Some(owner) = owner {
             if let Some(lender) = older {
-                loans.speaks_older(&lender, true);
+                loans.set_legacy_peer(&lender, true);
             }
             // A native worker that belongs to another master but has no loan is either orphaned or unaware of its new
             // owner.
             let orphan = native.is_some_and(|native| native.loan_id.is_none()) && !is_lent_by_third_party;
             if fresh && orphan {
-                loans.gone(&worker, now);
+                loans.on_borrowed_worker_gone(&worker, now);
             } else if fresh {
                 let loan_id = native.and_then(|native| native.loan_id.clone());
                 let services = match native {
                     Some(native) => native.service_names().cloned().collect(),
-                    None => ServiceName::new(FOREIGN_SERVICE).into_iter().collect(),
+                    None => ServiceName::new(THIRD_PARTY_SERVICE).into_iter().collect(),
                 };
-                let guest = Guest {
+                let guest = ArrivingWorker {
                     worker: worker.clone(),
                     owner: Some(owner),
                     lender,
@@ -178,9 +179,9 @@ impl Arrivals<'_> {
                     native: native.is_some(),
                     services,
                 };
-                loans.came(guest, now);
+                loans.on_worker_arrived(guest, now);
             } else if let Some(native) = native {
-                loans.offers(&worker, native.service_names(), now);
+                loans.set_worker_services(&worker, native.service_names(), now);
             }
             // If the worker is not in the farm yet, add it first, so that the farm can deliver any move command.
             let waits_for_loans = fresh && !orphan && self.farm.is_borrowed(&worker).is_some();
@@ -193,8 +194,8 @@ impl Arrivals<'_> {
         }
         let generation = terms.as_ref().map_or(0, |terms| terms.epoch.generation);
         // End any loan under which the worker was borrowed, since a restarted worker forgets its loan.
-        loans.gone(&worker, now);
-        loans.home(&worker, epoch, generation, now);
+        loans.on_borrowed_worker_gone(&worker, now);
+        loans.on_worker_home(&worker, epoch, generation, now);
         // If the worker is not in the farm yet, add it first, so that the farm can deliver any move command.
         let waits_for_loans = native.is_some() || self.farm.is_borrowed(&worker).is_some();
         ArrivalStatus { terms, is_borrowed: false, waits_for_loans }
@@ -268,12 +269,12 @@ impl Arrivals<'_> {
     pub(super) fn on_worker_gone(&mut self, worker: &ServerId, now: Time) {
         let pushed = self.farm.has_pushed_move(worker);
         let Some(loans) = &mut self.loans else { return };
-        loans.gone(worker, now);
+        loans.on_borrowed_worker_gone(worker, now);
         if pushed {
             // The worker was sent its move command, but may not have read it.
-            loans.told(worker, now);
+            loans.on_move_sent(worker, now);
         } else {
-            loans.left(worker, now);
+            loans.on_worker_left(worker, now);
         }
     }
 
@@ -323,7 +324,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_loans::whole::{Counts, LoanConfig};
+    use mutirao_loans::whole::{LoanConfig, LoanCounts};
     use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint, QueueConfig};
     use mutirao_wire::{
         Durability, HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker,
@@ -597,13 +598,13 @@ mod tests {
             let mut fixture = ArrivalsFixture::new();
             fixture.link(6, "10.0.0.9:40000");
             fixture.alive(6, "W", Some(name));
-            assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 }, "{name}");
+            assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 1, lent: 0, borrowed: 0 }, "{name}");
         }
         for name in ["SERVER_2", PEER, "10.0.0.2", "10.0.0.1:9109", "B"] {
             let mut fixture = ArrivalsFixture::new();
             fixture.link(6, "10.0.0.9:40000");
             fixture.alive(6, "W", Some(name));
-            assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 }, "{name}");
+            assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 0, lent: 0, borrowed: 1 }, "{name}");
         }
     }
 
@@ -611,11 +612,11 @@ mod tests {
     fn a_worker_that_is_lent_and_comes_home_under_its_masters_name_is_counted_once() {
         let mut fixture = ArrivalsFixture::with_pushed_move();
         fixture.close(6);
-        assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
         fixture.advance(10_000);
         fixture.link(10, "10.0.0.9:40001");
         fixture.alive(10, "W", Some("ana"));
-        assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 1, lent: 0, borrowed: 0 });
         let mut fixture = ArrivalsFixture::with_pushed_move();
         fixture.close(6);
         fixture.advance(10_000);
@@ -639,7 +640,7 @@ mod tests {
                 fixture.advance(2_000);
             }
             assert_eq!(orders, releases, "{owner}");
-            assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 }, "{owner}");
+            assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 1, lent: 0, borrowed: 0 }, "{owner}");
         }
     }
 
@@ -663,7 +664,7 @@ mod tests {
             }
             fixture.advance(13_000);
             assert_eq!(fixture.loans(), [("SERVER_2".to_owned(), LoanState::Active)]);
-            assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+            assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
         }
     }
 
@@ -780,7 +781,7 @@ mod tests {
                 .iter()
                 .any(|text| text.contains("uses the id W, which belongs to a native worker that is lent"))
         );
-        assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
         for _ in 0..200 {
             assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);
         }
@@ -801,7 +802,7 @@ mod tests {
         assert_eq!(fixture.loans(), []);
         assert_eq!(
             fixture.node.roster().counts(),
-            Counts { local: 1, lent: 0, borrowed: 0 },
+            LoanCounts { local: 1, lent: 0, borrowed: 0 },
             "the worker belongs to the farm again"
         );
         // A worker that disconnects is assumed to have obeyed the move command.
@@ -831,7 +832,7 @@ mod tests {
         // returned.
         assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);
         assert_eq!(fixture.loans(), []);
-        assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        assert_eq!(fixture.node.roster().counts(), LoanCounts { local: 1, lent: 0, borrowed: 0 });
     }
 
     #[test]

@@ -156,7 +156,9 @@ impl ControlHandler<'_> {
         let why = "an operator has drained it";
         let is_returning = match mark.at {
             // The worker's borrower does not honour this drain mark, so recall the worker.
-            Some(_) => self.loans.as_mut().and_then(|loans| loans.call_home(id, why, now)).map(|it| it.is_ok()),
+            Some(_) => {
+                self.loans.as_mut().and_then(|loans| loans.recall_for_operator(id, why, now)).map(|it| it.is_ok())
+            }
             None => self.recall_worker(id, why, now),
         };
         match is_returning {
@@ -169,8 +171,9 @@ impl ControlHandler<'_> {
     fn release(&mut self, worker: &ServerId, now: Time) -> ControlOutcome {
         let why = "an operator has released it";
         let loans = self.loans.as_mut();
-        let ended =
-            loans.and_then(|it| it.call_home(worker, why, now).or_else(|| it.dismiss(worker, why, now).map(Ok)));
+        let ended = loans.and_then(|it| {
+            it.recall_for_operator(worker, why, now).or_else(|| it.return_worker(worker, why, now).map(Ok))
+        });
         let ended = ended.or_else(|| self.slots.as_mut()?.release(worker, now).map(Ok));
         ended.unwrap_or(Err("is neither lent nor borrowed"))
     }
@@ -195,7 +198,8 @@ impl ControlHandler<'_> {
 
     /// Finds workers by id, short id or name, among those that are in the farm, on loan or drained.
     fn find_workers(&self, query: &ServerId, wants_drained: bool) -> SortedSet<&ServerId> {
-        let on_loan = || self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests())).map(|(id, _)| id);
+        let on_loan =
+            || self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers())).map(|(id, _)| id);
         let current = || self.farm.ids().chain(on_loan());
         if let Some(id) = current().chain(self.farm.drained()).find(|id| *id == query) {
             return [id].into();
@@ -235,7 +239,7 @@ impl ControlHandler<'_> {
     fn find_target(&self, control: &Control, now: Time) -> Result<(ServerId, ControlTarget), ErrorAnswer> {
         let wants_drained = matches!(control.action, ControlAction::Resume | ControlAction::Check);
         let workers = self.find_workers(&control.worker, wants_drained);
-        let lends_here = || self.slots.as_ref()?.named(control.worker.as_str());
+        let lends_here = || self.slots.as_ref()?.find_worker(control.worker.as_str());
         let is_release = control.action == ControlAction::Release;
         let workers = if workers.is_empty() && is_release { lends_here().into_iter().collect() } else { workers };
         let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), ControlTarget::Worker)).collect();

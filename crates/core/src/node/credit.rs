@@ -35,7 +35,7 @@ impl CreditAccounting<'_> {
     pub(super) fn update_account(&mut self, now: Time) {
         let (Some(slots), Some(loans)) = (self.slots.as_deref_mut(), self.loans.as_deref()) else { return };
         if std::mem::take(&mut self.credit_storage.needs_recount) {
-            slots.account_mut().count_whole(loans.whole(), &|worker| self.farm.slots_of(worker), now);
+            slots.account_mut().set_whole_loans(loans.whole_loans(), &|worker| self.farm.slots_of(worker), now);
         }
         if self.credit_storage.is_durable && slots.account().is_unsaved() {
             self.credit_write.due.get_or_insert(now + SAVE_DELAY);

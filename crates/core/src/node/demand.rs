@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::whole::{MAX_NEEDS, Need, Saturation};
+use mutirao_loans::whole::{MAX_NEEDS, Saturation, ServiceDemand};
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
@@ -53,8 +53,8 @@ impl DemandReporter<'_> {
         if !counts {
             // Report the leftover jobs that no local worker can run, such as one that was awaiting a retry when the
             // borrowed workers left. They may never saturate the queue.
-            load.needs.retain(|need| !need.own);
-            load.has_leftovers = !load.needs.is_empty();
+            load.needs.retain(|need| !need.has_local_worker);
+            load.has_stranded_jobs = !load.needs.is_empty();
         }
         load.absent = self.farm.absent_borrowed(now).cloned().collect();
         let Some(loans) = &mut self.loans else { return };
@@ -62,7 +62,7 @@ impl DemandReporter<'_> {
         self.load_report.due = None;
         let before = std::mem::replace(&mut *self.reported_load, sent);
         if before.load != load {
-            loans.load(load, now);
+            loans.set_load(load, now);
         }
     }
 
@@ -71,13 +71,13 @@ impl DemandReporter<'_> {
         counts.queued + counts.delayed + counts.running > 0
     }
 
-    fn saturation(&self, needs: Vec<Need>) -> Saturation {
+    fn saturation(&self, needs: Vec<ServiceDemand>) -> Saturation {
         let report = self.load.report();
         let config = self.load.config();
         Saturation {
             saturated: report.saturated,
             released: !report.saturated && report.pending < config.release,
-            has_leftovers: false,
+            has_stranded_jobs: false,
             pending: report.pending,
             capacity: config.capacity,
             release: config.release,
@@ -89,7 +89,7 @@ impl DemandReporter<'_> {
     }
 
     /// The services with the most waiting jobs, ordered by name.
-    fn service_demand(&self) -> Vec<Need> {
+    fn service_demand(&self) -> Vec<ServiceDemand> {
         let mut waiting =
             self.queue.waiting_services(|class| self.farm.would_borrowing_help(&requirements_of(self.queue, class)));
         if waiting.len() > MAX_NEEDS {
@@ -105,14 +105,14 @@ impl DemandReporter<'_> {
             }
             stranded.remove(service);
         }
-        let own: Vec<bool> = waiting.iter().map(|(service, _)| !stranded.contains(service)).collect();
-        let all = waiting.into_iter().zip(own);
-        all.map(|((service, waiting), own)| Need { service, waiting, own }).collect()
+        let has_local_worker: Vec<bool> = waiting.iter().map(|(service, _)| !stranded.contains(service)).collect();
+        let all = waiting.into_iter().zip(has_local_worker);
+        all.map(|((service, waiting), has_local_worker)| ServiceDemand { service, waiting, has_local_worker }).collect()
     }
 
     /// Starts a round of loan requests to the known neighbours, if the loans state machine needs more workers.
     pub(super) fn start_borrowing_round(&mut self, now: Time) {
-        let wanted = |lenders: &Self| lenders.loans.as_ref().is_some_and(|loans| loans.wants_neighbours(now));
+        let wanted = |lenders: &Self| lenders.loans.as_ref().is_some_and(|loans| loans.needs_round(now));
         if self.own.stopped || !wanted(self) {
             return;
         }
@@ -122,17 +122,17 @@ impl DemandReporter<'_> {
         }
         let mut known = self.directory().neighbours();
         known.retain(|neighbour| !self.drains.has_master(&neighbour.peer));
-        known.retain(|neighbour| !self.slots.as_deref().is_some_and(|slots| slots.gets_all_from(&neighbour.peer)));
+        known.retain(|neighbour| !self.slots.as_deref().is_some_and(|slots| slots.offers_only_slots(&neighbour.peer)));
         for neighbour in &mut known {
-            if let Some(it) = self.course.neighbours.get(&neighbour.address) {
+            if let Some(it) = self.course.peers.get(&neighbour.address) {
                 neighbour.name = it.party.node_label.clone();
                 neighbour.services = vec![super::course::sum_range()];
             }
         }
         let own = self.directory().local_master();
         if let Some(loans) = &mut self.loans {
-            loans.rename(own);
-            loans.neighbours(known, now);
+            loans.set_identity(own);
+            loans.start_round(known, now);
         }
     }
 }
@@ -141,7 +141,7 @@ impl DemandReporter<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use mutirao_loans::whole::{LoanConfig, Notice};
+    use mutirao_loans::whole::{LoanConfig, LoanNotice};
     use mutirao_state_machine::masters::Neighbour;
     use mutirao_state_machine::{
         Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine,
@@ -235,7 +235,7 @@ mod tests {
             ("s299", 3),
             "the one with the most is among them"
         );
-        assert!(needs.iter().all(|need| !need.own));
+        assert!(needs.iter().all(|need| !need.has_local_worker));
         // `has_local_worker` shows whether a local worker offers the service. The worker runs one of the two `query`
         // jobs, and the other one waits.
         let mut node = master(0);
@@ -243,7 +243,8 @@ mod tests {
             submit(&mut node, name, Time::ZERO);
         }
         alive(&mut node, &["query", "sleep"], None, Time::ZERO);
-        let service_demand = |name: &str, own| Need { service: service(name), waiting: 1, own };
+        let service_demand =
+            |name: &str, has_local_worker| ServiceDemand { service: service(name), waiting: 1, has_local_worker };
         assert_eq!(node.demand().service_demand(), [service_demand("query", true), service_demand("slepp", false)]);
     }
 
@@ -282,9 +283,9 @@ mod tests {
     /// Makes B promise the worker `w` to A under this loan, at time zero.
     fn promise_worker(node: &mut Node, loan: &LoanId) {
         let loans = node.loans.as_mut().unwrap();
-        let needs = vec![Need { service: service("query"), waiting: 3, own: true }];
+        let needs = vec![ServiceDemand { service: service("query"), waiting: 3, has_local_worker: true }];
         let saturated = Saturation { saturated: true, pending: 3, capacity: 2, needs, ..Saturation::default() };
-        loans.load(saturated, Time::ZERO);
+        loans.set_load(saturated, Time::ZERO);
         let known = Neighbour {
             peer: id("B"),
             name: "b".into(),
@@ -298,16 +299,16 @@ mod tests {
             services: Vec::new(),
             asks_back: false,
         };
-        loans.neighbours(vec![known], Time::ZERO);
+        loans.start_round(vec![known], Time::ZERO);
         let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {
-            Effect::Notice(Notice::Ask { token, .. }) => Some(token),
+            Effect::Notice(LoanNotice::RequestWorkers { token, .. }) => Some(token),
             _ => None,
         });
         let epoch = Epoch { generation: 0, counter: 7 };
         let terms = OfferTerms { loan_id: loan.clone(), epoch, lease: Duration::from_secs(30), agreed: true };
         let workers = vec![OfferedWorker { worker: id("w"), address: None, terms: Some(terms) }];
         let answer = LoanAnswer::Accepted { master: Some(id("B")), offered: 1, workers, dialect: None };
-        loans.answered(token.unwrap(), answer, Time::ZERO);
+        loans.on_loan_answer(token.unwrap(), answer, Time::ZERO);
     }
 
     /// The time in ms, up to 25 s, at which a saturated master with waiting `slepp` jobs returns a borrowed worker.
@@ -351,7 +352,7 @@ mod tests {
             while let Some(due) = node.deadline().filter(|due| *due <= at(20_000)) {
                 node.handle(Input::Tick, due);
             }
-            assert_eq!(node.loans.as_ref().unwrap().wants_neighbours(at(30_000)), has_borrowed);
+            assert_eq!(node.loans.as_ref().unwrap().needs_round(at(30_000)), has_borrowed);
         }
     }
 }

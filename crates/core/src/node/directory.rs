@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_loans::whole::{LocalMaster, Party, of_borrower};
+use mutirao_loans::whole::{LoanParty, LocalMasterInfo, borrower_address};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Neighbour;
 use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
@@ -20,8 +20,8 @@ impl MasterDirectory<'_> {
     }
 
     /// This master's identity and address, as sent in loan messages.
-    pub(super) fn local_master(&self) -> LocalMaster {
-        LocalMaster {
+    pub(super) fn local_master(&self) -> LocalMasterInfo {
+        LocalMasterInfo {
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
             group: self.own.config.group.clone(),
@@ -154,7 +154,7 @@ impl MasterDirectory<'_> {
         // Many requests carry no id, or a different one from their heartbeats. Fall back to the single peer on that
         // host whose port matches the one given for borrowed workers.
         let known = known.or_else(|| {
-            let port = of_borrower(request, from, None, &trusted, self.own_address().port)?.port;
+            let port = borrower_address(request, from, None, &trusted, self.own_address().port)?.port;
             let is_match = |one: &&Neighbour| {
                 self.has_port(&one.address, port) && !self.is_member(&one.peer) && self.is_on_host(one, from)
             };
@@ -222,11 +222,11 @@ impl MasterDirectory<'_> {
     }
 
     /// Resolves an id, name or address to a peer. `None` unless exactly one peer matches.
-    pub(super) fn resolve_peer(&self, claimed: &str) -> Option<Party> {
+    pub(super) fn resolve_peer(&self, claimed: &str) -> Option<LoanParty> {
         let all = self.registry.neighbours();
         let address = claimed.parse::<Address>().ok();
         let host = claimed.parse::<IpAddr>().ok().map(|ip| Host::Ip(ip.to_canonical()));
-        let party = |one: &Neighbour| Party { peer: one.peer.clone(), address: Some(one.address.clone()) };
+        let party = |one: &Neighbour| LoanParty { peer: one.peer.clone(), address: Some(one.address.clone()) };
         if let Some(one) = all.iter().find(|one| one.peer.as_str() == claimed) {
             return Some(party(one));
         }
@@ -246,7 +246,7 @@ impl MasterDirectory<'_> {
         let first = there.next();
         let second = there.next();
         let only = first.filter(|_| second.is_none())?;
-        Some(Party { peer: ServerId::new(claimed)?, address: Some(only.clone()) })
+        Some(LoanParty { peer: ServerId::new(claimed)?, address: Some(only.clone()) })
     }
 
     /// Validates a third-party worker's listening address. It must be on the host that the worker connects from, or on

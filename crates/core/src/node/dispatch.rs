@@ -7,8 +7,8 @@ mod tests;
 use std::sync::Arc;
 
 use mutirao_farm::farm::{FinishedAttempt, JobRequirements, WorkerKey};
-use mutirao_loans::slots::{Lane, Rule};
-use mutirao_loans::whole::FOREIGN_SERVICE;
+use mutirao_loans::slots::{LendingRule, ReadyQueueInfo};
+use mutirao_loans::whole::THIRD_PARTY_SERVICE;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{FairSharePick, FinishResult, JobClassId, Queue, WaitReason};
 use mutirao_sorted::SortedMap;
@@ -149,7 +149,7 @@ impl JobHandler<'_> {
         };
         self.queue.record_stalls(cause_of, now);
         if let Some(slots) = self.slots.as_deref_mut() {
-            slots.dispatched(self.queue.waiting_class_count() > 0 || !self.queue.fetching_jobs().is_empty());
+            slots.on_dispatched(self.queue.waiting_class_count() > 0 || !self.queue.fetching_jobs().is_empty());
         }
     }
 
@@ -176,7 +176,8 @@ impl JobHandler<'_> {
     /// Whether the next job may wait although a slot is free. That requires that no other job class or master wants the
     /// slot, and that no lender could take the job.
     fn may_wait_for_locality(&self) -> bool {
-        let is_trading = self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted().next().is_some());
+        let is_trading =
+            self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted_methods().next().is_some());
         !is_trading && !self.queue.needs_review() && self.ready_heads().nth(1).is_none()
     }
 
@@ -286,7 +287,7 @@ impl JobHandler<'_> {
             return self.farm.acknowledge(attempt, ack);
         }
         if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
-            loans.done(&ack.worker, now);
+            loans.on_job_done(&ack.worker, now);
         }
         let mut changed = None;
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
@@ -357,7 +358,7 @@ impl WaitExplainer<'_> {
     /// Whether another master might have a worker for a job that cannot be placed here because of `cause`.
     fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
         let has_lender = match cause {
-            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_find(service)),
+            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_have_service(service)),
             _ if cause.is_misfit() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
             _ => return cause == Cause::FailsHere,
         };
@@ -430,7 +431,7 @@ impl WaitExplainer<'_> {
     }
 
     /// Explains, as a list of clauses, why other masters' workers are not running the jobs of a ready queue.
-    pub(super) fn why_not_borrowing(&self, ready_queue: &Lane) -> Vec<(Cause, String)> {
+    pub(super) fn why_not_borrowing(&self, ready_queue: &ReadyQueueInfo) -> Vec<(Cause, String)> {
         let service = &ready_queue.method.service;
         let mut others = masters_offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
@@ -446,7 +447,7 @@ impl WaitExplainer<'_> {
             return clauses;
         }
         clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(ready_queue)));
-        let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == Rule::Slots);
+        let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == LendingRule::Slots);
         others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
         let is_stranded = self.farm.worker_counts(service, &ready_queue.method.method).offering == 0;
         if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
@@ -454,14 +455,14 @@ impl WaitExplainer<'_> {
             let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
             clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));
         }
-        if self.loans.is_some() && [FOREIGN_SERVICE, SUM_RANGE].contains(&service.as_str()) {
+        if self.loans.is_some() && [THIRD_PARTY_SERVICE, SUM_RANGE].contains(&service.as_str()) {
             clauses.extend(super::loans::why_no_third_party(self.registry, self.load).map(|why| (Cause::Other, why)));
         }
         clauses
     }
 
     /// A clause for `why` that says how many slots could run these jobs but are lent.
-    fn why_slots_lent(&self, ready_queue: &Lane) -> Option<String> {
+    fn why_slots_lent(&self, ready_queue: &ReadyQueueInfo) -> Option<String> {
         let slots = self.slots.as_deref()?;
         let lent = match slots
             .guests_on(&|worker| self.farm.could_take(Some(worker), &requirements_of_queue(self.queue, ready_queue)))

@@ -85,7 +85,7 @@ impl ControlHandler<'_> {
         if self.shares_marks(borrower) && self.farm.running_count(worker).is_none() {
             return Some(true);
         }
-        Some(self.loans.as_mut()?.call_home(worker, why, now)?.is_ok())
+        Some(self.loans.as_mut()?.recall_for_operator(worker, why, now)?.is_ok())
     }
 
     /// Whether `master` receives the drain marks that this master stores.

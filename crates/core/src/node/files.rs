@@ -110,7 +110,7 @@ impl JobHandler<'_> {
                 return self.queue.on_assignment_sent(attempt, now);
             }
             FileEvent::SavedCheckpoint(digest) => return self.queue.checkpoint_saved(&attempt.job_id, digest, now),
-            FileEvent::Uploading => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
+            FileEvent::Uploading => self.slots.iter_mut().for_each(|slots| slots.keep_lender_links_open(now)),
         }
         self.queue.extend_deadline(attempt, now);
     }

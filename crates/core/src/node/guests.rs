@@ -1,7 +1,7 @@
 //! Answers `LOANS` with `GUESTS`: running guests come from the slot-lending state machine, and finished ones from the
 //! history.
 
-use mutirao_loans::slots::{Rule, Slots};
+use mutirao_loans::slots::{LendingRule, SlotLoans};
 use mutirao_sorted::Order;
 use mutirao_state_machine::RunId;
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
@@ -24,7 +24,7 @@ impl Explainer<'_> {
     pub(super) fn guests(&self, query: &GuestsQuery, now: Time) -> GuestsAnswer {
         let mut answer = GuestsAnswer { threshold: true, next: query.from, ..GuestsAnswer::default() };
         let Some(slots) = self.slots.as_deref() else { return answer };
-        answer.threshold = slots.policy().rule == Rule::Threshold;
+        answer.threshold = slots.policy().rule == LendingRule::Threshold;
         answer.neighbours = self.neighbours(slots, now);
         match query.ended {
             true => fill(&mut answer, self.history.guests(query.from, now)),
@@ -33,7 +33,7 @@ impl Explainer<'_> {
         answer
     }
 
-    fn neighbours(&self, slots: &Slots, now: Time) -> Vec<NeighbourView> {
+    fn neighbours(&self, slots: &SlotLoans, now: Time) -> Vec<NeighbourView> {
         let present = slots.neighbour_views();
         // Compare both name and master id, because a neighbour may reconnect with a different token or a new id.
         let master = |id: &ServerId| id.as_str().rsplit('/').next().map(str::to_owned);

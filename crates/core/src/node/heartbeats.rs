@@ -34,7 +34,7 @@ impl Peers<'_> {
             self.registry.heard(&presence, remote, now);
             if presence.role == Role::Worker {
                 self.farm.mark_alive(&presence.server_id, now);
-                if let Some(order) = self.loans.as_ref().and_then(|loans| loans.way_home(&presence.server_id)) {
+                if let Some(order) = self.loans.as_ref().and_then(|loans| loans.return_command(&presence.server_id)) {
                     self.outbox.send(link, Message::plain(Body::Move(Box::new(order))));
                 }
             }
@@ -111,7 +111,7 @@ impl Peers<'_> {
         let sender = heartbeat.presence.as_ref().map(|presence| &presence.server_id).or(heartbeat.sender.as_ref());
         let from = self.outbox.links.get(link).map(|link| link.remote.ip());
         if let (Some(loans), Some(sender), Some(from)) = (&mut self.loans, sender, from) {
-            loans.borrower_heard(sender, from, now);
+            loans.on_borrower_heartbeat(sender, from, now);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_group::apps::{ProcessCommand, ProcessEvent};
-use mutirao_loans::course::Book;
+use mutirao_loans::course::CourseState;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Batch;
 use mutirao_wire::gossip::{Packet, WebServer};
@@ -19,7 +19,7 @@ impl Node {
     /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing tokens and schedules. It
     /// may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
-        self.course.stamper.wall = (unix, now);
+        self.course.stamper.wall_clock = (unix, now);
         if let Some(values) = &mut self.values {
             values.wall_clock(unix, now);
         }
@@ -148,15 +148,15 @@ impl Node {
     }
 
     /// The state of generation 2026/2, if it must be persisted now. Call [`Node::on_course_state_stored`] afterwards.
-    pub(super) fn poll_course_state(&mut self) -> Option<Book> {
-        self.course.poll_book(self.own.now)
+    pub(super) fn poll_course_state(&mut self) -> Option<CourseState> {
+        self.course.poll_unsaved_state(self.own.now)
     }
 
     /// Like [`Node::handle`]: reports whether the state of generation 2026/2 was persisted.
     pub(super) fn on_course_state_stored(&mut self, result: Result<(), String>, now: Time) {
         self.settle(now);
         let now = self.begin_input(now);
-        self.course.stored(result, now);
+        self.course.on_stored(result, now);
         self.settle(now);
     }
 

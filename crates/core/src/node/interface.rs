@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_group::apps::{ProcessCommand, ProcessEvent};
-use mutirao_loans::course::Book;
-use mutirao_loans::slots::Grant;
+use mutirao_loans::course::CourseState;
+use mutirao_loans::slots::NeighbourGrant;
 use mutirao_peers::values::Batch;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::{Input, LinkId, Output};
@@ -58,11 +58,11 @@ pub enum CoreInput {
     /// An unauthorised request of generation 2026/2 has arrived. The core only formats the refusal.
     Forbidden(Box<ForbiddenRequest>),
     /// A master from another cluster has authenticated on this inbound link. Pass this before its first message.
-    Neighbour(LinkId, Box<Grant>),
+    Neighbour(LinkId, Box<NeighbourGrant>),
     /// An additional master for this worker to try while it is disconnected.
     AddMaster(Box<mutirao_wire::Address>),
     /// Connect to a neighbour at this address with this grant from now on, or stop connecting if it is `None`.
-    ConnectNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
+    ConnectNeighbour(Box<(mutirao_wire::Address, Option<NeighbourGrant>)>),
     /// A login node announces that it can start workers for this master.
     Announce(Box<super::LoginAnnouncement>),
     /// The token on this link is revoked. Pass it before the link is closed.
@@ -120,7 +120,7 @@ pub enum CoreOutput {
     /// link, then pass [`Input::LinkClosed`].
     DropWatcher(LinkId),
     /// Persist the state of generation 2026/2, then pass [`CoreInput::CourseStateStored`].
-    StoreCourseState(Box<Book>),
+    StoreCourseState(Box<CourseState>),
     /// Save the lending credit in the background; nothing waits for it. Never used without [`Startup::credit`].
     StoreCredit(Vec<Favours>),
     /// Make a durable copy of the stored consensus group state, then pass [`CoreInput::GroupArchived`].
@@ -285,11 +285,11 @@ impl Core {
             CoreInput::LocalPeer { port, is_closed } => self.node.outbox.loopback.record_peer(port, is_closed),
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
             CoreInput::Neighbour(link, grant) => {
-                self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
+                self.node.slots.iter_mut().for_each(|it| it.set_grant(link, (*grant).clone()))
             }
             CoreInput::AddMaster(address) => self.node.worker.iter_mut().for_each(|worker| worker.add_master(&address)),
             CoreInput::ConnectNeighbour(change) => {
-                self.node.slots.iter_mut().for_each(|it| it.call_neighbour(&change.0, change.1.as_ref(), now))
+                self.node.slots.iter_mut().for_each(|it| it.set_neighbour(&change.0, change.1.as_ref(), now))
             }
             CoreInput::Revoked(link) => self.node.on_revoked(link, now),
             CoreInput::NeighbourRevoked(name) => {

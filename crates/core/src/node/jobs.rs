@@ -292,13 +292,13 @@ impl JobHandler<'_> {
             }
             QueueNotice::Stored { attempt, worker } => {
                 if let Some(slots) = self.slots.as_mut() {
-                    slots.stored(&attempt, now);
+                    slots.on_attempt_stored(&attempt, now);
                 }
                 self.farm.on_start_stored(&worker, &attempt, now);
             }
             QueueNotice::Unwanted { attempt, worker, reason } => {
                 if let Some(slots) = self.slots.as_mut() {
-                    slots.unwanted(&attempt, &reason, now);
+                    slots.cancel_attempt(&attempt, &reason, now);
                 }
                 self.farm.stop_attempt(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
-use mutirao_loans::slots::{Rule, Slots};
-use mutirao_loans::whole::{Asked, Candidate, Loans, Proposal, Unagreed, of_borrower};
+use mutirao_loans::slots::{LendingRule, SlotLoans};
+use mutirao_loans::whole::{
+    IncomingLoanRequest, LendCandidate, ProposalFailure, ProposalId, WorkerLoans, borrower_address,
+};
 use mutirao_peers::registry::Registry;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
@@ -27,13 +29,13 @@ pub(super) const LEDGER_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Describes which masters this one asks for slots and workers, or why it asks none, worded to follow the master's
 /// name.
-pub(super) fn explain_borrowing(loans: &Loans, slots: Option<&Slots>, now: Time) -> String {
-    match slots.filter(|slots| slots.policy().rule == Rule::Slots) {
+pub(super) fn explain_borrowing(loans: &WorkerLoans, slots: Option<&SlotLoans>, now: Time) -> String {
+    match slots.filter(|slots| slots.policy().rule == LendingRule::Slots) {
         Some(slots) if loans.is_asking() => {
-            format!("{}; for whole workers it {}", slots.why_asks(), loans.why_asks(now))
+            format!("{}; for whole workers it {}", slots.describe_borrowing(), loans.describe_borrowing(now))
         }
-        Some(slots) => slots.why_asks(),
-        None => loans.why_asks(now),
+        Some(slots) => slots.describe_borrowing(),
+        None => loans.describe_borrowing(now),
     }
 }
 
@@ -85,19 +87,23 @@ impl Lending<'_> {
                     self.registry.saw(&known.address, "asks for workers");
                 }
                 let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
-                let mut incoming = Asked { reply, from, request: *request, known, trusted, candidates };
+                let mut incoming = IncomingLoanRequest { reply, from, request: *request, known, trusted, candidates };
                 let is_out_of_reach = self.exclude_unreachable_workers(&mut incoming);
                 let Some(loans) = &mut self.loans else { return };
-                if is_out_of_reach { loans.refuse_unreachable(incoming, now) } else { loans.asked(incoming, now) }
+                if is_out_of_reach {
+                    loans.refuse_unreachable(incoming, now)
+                } else {
+                    loans.on_loan_request(incoming, now)
+                }
             }
             Body::Release(release) => {
                 let Some(loans) = &mut self.loans else { return };
-                loans.released(reply, sender.as_ref(), from, *release, now);
+                loans.on_release_command(reply, sender.as_ref(), from, *release, now);
             }
             Body::Returned(returned) => {
                 let worker = returned.loan_id.is_some().then(|| returned.worker.clone());
                 let Some(loans) = &mut self.loans else { return };
-                loans.returned(sender.as_ref(), from, *returned, reply.id.as_ref(), now);
+                loans.on_worker_returned(sender.as_ref(), from, *returned, reply.id.as_ref(), now);
                 // Only native masters send a loan id. The protocol defines no answer for the others, but a sender that
                 // sets a request ID may be expecting one.
                 match worker.is_some() || reply.id.is_some() {
@@ -114,7 +120,7 @@ impl Lending<'_> {
                 let Some(loans) = &mut self.loans else { return };
                 match *action {
                     LoanAction::Renew { loans: ids } => loans.renew(reply, &peer, member, ids, now),
-                    other => loans.recalled(reply, &peer, other, now),
+                    other => loans.on_recall(reply, &peer, other, now),
                 }
             }
             Body::Loans { after } => {
@@ -131,7 +137,7 @@ impl Lending<'_> {
                 }
                 // For a course protocol loan, show the epoch used in its messages, which student teams compare with
                 // their logs.
-                for record in self.course.book().lent.iter().chain(&self.course.book().borrowed) {
+                for record in self.course.state().lent.iter().chain(&self.course.state().borrowed) {
                     let id = record.loan.id();
                     if let Some(view) = answer.loans.iter_mut().find(|view| view.loan_id == id) {
                         view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
@@ -156,15 +162,15 @@ impl Lending<'_> {
 
     /// The workers that may be lent whole to this borrower. If it can borrow slots, only workers whose slots cannot be
     /// lent qualify.
-    fn candidates(&self, borrower: Option<&ServerId>) -> Vec<Candidate> {
-        let mut all: Vec<Candidate> = self.farm.lending_candidates(&self.outbox.links).collect();
+    fn candidates(&self, borrower: Option<&ServerId>) -> Vec<LendCandidate> {
+        let mut all: Vec<LendCandidate> = self.farm.lending_candidates(&self.outbox.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
         // A worker that is running guests does not count towards the workers that the lender keeps.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
-            it.idle &=
-                self.farm.why_not_lendable(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
+            it.idle &= self.farm.why_not_lendable(&it.worker).is_none()
+                && slots.why_paused(&it.worker, self.own.now).is_none();
             it.idle &= self.farm.lend_slot_limit(&it.worker).is_none();
             it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
         }
@@ -173,13 +179,14 @@ impl Lending<'_> {
 
     /// If the borrower listens only on loopback, excludes the workers that could not connect to it. Returns whether
     /// that excludes all idle workers.
-    fn exclude_unreachable_workers(&self, incoming: &mut Asked) -> bool {
-        let Asked { reply, from, request, known, trusted, candidates } = incoming;
+    fn exclude_unreachable_workers(&self, incoming: &mut IncomingLoanRequest) -> bool {
+        let IncomingLoanRequest { reply, from, request, known, trusted, candidates } = incoming;
         if self.outbox.host_for_remote(reply.link).is_some() {
             let answers = known.as_ref().is_some_and(|peer| peer.native && peer.alive);
             return request.native.is_some() && !answers && request.address.as_ref().is_some_and(|it| it.is_loopback());
         }
-        let Some(target) = of_borrower(request, *from, known.as_ref(), trusted, self.own.config.bind.port()) else {
+        let Some(target) = borrower_address(request, *from, known.as_ref(), trusted, self.own.config.bind.port())
+        else {
             return false;
         };
         let target = self.directory().address_for_workers(target);
@@ -244,7 +251,7 @@ impl Lending<'_> {
         let of_member: SortedSet<&ServerId> =
             own.iter().filter(|loan| group.has_member(&loan.borrower)).map(|loan| &loan.worker).collect();
         let here = |worker: &ServerId| !of_member.contains(worker) || self.farm.is_borrowed(worker) == Some(false);
-        loans.in_ledger(&own, here, now);
+        loans.reconcile_with_ledger(&own, here, now);
     }
 
     /// Passes the group's answer to a loan proposal to the loans state machine.
@@ -255,13 +262,13 @@ impl Lending<'_> {
             Body::Error(error) => {
                 let why = format!("{}: {}", error.code.as_str(), error.detail);
                 Err(match error.code {
-                    ErrorCode::NoGroup | ErrorCode::BadField | ErrorCode::WrongState => Unagreed::Never(why),
-                    _ => Unagreed::Unknown(why),
+                    ErrorCode::NoGroup | ErrorCode::BadField | ErrorCode::WrongState => ProposalFailure::Never(why),
+                    _ => ProposalFailure::Unknown(why),
                 })
             }
-            _ => Err(Unagreed::Unknown("the group gave another answer".to_owned())),
+            _ => Err(ProposalFailure::Unknown("the group gave another answer".to_owned())),
         };
-        loans.agreed(Proposal(mark - ADOPTION_REQUEST), outcome, now);
+        loans.on_proposal_result(ProposalId(mark - ADOPTION_REQUEST), outcome, now);
     }
 }
 
@@ -270,7 +277,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_loans::whole::{Counts, LoanConfig, Loans, Notice, Saturation};
+    use mutirao_loans::whole::{LoanConfig, LoanCounts, LoanNotice, Saturation, WorkerLoans};
     use mutirao_state_machine::masters::Neighbour;
     use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
     use mutirao_wire::{
@@ -334,7 +341,7 @@ mod tests {
     }
 
     /// Saturates the loans state machine so that it requests workers from its only neighbour, B.
-    fn saturate(loans: &mut Loans) -> Saturation {
+    fn saturate(loans: &mut WorkerLoans) -> Saturation {
         let saturated = Saturation {
             saturated: true,
             pending: 150,
@@ -343,7 +350,7 @@ mod tests {
             workers: 1,
             ..Saturation::default()
         };
-        loans.load(saturated.clone(), Time::ZERO);
+        loans.set_load(saturated.clone(), Time::ZERO);
         let known = Neighbour {
             peer: id("B"),
             name: "b".into(),
@@ -357,7 +364,7 @@ mod tests {
             services: Vec::new(),
             asks_back: false,
         };
-        loans.neighbours(vec![known], Time::ZERO);
+        loans.start_round(vec![known], Time::ZERO);
         saturated
     }
 
@@ -443,15 +450,15 @@ mod tests {
         let loans = node.loans.as_mut().unwrap();
         let saturated = saturate(loans);
         let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {
-            Effect::Notice(Notice::Ask { token, .. }) => Some(token),
+            Effect::Notice(LoanNotice::RequestWorkers { token, .. }) => Some(token),
             _ => None,
         });
         let epoch = Epoch { generation: 0, counter: 7 };
         let terms = OfferTerms { loan_id: loan.clone(), epoch, lease: Duration::from_secs(30), agreed: true };
         let workers = vec![OfferedWorker { worker: id("w"), address: None, terms: Some(terms) }];
         let answer = LoanAnswer::Accepted { master: Some(id("B")), offered: 1, workers, dialect: None };
-        loans.answered(token.unwrap(), answer, Time::ZERO);
-        loans.load(Saturation { saturated: false, released: true, pending: 0, ..saturated }, Time::ZERO);
+        loans.on_loan_answer(token.unwrap(), answer, Time::ZERO);
+        loans.set_load(Saturation { saturated: false, released: true, pending: 0, ..saturated }, Time::ZERO);
         while loans.poll_effect().is_some() {}
     }
 
@@ -490,7 +497,7 @@ mod tests {
             alive_on(node, link, worker, owner, loan, Time::ZERO)
         };
         comes(&mut node, 2, "own", None, None);
-        assert_eq!(node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+        assert_eq!(node.roster().counts(), LoanCounts { local: 1, lent: 0, borrowed: 0 });
         // The worker has received its move command, but has not left yet.
         let request = LoanRequest {
             master: Some(id("C")),
@@ -506,14 +513,14 @@ mod tests {
         let message = Message { id: RequestId::new("r"), body: Body::LoanRequest(Box::new(request)) };
         node.handle(Input::Message { link: LinkId(4), message }, Time::ZERO);
         assert!(node.farm.link_of(&id("own")).is_some(), "it is here");
-        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
         node.handle(Input::LinkClosed { link: LinkId(2), reason: "gone".to_owned() }, Time::ZERO);
-        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        assert_eq!(node.roster().counts(), LoanCounts { local: 0, lent: 1, borrowed: 0 });
 
         let mut node = master();
         promise_unneeded_worker(&mut node, &loan);
         comes(&mut node, 4, "w", Some("B"), Some(&loan));
-        assert_eq!(node.roster().counts(), Counts { local: 0, lent: 0, borrowed: 1 });
+        assert_eq!(node.roster().counts(), LoanCounts { local: 0, lent: 0, borrowed: 1 });
     }
 
     #[test]

@@ -124,14 +124,16 @@ impl ControlHandler<'_> {
             return;
         }
         let is_idle = |worker: &&ServerId| self.farm.running_count(worker).is_none_or(|runs| runs == 0);
-        let borrowed = self.loans.iter().flat_map(|loans| loans.guests()).map(|(worker, _)| worker);
+        let borrowed = self.loans.iter().flat_map(|loans| loans.borrowed_workers()).map(|(worker, _)| worker);
         let borrowed: Vec<ServerId> = borrowed.filter(is_idle).cloned().collect();
         let own = self.farm.movable().filter(|(_, is_leaving)| !is_leaving).map(|(worker, _)| worker);
         let own: Vec<ServerId> = own.filter(is_idle).cloned().collect();
         let mut orphans = self.roster().orphans();
         orphans.retain(|(worker, ..)| is_idle(&worker));
         for worker in borrowed {
-            self.loans.as_mut().and_then(|loans| loans.dismiss(&worker, "this master is being switched off", now));
+            self.loans
+                .as_mut()
+                .and_then(|loans| loans.return_worker(&worker, "this master is being switched off", now));
         }
         let mut hosts: Vec<_> = self
             .availability()
@@ -217,7 +219,7 @@ impl RemainingDuties<'_> {
         let has_host = self.availability().handover_targets().next().is_some();
         let moving =
             self.farm.movable().filter(|(worker, is_leaving)| *is_leaving || (has_host && may_move(*worker))).count();
-        let borrowed = self.loans.iter().flat_map(|loans| loans.guests()).count();
+        let borrowed = self.loans.iter().flat_map(|loans| loans.borrowed_workers()).count();
         let all = [
             (running, "running job", ""),
             (runnable, "queued job", ""),

@@ -277,7 +277,7 @@ impl Peers<'_> {
             self.cluster.next_heartbeat = now + self.own.config.interval;
             self.registry.call_next(now);
             // Heartbeats renew the loans between groups.
-            let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.guests()));
+            let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers()));
             for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
                 self.registry.call(partner, None, now);
             }

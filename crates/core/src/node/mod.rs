@@ -93,9 +93,9 @@ use mutirao_farm::calls::{CallKey, CallRouter};
 use mutirao_farm::farm::Farm;
 use mutirao_group::apps::InstanceRunner;
 use mutirao_group::group::ConsensusGroup;
-use mutirao_loans::course::Course;
-use mutirao_loans::slots::Slots;
-use mutirao_loans::whole::Loans;
+use mutirao_loans::course::CourseProtocol;
+use mutirao_loans::slots::SlotLoans;
+use mutirao_loans::whole::WorkerLoans;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;
 use mutirao_peers::values::Values;
@@ -151,14 +151,14 @@ machines::node! {
         /// `None` if this node takes no part in a consensus group.
         group: Option<Box<ConsensusGroup>> = None => on_group,
         /// `None` on a worker.
-        loans: Option<Box<Loans>> = None => on_loans,
+        loans: Option<Box<WorkerLoans>> = None => on_loans,
         /// `None` on a worker.
-        slots: Option<Box<Slots>> = None => on_slots in jobs,
+        slots: Option<Box<SlotLoans>> = None => on_slots in jobs,
         /// `None` on a worker.
         gossip: Option<Box<Gossip>> = None => on_gossip,
         /// `None` on a worker.
         values: Option<Box<Values>> = None => on_values,
-        course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
+        course: CourseProtocol = CourseProtocol::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
         /// `None` until a worker of version 1.0 registers.
         version1: Option<Box<small_dialects::Version1Workers>> = None => on_offline in dialects,
         requests: Requests<gossip::RequestPurpose> = Requests::new(Policy::SHARED) => on_outcome,
@@ -308,7 +308,7 @@ impl Node {
             self.throughput.advance(now, &self.queue);
             self.advance(now);
         }
-        if self.farm.has_borrowed() || self.slots.as_deref().is_some_and(Slots::is_borrowing) {
+        if self.farm.has_borrowed() || self.slots.as_deref().is_some_and(SlotLoans::is_borrowing) {
             self.intake_state.last_borrowed = Some(now);
         }
         self.queue.set_muted(!self.own.config.tell_ends && !self.outbox.events.has_subscribers());
@@ -325,7 +325,7 @@ impl Node {
             | Input::Message { link, .. }
                 if LinkOwner::Course.owns(link) =>
             {
-                self.course.exchange_input(input, now)
+                self.course.on_request_input(input, now)
             }
             Input::LinkOpened { link, .. } if LinkOwner::Requests.owns(link) => self.requests.opened(link),
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
@@ -355,7 +355,7 @@ impl Node {
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.outbox.links.opened(link, local, remote);
                 if let Some(slots) = &mut self.slots {
-                    slots.opened(link, now);
+                    slots.on_opened(link, now);
                 }
             }
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Slots.owns(link) => {
@@ -544,7 +544,7 @@ impl Node {
         // wait.
         let keeps_guests = self.credit_storage.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
         if let Some(slots) = self.slots.as_mut().filter(|_| !keeps_guests) {
-            slots.dismiss(None, "the owner of the worker stops", self.own.now);
+            slots.evict_guests(None, "the owner of the worker stops", self.own.now);
         }
         let links: Vec<LinkId> = self.registry.native_links().chain(self.outbox.links.native()).collect();
         for link in links {
@@ -619,7 +619,7 @@ impl Node {
             && self.farm.is_borrowed(&worker) == Some(false)
             && let Some(loans) = &mut self.loans
         {
-            loans.left(&worker, now);
+            loans.on_worker_left(&worker, now);
         }
         if let Some(group) = &mut self.group {
             group.on_link_closed(link, now);
@@ -629,7 +629,7 @@ impl Node {
             self.registry.go_on(link, now);
         }
         if let Some(slots) = &mut self.slots {
-            slots.closed(link, reason, now);
+            slots.on_closed(link, reason, now);
         }
         if let Some(runner) = &mut self.instance_runner {
             runner.on_link_closed(link);

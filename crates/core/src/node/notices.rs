@@ -4,7 +4,7 @@
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::farm;
 use mutirao_group::group;
-use mutirao_loans::whole::{Counts, Party, Unagreed};
+use mutirao_loans::whole::{LoanCounts, LoanParty, ProposalFailure};
 use mutirao_loans::{course, whole as loans};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::replication;
@@ -73,7 +73,7 @@ impl Node {
         match notice {
             FarmNotice::MovedAway { worker } => {
                 if let Some(loans) = &mut self.loans {
-                    loans.left(&worker, now);
+                    loans.on_worker_left(&worker, now);
                 }
             }
             FarmNotice::Connect { worker, address, order } => {
@@ -127,7 +127,7 @@ impl Node {
             }
             FarmNotice::Output(link, output) => {
                 let lender = self.slots.as_deref_mut().zip(self.farm.worker_on(link));
-                if !lender.is_some_and(|(slots, worker)| slots.guest_printed(worker, &output, now)) {
+                if !lender.is_some_and(|(slots, worker)| slots.forward_guest_output(worker, &output, now)) {
                     self.jobs().on_output(link, &output);
                 }
             }
@@ -158,7 +158,7 @@ impl Node {
         self.credit_storage.needs_recount |= self.farm.has_borrowed();
         self.assignments.may_assign |= self.queue.on_worker_returned(worker, process, now);
         if let Some(slots) = &mut self.slots {
-            slots.stop_awaiting(Some(worker), now);
+            slots.expire_awaited_guests(Some(worker), now);
         }
     }
 
@@ -170,9 +170,11 @@ impl Node {
             WorkerNotice::Unwatch(address) => self.registry.unwatch(&address),
             WorkerNotice::AcceptedBy(address) => self.registry.saw(&address, "serves this worker"),
             WorkerNotice::MasterPushes(address) => self.registry.keep_connection_to(&address),
-            WorkerNotice::StoreCourseState(state) => self.course.edit().standing = state,
+            WorkerNotice::StoreCourseState(state) => self.course.edit().worker_state = state,
             WorkerNotice::SendCourse(link, envelope) => self.course.send(link, *envelope),
-            WorkerNotice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
+            WorkerNotice::Deliver(to, result) => {
+                self.course.send_request(to, *result, course::CourseRequestPurpose::FireAndForget, now)
+            }
             WorkerNotice::LifetimeEnded => self.worker_side().stop_worker(now),
             WorkerNotice::Drained => self.stop_now(),
             WorkerNotice::TaskReported(link) => self.registry.go_on(link, now),
@@ -207,30 +209,30 @@ impl Node {
         }
     }
 
-    pub(super) fn on_loans(&mut self, notice: loans::Notice, now: Time) {
-        use loans::Notice;
-        self.credit_storage.needs_recount |= matches!(notice, Notice::Changed { .. } | Notice::Stop { .. });
+    pub(super) fn on_loans(&mut self, notice: loans::LoanNotice, now: Time) {
+        use loans::LoanNotice;
+        self.credit_storage.needs_recount |= matches!(notice, LoanNotice::Changed { .. } | LoanNotice::Stop { .. });
         match notice {
-            Notice::Ask { token, to: Party { address: Some(to), .. }, request, .. }
+            LoanNotice::RequestWorkers { token, to: LoanParty { address: Some(to), .. }, request, .. }
                 if self.dialects().request_help(token, &to, request.load) => {}
-            Notice::Order { worker, order } if self.dialects().lend_enrolled(&worker, &order) => {}
-            Notice::Release { worker, .. } if self.dialects().release_enrolled(&worker, now) => {}
-            Notice::Notify { returned, .. }
+            LoanNotice::MoveWorker { worker, order } if self.dialects().lend_enrolled(&worker, &order) => {}
+            LoanNotice::Release { worker, .. } if self.dialects().release_enrolled(&worker, now) => {}
+            LoanNotice::NotifyReturned { returned, .. }
                 if returned.loan_id.is_none() && self.dialects().was_course_borrowed(&returned.worker) => {}
-            Notice::Ask { token, to, link, request_id, request } => {
+            LoanNotice::RequestWorkers { token, to, link, request_id, request } => {
                 let message = Message { id: Some(request_id), body: Body::LoanRequest(Box::new(request)) };
                 // The error can be ignored here: it is reported to the state machine under the request's token.
                 let _ = self.lending().send_to_master(Some(token), &to, link, message, now);
             }
-            Notice::Act { token, to, request_id, action } => {
+            LoanNotice::SendAction { token, to, request_id, action } => {
                 let message = Message { id: Some(request_id), body: Body::LoanAction(Box::new(action)) };
                 let _ = self.lending().send_to_master(Some(token), &to, None, message, now);
             }
-            Notice::GiveBack { token, to, release } => {
+            LoanNotice::SendRelease { token, to, release } => {
                 let message = Message::plain(Body::Release(Box::new(release)));
                 let _ = self.lending().send_to_master(Some(token), &to, None, message, now);
             }
-            Notice::Notify { to, request_id, returned } => {
+            LoanNotice::NotifyReturned { to, request_id, returned } => {
                 let worker = returned.worker.clone();
                 let message = Message { id: request_id, body: Body::Returned(Box::new(returned)) };
                 if let Err(why) = self.lending().send_to_master(None, &to, None, message, now) {
@@ -238,31 +240,31 @@ impl Node {
                     self.outbox.log(LogLevel::Warn, text);
                 }
             }
-            Notice::Drop { token } => self.lending().cancel_outgoing(&AnswerRecipient::Loans(token), now),
-            Notice::Completed { link, to, answer } => {
+            LoanNotice::CancelRequest { token } => self.lending().cancel_outgoing(&AnswerRecipient::Loans(token), now),
+            LoanNotice::ReleaseCompleted { link, to, answer } => {
                 let message = Message::plain(Body::ReleaseAnswer(Box::new(answer)));
                 match to {
                     _ if self.outbox.links.get(link).is_some() => self.outbox.send(link, message),
                     Some(peer) => {
-                        let to = Party { peer, address: None };
+                        let to = LoanParty { peer, address: None };
                         let _ = self.lending().send_to_master(None, &to, None, message, now);
                     }
                     None => {}
                 }
             }
-            Notice::Reserve { worker } => self.farm.reserve(&worker, true, now),
-            Notice::Free { worker } => self.farm.reserve(&worker, false, now),
-            Notice::Order { worker, order } | Notice::Release { worker, order } => {
+            LoanNotice::Reserve { worker } => self.farm.reserve(&worker, true, now),
+            LoanNotice::Unreserve { worker } => self.farm.reserve(&worker, false, now),
+            LoanNotice::MoveWorker { worker, order } | LoanNotice::Release { worker, order } => {
                 let target = order.target.map(|target| self.directory().address_for_workers(target));
                 self.farm.move_worker(&worker, WorkerMove { target, ..order }, now);
             }
-            Notice::TakeBack { worker, epoch, reason } => {
+            LoanNotice::CancelMove { worker, epoch, reason } => {
                 self.outbox.log(LogLevel::Info, format!("worker {} is not lent: {reason}", self.farm.name_of(&worker)));
                 self.farm.revoke_move(&worker, epoch, now);
             }
-            Notice::Stop { worker, reason } => self.farm.stop_using(&worker, &reason, now),
-            Notice::Changed { kind, worker, peer, loan, detail } => {
-                let Counts { local, lent, borrowed } = self.roster().counts();
+            LoanNotice::Stop { worker, reason } => self.farm.stop_using(&worker, &reason, now),
+            LoanNotice::Changed { kind, worker, peer, loan, detail } => {
+                let LoanCounts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
                 match (kind, worker, peer, loan) {
                     (kind, worker, _, Some(loan)) => self.outbox.event_about(Extra::Loan(loan), kind, worker, detail),
@@ -272,20 +274,20 @@ impl Node {
                     (kind, worker, peer, None) => self.outbox.event(kind, worker.or(peer), None, detail),
                 }
             }
-            Notice::Trace { out, kind, request_id, peer } => {
+            LoanNotice::Trace { out, kind, request_id, peer } => {
                 self.outbox.log_loan_message(out, kind, request_id.as_ref(), &peer, now)
             }
-            Notice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
+            LoanNotice::Propose { proposal, record } => match (&mut self.group, &mut self.loans) {
                 (Some(group), _) => group.ask(ADOPTION_REQUEST + proposal.0, LoanAction::Record(record), now),
                 (None, Some(loans)) => {
                     let why = "this master is not part of a group that agrees on loans".to_owned();
-                    loans.agreed(proposal, Err(Unagreed::Never(why)), now);
+                    loans.on_proposal_result(proposal, Err(ProposalFailure::Never(why)), now);
                 }
                 (None, None) => {}
             },
             // This notice only supplies the epoch for a native worker's welcome, and `carry_out_before_welcome` handles
             // that.
-            Notice::AtHome { .. } => {}
+            LoanNotice::AtHome { .. } => {}
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_loans::course::Pending;
+use mutirao_loans::course::PendingCourseRequest;
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{Links, Reply};
@@ -37,7 +37,7 @@ pub(super) struct NodeOutbox {
     /// Whether inputs and outputs carry cause codes. They do not if a program drives the published `Node` itself.
     pub(super) has_causes: bool,
     /// Requests in the course's 2026/2 protocol that are waiting for the farm or the queue to answer.
-    suspended: SortedMap<(LinkId, RequestId), Pending>,
+    suspended: SortedMap<(LinkId, RequestId), PendingCourseRequest>,
 }
 
 /// Work that a handler defers to the node.
@@ -50,7 +50,7 @@ pub(super) enum FollowUp {
     /// Serve this request, which was translated from a classroom dialect.
     Serve(Reply, Body),
     /// Resume a suspended request with this answer, or with `None` if it will never get one.
-    Resume(Box<Pending>, Option<Body>),
+    Resume(Box<PendingCourseRequest>, Option<Body>),
 }
 
 impl NodeOutbox {
@@ -167,7 +167,7 @@ impl NodeOutbox {
 
     /// Creates a reply handle whose answer comes back as [`FollowUp::Resume`] instead of going to the link. `id` must
     /// be unique.
-    pub(super) fn suspend(&mut self, link: LinkId, id: RequestId, pending: Pending) -> Reply {
+    pub(super) fn suspend(&mut self, link: LinkId, id: RequestId, pending: PendingCourseRequest) -> Reply {
         self.suspended.insert((link, id.clone()), pending);
         Reply { link, id: Some(id), turn: None }
     }

@@ -1,7 +1,7 @@
 //! Loan requests that this master sends to other masters and to third-party workers. A request uses the native link to
 //! its receiver if there is one, and otherwise a dedicated connection.
 
-use mutirao_loans::whole::{Loans, Party, Token};
+use mutirao_loans::whole::{LoanParty, LoanRequestToken, WorkerLoans};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Outcome, Policy, Request, Unanswered};
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
@@ -19,7 +19,7 @@ pub(super) enum AnswerRecipient {
     /// No answer is expected, and the connection is closed after the message.
     Nobody,
     /// The loans state machine, which identifies the request by this token.
-    Loans(Token),
+    Loans(LoanRequestToken),
     /// The farm, which is sending this worker a move command.
     Worker(ServerId),
 }
@@ -75,21 +75,21 @@ impl Lending<'_> {
                 Ok(_) => self.farm.on_connect_result(&worker, Err("unexpected answer"), now),
                 // Some workers read the move command and disconnect without answering, but still obey it.
                 Err((Unanswered::HungUp, _)) => {
-                    loans.may_not_have_read(&worker, now);
+                    loans.on_move_unconfirmed(&worker, now);
                     self.farm.on_connect_result(&worker, Ok(()), now);
                 }
                 Err((_, reason)) => self.farm.on_connect_result(&worker, Err(&reason), now),
             },
             AnswerRecipient::Loans(token) => match answer {
-                Ok(Body::LoanAnswer(answer)) => loans.answered(token, *answer, now),
-                Ok(Body::LoanDone(done)) => loans.done_by(token, *done, now),
-                Ok(Body::ReleaseAnswer(answer)) => loans.release_answered(token, *answer, now),
+                Ok(Body::LoanAnswer(answer)) => loans.on_loan_answer(token, *answer, now),
+                Ok(Body::LoanDone(done)) => loans.on_action_done(token, *done, now),
+                Ok(Body::ReleaseAnswer(answer)) => loans.on_release_answer(token, *answer, now),
                 Ok(Body::Error(error)) => {
-                    loans.not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
+                    loans.on_not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
                 }
-                Ok(_) => loans.failed(token, "the answer is a bare ACK", now),
-                Err((Unanswered::HungUp, reason)) => loans.not_understood(token, &reason, now),
-                Err((_, reason)) => loans.failed(token, &reason, now),
+                Ok(_) => loans.on_failed(token, "the answer is a bare ACK", now),
+                Err((Unanswered::HungUp, reason)) => loans.on_not_understood(token, &reason, now),
+                Err((_, reason)) => loans.on_failed(token, &reason, now),
             },
         }
     }
@@ -100,7 +100,7 @@ impl Lending<'_> {
             return;
         };
         if let Some(loans) = self.loans.as_mut() {
-            loans.failed(token, reason, now);
+            loans.on_failed(token, reason, now);
         }
         self.cancel_outgoing(&AnswerRecipient::Loans(token), now);
     }
@@ -132,7 +132,7 @@ impl Lending<'_> {
         self.outgoing.ended(link, reason, now);
         self.carry_out_outgoing(now);
         if let Some(loans) = self.loans.as_mut() {
-            loans.link_closed(link, now);
+            loans.on_link_closed(link, now);
         }
     }
 
@@ -156,7 +156,7 @@ impl Lending<'_> {
             && self.farm.on_move_unanswered(&worker, now)
             && let Some(loans) = &mut self.loans
         {
-            loans.told(&worker, now);
+            loans.on_move_sent(&worker, now);
         }
     }
 
@@ -170,8 +170,8 @@ impl Lending<'_> {
     /// preference. A failure is also reported to the loans state machine under `token`.
     pub(super) fn send_to_master(
         &mut self,
-        token: Option<Token>,
-        to: &Party,
+        token: Option<LoanRequestToken>,
+        to: &LoanParty,
         link: Option<LinkId>,
         message: Message,
         now: Time,
@@ -197,7 +197,7 @@ impl Lending<'_> {
             Some(address) => self.connect_and_send(purpose, address, message, now),
         };
         if let (Err(why), Some(token), Some(loans)) = (sent, token, &mut self.loans) {
-            loans.failed(token, why, now);
+            loans.on_failed(token, why, now);
         }
         sent
     }
@@ -240,8 +240,8 @@ impl Lending<'_> {
 }
 
 /// Adds a request ID to a move command for a third-party worker. Strict programs ignore envelopes without one.
-pub(super) fn add_move_request_id(loans: Option<&mut Loans>, id: &mut Option<RequestId>, body: &Body) {
+pub(super) fn add_move_request_id(loans: Option<&mut WorkerLoans>, id: &mut Option<RequestId>, body: &Body) {
     if matches!(body, Body::Move(order) if order.native.is_none()) && id.is_none() {
-        *id = loans.map(Loans::mark);
+        *id = loans.map(WorkerLoans::new_request_id);
     }
 }

@@ -1,7 +1,7 @@
 //! Read-only summaries of a node that combine data from several subjects.
 
 use mutirao_group::group::GroupStanding;
-use mutirao_loans::whole::Counts;
+use mutirao_loans::whole::LoanCounts;
 use mutirao_state_machine::{FarmView, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanView, NodeEntry, Role};
@@ -15,7 +15,7 @@ impl Node {
         if self.own.config.role != Role::Master {
             return None;
         }
-        let Counts { local, lent, borrowed } = self.roster().counts();
+        let LoanCounts { local, lent, borrowed } = self.roster().counts();
         Some(FarmView { local, lent, borrowed, workers: self.farm.view(None, now).0 })
     }
 

@@ -86,7 +86,7 @@ impl Ownership<'_> {
             self.outbox.decisions.record(worker.as_str().to_owned(), detail.clone(), now);
             self.outbox.event(EventKind::WorkerAdopted, Some(worker.clone()), None, detail);
             if let Some(loans) = self.loans.as_mut().filter(|_| from == own_id) {
-                loans.disowned(&worker, now);
+                loans.on_worker_adopted(&worker, now);
             }
             if !here {
                 continue;
@@ -103,12 +103,12 @@ impl Ownership<'_> {
     /// Ends the loans of borrowed workers that are drained, or whose lender is. They finish their jobs first.
     fn return_drained(&mut self, now: Time) {
         let Some(loans) = &mut self.loans else { return };
-        let leaving = loans.guests().filter_map(|(worker, owner)| match self.drains.has_master(owner) {
+        let leaving = loans.borrowed_workers().filter_map(|(worker, owner)| match self.drains.has_master(owner) {
             true => Some((worker.clone(), "its owner is drained")),
             false => self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an operator has drained it")),
         });
         for (worker, why) in leaving.collect::<Vec<_>>() {
-            loans.dismiss(&worker, why, now);
+            loans.return_worker(&worker, why, now);
         }
     }
 }

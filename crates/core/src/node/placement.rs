@@ -5,7 +5,7 @@
 mod tests;
 
 use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
-use mutirao_loans::slots::Slots;
+use mutirao_loans::slots::SlotLoans;
 use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{AlternativeWorkers, FailureSite, FinishResult, JobClassId, Queue};
 use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
@@ -40,12 +40,12 @@ fn alternatives_for_class(
     queue: &Queue,
     class: JobClassId,
     farm: &Farm,
-    slots: Option<&Slots>,
+    slots: Option<&SlotLoans>,
     registry: &Registry,
 ) -> AlternativeWorkers {
     let demand = requirements_of(queue, class);
     let (borrowed, own): (Vec<_>, Vec<_>) = farm.suitable(&demand).partition(|(_, is_borrowed)| *is_borrowed);
-    let may_lend = |slots: &Slots| {
+    let may_lend = |slots: &SlotLoans| {
         slots.has_lender_for(&queue_info_of(queue, class)) || !masters_offering(registry, demand.service).is_empty()
     };
     let may_borrow = !demand.is_local && (!borrowed.is_empty() || slots.is_some_and(may_lend));
@@ -163,7 +163,7 @@ impl JobHandler<'_> {
             return;
         }
         if let Some(slots) = self.slots.as_deref_mut() {
-            slots.unwanted(attempt, REASON, now);
+            slots.cancel_attempt(attempt, REASON, now);
         }
     }
 

@@ -239,7 +239,7 @@ impl JobHandler<'_> {
             }
             return;
         }
-        if !self.slots.as_deref_mut().is_some_and(|slots| slots.guest_progressed(worker, &progress, now)) {
+        if !self.slots.as_deref_mut().is_some_and(|slots| slots.forward_guest_progress(worker, &progress, now)) {
             let is_borrowed = self.farm.is_borrowed(worker) == Some(true);
             self.record_progress(progress, is_borrowed, now);
         }

@@ -8,7 +8,7 @@
 //!   ledger   adoptions
 //! ```
 
-use mutirao_loans::whole::{Counts, Loans};
+use mutirao_loans::whole::{LoanCounts, WorkerLoans};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::Side;
 use mutirao_wire::{BorrowedWorker, Epoch, ReportNames, ServerId, Terms, WorkerAlive, WorkersReport};
@@ -34,10 +34,10 @@ impl WorkerRoster<'_> {
     }
 
     /// Counts the local, lent and borrowed workers, each exactly once.
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn counts(&self) -> LoanCounts {
         let (own, borrowed) = self.farm.local_and_borrowed_counts();
         let leaving = self.lent().filter(|(worker, _)| self.farm.is_borrowed(worker) == Some(false)).count() as u64;
-        Counts {
+        LoanCounts {
             local: own - leaving,
             lent: self.lent().count() as u64,
             borrowed: borrowed + self.arriving().count() as u64,
@@ -49,7 +49,7 @@ impl WorkerRoster<'_> {
     pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
         let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
         // Loans from third-party lenders have no id.
-        let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_guest(worker));
+        let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_borrowed(worker));
         self.farm.active_borrowed().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
     }
 
@@ -77,7 +77,7 @@ impl WorkerRoster<'_> {
     /// lending slots.
     fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
         let shared = self.slots.iter().flat_map(|slots| slots.workers(Side::Lender));
-        self.loans.as_deref().into_iter().flat_map(Loans::lent).chain(shared)
+        self.loans.as_deref().into_iter().flat_map(WorkerLoans::lent).chain(shared)
     }
 
     /// Borrowed workers that are not in the farm, each with its lender: those of which only slots are borrowed, and
@@ -88,7 +88,7 @@ impl WorkerRoster<'_> {
             .loans
             .as_deref()
             .into_iter()
-            .flat_map(Loans::guests)
+            .flat_map(WorkerLoans::borrowed_workers)
             .chain(shared)
             .map(|(worker, owner)| (worker, owner.as_str()));
         borrowed.filter(|(worker, _)| self.farm.is_borrowed(worker).is_none())

@@ -1,6 +1,6 @@
 //! Routes each incoming message to its handler.
 
-use mutirao_loans::whole::Notice;
+use mutirao_loans::whole::LoanNotice;
 use mutirao_queue::history::search::HistorySearches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
@@ -313,7 +313,7 @@ impl Node {
         let mut home = None;
         while let Some(effect) = self.loans.poll_effect() {
             match effect {
-                Effect::Notice(Notice::AtHome { worker, epoch }) if worker == *arrived => home = Some(epoch),
+                Effect::Notice(LoanNotice::AtHome { worker, epoch }) if worker == *arrived => home = Some(epoch),
                 effect => self.apply(effect, Node::on_loans, now),
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::slots::{Policy, SlotConfig};
+use mutirao_loans::slots::{SlotConfig, SlotPolicy};
 use mutirao_loans::whole::{Lend, LoanConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LoadConfig, LogLevel};
@@ -23,7 +23,7 @@ pub(super) struct SettingSources {
 
 impl SettingSources {
     /// Derives the slot-lending policy from the loan options and the group's settings.
-    pub(super) fn slot_policy(&self, loans: &LoanConfig) -> Policy {
+    pub(super) fn slot_policy(&self, loans: &LoanConfig) -> SlotPolicy {
         let is_set = |name| self.agreed.contains_key(&name);
         let mut options = self.slot_options.clone();
         options.sets_threshold |=

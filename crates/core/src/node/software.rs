@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mutirao_farm::farm::Farm;
-use mutirao_loans::slots::{OfferedPython, Slots};
+use mutirao_loans::slots::{OfferedPython, SlotLoans};
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
@@ -32,7 +32,7 @@ const CONDA_HINT: &str = "with --conda FILE, all workers run the same one";
 pub(super) struct PythonMatcher<'a> {
     pub(super) queue: &'a Queue,
     pub(super) farm: &'a Farm,
-    pub(super) slots: &'a Slots,
+    pub(super) slots: &'a SlotLoans,
 }
 
 /// The class of a job, if it runs its worker's default `python3`.
@@ -49,7 +49,7 @@ impl<'a> PythonMatcher<'a> {
     fn local_versions(&self, class: JobClassId) -> SortedSet<String> {
         let mut versions = self.farm.default_pythons(self.queue.needs_of(class));
         if versions.is_empty() && !self.queue.needs_of(class).is_large() {
-            let in_lab = self.slots.offered_pythons().filter(|python| python.is_of_own_lab);
+            let in_lab = self.slots.offered_pythons().filter(|python| python.is_same_lab);
             versions = in_lab.map(|python| python.version.to_owned()).collect();
         }
         if versions.is_empty() { self.queue.software(class).local_pythons.clone() } else { versions }
@@ -57,7 +57,7 @@ impl<'a> PythonMatcher<'a> {
 
     /// The workers offered by lenders that must not run this job because of their Python version.
     fn excluded(&self, number: JobNumber, now: Time) -> Vec<OfferedPython<'a>> {
-        let mut external = self.slots.offered_pythons().filter(|python| !python.is_of_own_lab).peekable();
+        let mut external = self.slots.offered_pythons().filter(|python| !python.is_same_lab).peekable();
         let Some(class) = external.peek().and_then(|_| class_if_python(self.queue, number)) else { return Vec::new() };
         let local = self.local_versions(class);
         if local.is_empty() && !self.slots.expects_own_workers(now) {
@@ -77,7 +77,8 @@ impl<'a> PythonMatcher<'a> {
         if ready_queue.is_local {
             return Vec::new();
         }
-        let mut notes = if is_needed(&ready_queue.needs) { self.slots.misfits(&ready_queue) } else { Vec::new() };
+        let mut notes =
+            if is_needed(&ready_queue.needs) { self.slots.software_mismatches(&ready_queue) } else { Vec::new() };
         let excluded = self.excluded(number, now);
         let local = if excluded.is_empty() { String::new() } else { listed(&self.local_versions(class)) };
         if !local.is_empty() {
@@ -93,7 +94,7 @@ impl<'a> PythonMatcher<'a> {
 
 /// Records which lenders cannot run the waiting jobs. Returns, by job class index, the workers that must not get that
 /// class's next job.
-pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &Slots, now: Time) -> SortedMap<usize, Vec<ServerId>> {
+pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &SlotLoans, now: Time) -> SortedMap<usize, Vec<ServerId>> {
     let mut excluded = SortedMap::new();
     if !slots.has_lenders() {
         return excluded;

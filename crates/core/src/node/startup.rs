@@ -7,9 +7,9 @@ use mutirao_group::AgreementConfig;
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_group::group::{ConsensusGroup, Entropy, LocalNode};
 use mutirao_loans::course;
-use mutirao_loans::course::{Book, Course, Settings};
-use mutirao_loans::slots::{Account, SlotConfig, Slots};
-use mutirao_loans::whole::{LoanConfig, Loans};
+use mutirao_loans::course::{CourseProtocol, CourseSettings, CourseState};
+use mutirao_loans::slots::{CreditAccount, SlotConfig, SlotLoans};
+use mutirao_loans::whole::{LoanConfig, WorkerLoans};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
@@ -56,7 +56,7 @@ pub struct Startup {
     credit: Option<Vec<Favours>>,
     guests: Option<Vec<KeptGuest>>,
     expected_masters: Vec<(Address, Occupant)>,
-    course: Option<(course::Settings, Option<Book>, u64)>,
+    course: Option<(course::CourseSettings, Option<CourseState>, u64)>,
 }
 
 impl Startup {
@@ -219,7 +219,7 @@ impl Startup {
 
     /// Sets the identities for generation 2026/2, and restores its stored state. If `state` is `None`, nothing is
     /// persisted.
-    pub fn course(&mut self, settings: course::Settings, state: Option<Book>, seed: u64) {
+    pub fn course(&mut self, settings: course::CourseSettings, state: Option<CourseState>, seed: u64) {
         self.course = Some((settings, state, seed));
     }
 
@@ -277,7 +277,7 @@ impl Startup {
             node.start_slots(settings, grace_policy, now);
         }
         if let (Some(slots), Some(stored)) = (&mut node.slots, self.credit) {
-            *slots.account_mut() = Account::restored(stored);
+            *slots.account_mut() = CreditAccount::restored(stored);
             node.credit_storage.is_durable = true;
         }
         if let (Some(slots), Some(stored)) = (&mut node.slots, self.guests) {
@@ -295,7 +295,7 @@ impl Startup {
         }
         if self.is_lab {
             node.queue.enable_user_shares();
-            node.slots.iter_mut().for_each(|slots| slots.share_among_people());
+            node.slots.iter_mut().for_each(|slots| slots.enable_fair_share());
         }
         if let Some(tag) = self.tag {
             let own = node.own.identity.server_id.clone();
@@ -344,7 +344,7 @@ impl Node {
     /// If the settings are out of range. The node then lends and borrows nothing.
     pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
         settings.check().map_err(|error| error.to_string())?;
-        let loans = Loans::new(self.directory().local_master(), settings.clone(), u64::from(boot), seed, now);
+        let loans = WorkerLoans::new(self.directory().local_master(), settings.clone(), u64::from(boot), seed, now);
         self.loans = Some(Box::new(loans));
         self.settings.loan_options = settings;
         self.ledger_check.due = self.group.is_some().then_some(now);
@@ -374,15 +374,15 @@ impl Node {
         };
         self.settings.slot_options = settings;
         let policy = self.settings.slot_policy(&self.settings.loan_options);
-        let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
-        slots.set_patience(grace_policy);
+        let mut slots = SlotLoans::new(own, policy, &self.settings.slot_options.neighbours);
+        slots.set_grace_policy(grace_policy);
         if self.settings.slot_options.has_common_locale {
             self.queue.set_locale(self.settings.slot_options.locale.clone());
         }
         slots.set_locale(self.settings.slot_options.locale.clone());
         if self.queue.held_count() > 0 {
-            slots.search(now + lost_after(config.timeout), now);
-            slots.look_out(now);
+            slots.start_recovery(now + lost_after(config.timeout), now);
+            slots.watch_for_lost_attempts(now);
         }
         self.slots = Some(Box::new(slots));
     }
@@ -430,8 +430,8 @@ impl Node {
     /// the time since 1970.
     pub(super) fn start_course(
         &mut self,
-        settings: Settings,
-        state: Option<Book>,
+        settings: CourseSettings,
+        state: Option<CourseState>,
         seed: u64,
         wall: Duration,
         now: Time,
@@ -439,17 +439,17 @@ impl Node {
         let is_durable = state.is_some();
         let state = state.unwrap_or_default();
         if let Some(worker) = &mut self.worker {
-            worker.init_course(settings.clone(), state.standing.clone(), (wall, now));
+            worker.init_course(settings.clone(), state.worker_state.clone(), (wall, now));
         }
         // Course protocol masters cannot host or return orphaned workers, so remove them from the failover list.
-        self.farm.retain_failover(|peer| !settings.speaks(peer));
-        self.course = Course::new(settings, state, seed);
+        self.farm.retain_failover(|peer| !settings.uses_course_protocol(peer));
+        self.course = CourseProtocol::new(settings, state, seed);
         self.course.is_durable = is_durable;
-        self.course.stamper.wall = (wall, now);
-        self.course.goes_on_unstored = self.worker.is_some();
+        self.course.stamper.wall_clock = (wall, now);
+        self.course.sends_if_store_fails = self.worker.is_some();
         self.course.probes = Some(Default::default());
         self.dialects().restore_lent(now);
         self.credit_storage.needs_recount = true;
-        self.course.check_later(now);
+        self.course.schedule_check(now);
     }
 }

@@ -28,7 +28,8 @@ impl WaitExplainer<'_> {
         if need.is_endless {
             return Some((Cause::Outlasted, format!("waits for a worker without an end: {OUTLASTED_REASON}")));
         }
-        let is_short_elsewhere = self.slots.as_deref().is_some_and(|slots| slots.short_of(need).next().is_some());
+        let is_short_elsewhere =
+            self.slots.as_deref().is_some_and(|slots| slots.workers_without_time(need).next().is_some());
         if !(self.farm.lacks_time_for(&demand) || is_short_elsewhere && !demand.is_local) {
             return None;
         }

@@ -387,7 +387,7 @@ impl<'a> CoreView<'a> {
     /// The guest jobs that a stopped master must persist.
     pub fn guests_to_persist(self) -> Vec<mutirao_wire::slots::KeptGuest> {
         let node = self.node();
-        node.slots.as_deref().map(|slots| slots.kept_guests(node.own.now)).unwrap_or_default()
+        node.slots.as_deref().map(|slots| slots.guests_to_persist(node.own.now)).unwrap_or_default()
     }
 
     /// Whether this attempt is its job's current attempt, or a speculative one that races it.
@@ -459,7 +459,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The slot-lending state machine. `None` on a worker.
-    pub fn slots(self) -> Option<&'a mutirao_loans::slots::Slots> {
+    pub fn slots(self) -> Option<&'a mutirao_loans::slots::SlotLoans> {
         self.node().slots.as_deref()
     }
 

@@ -205,7 +205,7 @@ impl Explainer<'_> {
     /// Resolves a worker's id or name to its id. The worker may be in the farm, on loan, or this node itself.
     fn resolve_worker(&self, worker: &ServerId) -> ServerId {
         let Identity { server_id, name } = &self.own.identity;
-        match self.farm.find_by_name(worker).or_else(|| self.slots.as_ref()?.named(worker.as_str()).cloned()) {
+        match self.farm.find_by_name(worker).or_else(|| self.slots.as_ref()?.find_worker(worker.as_str()).cloned()) {
             Some(known) => known,
             None if self.worker.is_some() && worker.as_str() == name => server_id.clone(),
             None => worker.clone(),
@@ -262,7 +262,7 @@ impl Explainer<'_> {
     /// Explains why a worker is or is not lent as a whole.
     fn why_whole_loan(&self, worker: &ServerId, now: Time) -> Option<String> {
         let own: Vec<_> = self.farm.lending_candidates(&self.outbox.links).collect();
-        self.loans.as_ref()?.why(worker, &own, now)
+        self.loans.as_ref()?.explain_worker(worker, &own, now)
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {
@@ -316,7 +316,7 @@ impl Explainer<'_> {
     }
 
     fn why_loan(&self, loan: &LoanId, now: Time) -> Result<String, String> {
-        let why = self.loans.as_ref().and_then(|loans| loans.why_loan(loan, now));
+        let why = self.loans.as_ref().and_then(|loans| loans.explain_loan(loan, now));
         let of_slots = || self.slots.as_ref()?.views(now).find(|view| view.loan_id == *loan).map(|view| view.reason);
         why.or_else(of_slots).ok_or_else(|| format!("no loan `{loan}` is known here; LOANS lists them"))
     }

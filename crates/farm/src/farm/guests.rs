@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_loans::slots::{Sender, Spare};
+use mutirao_loans::slots::{GuestOrigin, SpareWorker};
 use mutirao_state_machine::attempts::Gate;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::files::FileOrder;
@@ -48,12 +48,12 @@ impl FarmWorker {
             && self.running.get(attempt).is_some_and(|it| it.is_guest)
     }
 
-    fn as_spare<'a>(&'a self, free: Room<'a>) -> Option<Spare<'a>> {
-        (self.owner.is_none() && self.lends_slots() && self.why_not_lendable().is_none()).then(|| Spare {
+    fn as_spare<'a>(&'a self, free: Room<'a>) -> Option<SpareWorker<'a>> {
+        (self.owner.is_none() && self.lends_slots() && self.why_not_lendable().is_none()).then(|| SpareWorker {
             worker: &self.id,
             name: &self.name,
-            room: free,
-            whole: self.total_resources(),
+            free,
+            total: self.total_resources(),
             services: &self.services,
             cores: self.spare_cores(),
         })
@@ -67,19 +67,19 @@ impl FarmWorker {
 
 impl Farm {
     /// The local workers with lendable free slots, least busy first. Call [`Farm::reindex_dirty`] first.
-    pub fn spare_workers(&self) -> Vec<Spare<'_>> {
+    pub fn spare_workers(&self) -> Vec<SpareWorker<'_>> {
         let (service, method) = lending_marker();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
         workers.filter_map(|worker| worker.as_spare(self.lendable_resources(worker))).collect()
     }
 
     /// A lendable worker's free resources, including those reserved for large jobs.
-    pub fn spare_worker(&self, key: super::WorkerKey) -> Option<Spare<'_>> {
+    pub fn spare_worker(&self, key: super::WorkerKey) -> Option<SpareWorker<'_>> {
         self.workers.get(&key).and_then(|worker| worker.as_spare(worker.free_resources()))
     }
 
     /// Whether `test` holds for any lendable worker that could run the requested job if it were idle.
-    pub fn any_lendable_for(&self, Want { method, needs, .. }: &Want, test: &dyn Fn(&Spare<'_>) -> bool) -> bool {
+    pub fn any_lendable_for(&self, Want { method, needs, .. }: &Want, test: &dyn Fn(&SpareWorker<'_>) -> bool) -> bool {
         let offers = |worker: &&FarmWorker| {
             worker.services.iter().any(|offer| offer.name == method.service && offer.has(&method.method))
         };
@@ -163,7 +163,7 @@ impl Farm {
         order: JobOrder,
         needs: &Needs,
         is_alone: bool,
-        Sender { person: user, circle }: Sender,
+        GuestOrigin { user, circle }: GuestOrigin,
         now: Time,
     ) -> bool {
         let can_take = |it: &&FarmWorker| {

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_loans::whole::Candidate;
+use mutirao_loans::whole::LendCandidate;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Links;
 use mutirao_state_machine::{LinkId, LogLevel};
@@ -297,7 +297,7 @@ impl Farm {
     }
 
     /// This master's own workers, as candidates for whole-worker loans.
-    pub fn lending_candidates(&self, links: &Links) -> impl Iterator<Item = Candidate> {
+    pub fn lending_candidates(&self, links: &Links) -> impl Iterator<Item = LendCandidate> {
         let own = self.workers.values().filter(|worker| worker.owner.is_none());
         let own = own.filter(|worker| worker.third_party().is_none_or(|it| !it.is_poll_only));
         own.map(|worker| {
@@ -305,7 +305,7 @@ impl Farm {
                 && worker.native().is_none_or(|native| native.offered == 0)
                 && worker.third_party().is_none_or(|it| !matches!(it.stage, ThirdPartyStage::Reported));
             let remote = worker.link.and_then(|link| links.get(link)).map(|link| link.remote);
-            Candidate {
+            LendCandidate {
                 worker: worker.id.clone(),
                 native: worker.native().is_some(),
                 idle: quiet

@@ -1,24 +1,22 @@
-//! What generation 2026/2 of the course adds to a node: cached answers, requests that are sent again, registered
-//! workers, and a durable book of loans and epochs.
+//! A node's support for the course's protocol generation 2026/2: cached answers, request retries, registered workers,
+//! and persistent loans and epochs.
 //!
-//! Nodes are known by their `node_id`, and loans by their `loan_id`. The handlers are in `node/course`, because each of
-//! them also involves the farm, the queue or the loans. A worker's side is in `worker/course.rs`.
+//! Nodes are identified by their `node_id`, and loans by their `loan_id`. The message handlers are in `node/course`,
+//! because each also involves the farm, the queue or the loans. The worker side is in `worker/course.rs`.
 //!
-//! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no node
-//! tells of a state that a crash could undo. If storing fails, it is tried again every second. A master stays silent
-//! meanwhile. A worker goes on, because it can find a lost epoch again by trying.
+//! After a change to the [`CourseState`], all outgoing messages are held back until it is persisted, so a node never
+//! reports a state that a crash could undo. A failed write is retried every second. A master sends nothing meanwhile,
+//! but a worker continues, because it can recover a lost epoch by trial and error.
 
-mod book;
-mod exchanges;
+mod dialect_probes;
 mod replies;
-mod trials;
+mod requests;
+mod state;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-pub use book::Standing;
-pub use book::{Book, Record, Seat};
-pub use exchanges::Purpose;
+pub use dialect_probes::DialectProbes;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::requests::Requests;
 use mutirao_state_machine::rng::Rng;
@@ -26,44 +24,46 @@ use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output, StateMachi
 use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
-pub use replies::{Asker, Seen};
-pub use trials::Trials;
+pub use replies::{CourseRequester, DedupResult};
+pub use requests::CourseRequestPurpose;
+pub use state::CourseWorkerState;
+pub use state::{CourseLoanRecord, CourseState, WorkerEpoch};
 use uuid::Uuid;
 
 /// How long a request waits for its answer.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often a request is sent at most.
-pub const SENDS: u32 = 3;
+/// Maximum number of times that a request is sent.
+pub const MAX_SENDS: u32 = 3;
 
-/// The time between two heartbeats, and between two reports.
-pub const BEAT: Duration = Duration::from_secs(10);
+/// The interval between heartbeats, and between performance reports.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// After this silence, three heartbeats are unanswered and the other end is lost.
-pub const SILENCE: Duration = Duration::from_secs(35);
+/// After this long without a message, three heartbeats are unanswered and the other end is considered lost.
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a task may run.
-pub const TASK_TIME: Duration = Duration::from_secs(30);
+pub const TASK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// All deadlines are checked at this pace, while there are any. The shortest is a second.
-const CHECK: Duration = Duration::from_millis(250);
+/// The interval at which deadlines are checked, while there are any. The shortest timeout is one second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-const STORE_AGAIN: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What the operator has said about the class. A node works without any of it.
+/// The operator's description of the classroom's nodes. All of it is optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Settings {
-    /// The masters of all manifests. One whose label is the name of this node is this node.
+pub struct CourseSettings {
+    /// The masters listed in the manifests. An entry whose label equals this node's name describes this node.
     pub masters: Vec<Master>,
-    /// The workers of all manifests. A native worker whose name is such a label has that identity.
+    /// The workers listed in the manifests. A native worker takes the identity whose label equals its name.
     pub workers: Vec<Party>,
-    /// Further addresses that speak this generation.
-    pub speakers: Vec<Address>,
-    /// Where a master sends its reports.
+    /// Additional addresses that use generation 2026/2.
+    pub course_addresses: Vec<Address>,
+    /// The collector to which a master sends its performance reports.
     pub collector: Option<Master>,
 }
 
-impl Settings {
+impl CourseSettings {
     pub fn master_at(&self, address: &Address) -> Option<&Master> {
         self.masters.iter().find(|master| master.address() == *address)
     }
@@ -72,28 +72,28 @@ impl Settings {
         self.masters.iter().find(|master| master.party.node_label == label)
     }
 
-    pub fn speaks(&self, address: &Address) -> bool {
-        self.speakers.contains(address) || self.master_at(address).is_some()
+    pub fn uses_course_protocol(&self, address: &Address) -> bool {
+        self.course_addresses.contains(address) || self.master_at(address).is_some()
     }
 
-    /// Like [`Party::worker`], unless a manifest lists the worker.
+    /// Returns a worker's identity: its manifest entry if it has one, or else the one that [`Party::worker`] derives.
     pub fn worker(&self, home: &Party, id: &ServerId, name: &str, choice: u8) -> Party {
         let party = home.worker(id, name, choice);
         self.workers.iter().find(|it| it.node_label == party.node_label).cloned().unwrap_or(party)
     }
 }
 
-/// Gives envelopes their ids and times.
+/// Generates the ids and timestamps of outgoing envelopes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Stamper {
+pub struct EnvelopeStamper {
     rng: Rng,
     /// A reading of the wall clock, and when it was taken.
-    pub wall: (Duration, Time),
+    pub wall_clock: (Duration, Time),
 }
 
-impl Stamper {
-    pub fn new(seed: u64) -> Stamper {
-        Stamper { rng: Rng::new(seed), wall: (Duration::ZERO, Time::ZERO) }
+impl EnvelopeStamper {
+    pub fn new(seed: u64) -> EnvelopeStamper {
+        EnvelopeStamper { rng: Rng::new(seed), wall_clock: (Duration::ZERO, Time::ZERO) }
     }
 
     pub fn id(&mut self) -> Uuid {
@@ -101,12 +101,12 @@ impl Stamper {
         uuid::Builder::from_random_bytes(bytes).into_uuid()
     }
 
-    /// Milliseconds since 1970.
+    /// Converts `now` to Unix time in milliseconds.
     pub fn unix_ms(&self, now: Time) -> u64 {
-        micros(self.wall.0 + now.since(self.wall.1)) / 1000
+        micros(self.wall_clock.0 + now.since(self.wall_clock.1)) / 1000
     }
 
-    /// A message with a new `request_id`.
+    /// Creates an envelope with a new `request_id`.
     pub fn stamp(&mut self, source: Party, destination: Party, payload: Payload, now: Time) -> Envelope {
         let message_id = self.id();
         let request_id = self.id();
@@ -117,142 +117,143 @@ impl Stamper {
 
 /// A worker that has registered on a link.
 #[derive(Debug)]
-pub struct Session {
+pub struct CourseSession {
     pub party: Party,
     pub epoch: u64,
-    /// The loan of a guest.
+    /// The worker's loan, if it is borrowed.
     pub loan_id: Option<Uuid>,
-    pub heard: Time,
-    pub next_beat: Time,
-    pub beats: u64,
-    /// Its attempt, and when that is overdue.
+    pub last_seen: Time,
+    pub next_heartbeat: Time,
+    pub heartbeats: u64,
+    /// The worker's current attempt and its deadline.
     pub attempt: Option<(Attempt, Time)>,
-    /// It gets no task before this time, because it has spoilt one.
-    pub rests_until: Time,
-    /// An order to leave, and when to repeat it.
-    pub order: Option<(Envelope, Time)>,
+    /// The worker gets no task before this time, because its last one went wrong.
+    pub backoff_until: Time,
+    /// The command that tells the worker to move to another master, and when to resend it.
+    pub move_command: Option<(Envelope, Time)>,
 }
 
-/// A request that waits for the farm or the queue.
+/// An incoming request that is waiting for a response from the farm or the queue.
 #[derive(Debug)]
-pub enum Pending {
-    Task(Asker),
-    Submit(Asker, String),
+pub enum PendingCourseRequest {
+    Task(CourseRequester),
+    Submit(CourseRequester, String),
     /// The `task_ack` to send once the job's state is durable.
-    Ack(Asker, Box<Payload>),
-    Nobody,
+    Ack(CourseRequester, Box<Payload>),
+    NoReply,
 }
 
-/// A peer that has answered in this generation.
+/// A peer that has answered in generation 2026/2.
 #[derive(Debug)]
-pub struct Neighbour {
+pub struct CoursePeer {
     pub party: Party,
-    /// The address of this node on the way there.
-    pub own: Address,
+    /// This node's local address on the connection to the peer.
+    pub local_address: Address,
 }
 
-/// What [`Course`] tells the rest of the node.
+/// Notices from [`CourseProtocol`] to the rest of the node.
 #[derive(Debug)]
-pub enum Notice {
-    /// The node must run its timers, and call [`Course::check_later`] if any remain.
+pub enum CourseNotice {
+    /// The node must run its timers, and call [`CourseProtocol::schedule_check`] if any remain.
     Check,
-    /// The farm or the queue has answered, or never will.
-    Resumed(Box<Pending>, Option<Body>),
-    /// A request to another node has its answer, or has failed for this reason.
-    Outcome(Box<Purpose>, Result<Box<Payload>, String>),
+    /// The farm's or the queue's response to a pending request, or `None` if there will be none.
+    Resumed(Box<PendingCourseRequest>, Option<Body>),
+    /// The response to an outgoing request, or the reason why the request failed.
+    Outcome(Box<CourseRequestPurpose>, Result<Box<Payload>, String>),
     /// The commit of this loan is durable, so its worker may leave.
     Committed(Uuid),
 }
 
-/// See the documentation of the module.
+/// The state machine for protocol generation 2026/2. See the module documentation.
 #[derive(Debug)]
-pub struct Course {
-    pub settings: Settings,
-    pub stamper: Stamper,
-    pub sessions: SortedMap<LinkId, Session>,
-    pub neighbours: SortedMap<Address, Neighbour>,
-    /// When to try this generation on links whose first heartbeat has no answer. `None`: peers are never tried.
+pub struct CourseProtocol {
+    pub settings: CourseSettings,
+    pub stamper: EnvelopeStamper,
+    pub sessions: SortedMap<LinkId, CourseSession>,
+    pub peers: SortedMap<Address, CoursePeer>,
+    /// For each link whose first heartbeat is unanswered, when to probe for generation 2026/2. `None` disables probing.
     pub probes: Option<SortedMap<LinkId, Time>>,
-    pub trials: Trials,
-    /// When an offer of this master expires, or when to ask the owner about a borrowed worker that is not here.
-    pub loans_due: SortedMap<Uuid, Time>,
-    /// Since when the worker of an open borrowed loan is not here.
-    pub missed_since: SortedMap<Uuid, Time>,
+    pub dialect_probes: DialectProbes,
+    /// For each loan, when this master's offer expires, or when to ask the lender about a borrowed worker that is not
+    /// connected.
+    pub loan_deadlines: SortedMap<Uuid, Time>,
+    /// For each open borrowed loan, when its worker went missing.
+    pub missing_since: SortedMap<Uuid, Time>,
     pub next_report: Time,
     /// Whether the last report was delivered.
     pub was_reported: Option<bool>,
-    /// Whether the driver stores the book.
+    /// Whether the driver persists the state.
     pub is_durable: bool,
-    /// Whether messages go out while storing fails.
-    pub goes_on_unstored: bool,
-    /// Whether the last try to store the book has failed.
+    /// Whether messages are still sent while the state cannot be persisted.
+    pub sends_if_store_fails: bool,
+    /// Whether the last write of the state failed.
     is_failing: bool,
-    book: Book,
-    /// How many changes of the book there were, how many are being stored, and how many are stored.
+    state: CourseState,
+    /// The number of changes to the state so far. `storing` and `stored` count those being written and those persisted.
     changes: u64,
     storing: Option<u64>,
     stored: u64,
     store_at: Time,
-    /// Effects, each with the change that must be stored first.
-    held: VecDeque<(u64, Effect<Notice>)>,
-    replies: replies::Replies,
-    requests: Requests<Purpose>,
+    /// Deferred effects, each with the number of the change that must be persisted first.
+    held: VecDeque<(u64, Effect<CourseNotice>)>,
+    replies: replies::ReplyCache,
+    requests: Requests<CourseRequestPurpose>,
     next_check: Option<Time>,
-    out: Outbox<Notice>,
+    out: Outbox<CourseNotice>,
 }
 
-impl Course {
-    pub fn new(settings: Settings, book: Book, seed: u64) -> Course {
-        Course {
+impl CourseProtocol {
+    pub fn new(settings: CourseSettings, state: CourseState, seed: u64) -> CourseProtocol {
+        CourseProtocol {
             settings,
-            stamper: Stamper::new(seed),
+            stamper: EnvelopeStamper::new(seed),
             sessions: SortedMap::new(),
-            neighbours: SortedMap::new(),
+            peers: SortedMap::new(),
             probes: None,
-            trials: Trials::default(),
-            loans_due: SortedMap::new(),
-            missed_since: SortedMap::new(),
+            dialect_probes: DialectProbes::default(),
+            loan_deadlines: SortedMap::new(),
+            missing_since: SortedMap::new(),
             next_report: Time::ZERO,
             was_reported: None,
             is_durable: false,
-            goes_on_unstored: false,
+            sends_if_store_fails: false,
             is_failing: false,
-            replies: replies::Replies::restored(&book),
-            book,
+            replies: replies::ReplyCache::restored(&state),
+            state,
             changes: 0,
             storing: None,
             stored: 0,
             store_at: Time::ZERO,
             held: VecDeque::new(),
-            requests: Requests::new(exchanges::POLICY),
+            requests: Requests::new(requests::POLICY),
             next_check: None,
             out: Outbox::default(),
         }
     }
 
-    pub fn book(&self) -> &Book {
-        &self.book
+    pub fn state(&self) -> &CourseState {
+        &self.state
     }
 
-    /// The book, for a change that must be stored.
-    pub fn edit(&mut self) -> &mut Book {
+    /// Returns the state for modification, and marks it as unsaved.
+    pub fn edit(&mut self) -> &mut CourseState {
         self.changes += u64::from(self.is_durable);
-        &mut self.book
+        &mut self.state
     }
 
-    /// The book, if it must be stored now. Call [`Course::stored`] afterwards.
-    pub fn poll_book(&mut self, now: Time) -> Option<Book> {
+    /// Returns a copy of the state if it must be persisted now. Call [`CourseProtocol::on_stored`] afterwards.
+    pub fn poll_unsaved_state(&mut self, now: Time) -> Option<CourseState> {
         (self.stored < self.changes && self.storing.is_none() && self.store_at <= now).then(|| {
             self.storing = Some(self.changes);
-            self.book.clone()
+            self.state.clone()
         })
     }
 
-    pub fn stored(&mut self, result: Result<(), String>, now: Time) {
+    pub fn on_stored(&mut self, result: Result<(), String>, now: Time) {
         let Some(changes) = self.storing.take() else { return };
         self.is_failing = result.is_err();
         if let Err(why) = result {
-            let outcome = if self.goes_on_unstored {
+            let outcome = if self.sends_if_store_fails {
                 self.held.drain(..).for_each(|(_, effect)| self.out.push(effect));
                 "this worker goes on without that"
             } else {
@@ -260,29 +261,30 @@ impl Course {
             };
             let text = format!("the loans of 2026/2 cannot be stored: {why}; {outcome}");
             self.out.log_limited(LogLevel::Warn, "failures to store the loans of 2026/2", text);
-            self.store_at = now + STORE_AGAIN;
-            return self.check_later(now);
+            self.store_at = now + STORE_RETRY_DELAY;
+            return self.schedule_check(now);
         }
         self.stored = changes;
         let ready = self.held.partition_point(|(needed, _)| *needed <= changes);
         self.held.drain(..ready).for_each(|(_, effect)| self.out.push(effect));
     }
 
-    /// Has an effect carried out when all changes so far are stored.
-    pub fn when_stored(&mut self, effect: Effect<Notice>) {
-        let must_wait = self.stored < self.changes && !(self.is_failing && self.goes_on_unstored);
+    /// Emits an effect once all changes so far are persisted.
+    pub fn emit_after_persist(&mut self, effect: Effect<CourseNotice>) {
+        let must_wait = self.stored < self.changes && !(self.is_failing && self.sends_if_store_fails);
         if must_wait { self.held.push_back((self.changes, effect)) } else { self.out.push(effect) }
     }
 
-    /// Sends a message that is no answer.
+    /// Sends a message that is not a response to a request.
     pub fn send(&mut self, link: LinkId, envelope: Envelope) {
-        self.when_stored(trace("sent", &envelope));
-        self.when_stored(Effect::Output(Output::Send { link, message: envelope.into() }));
+        self.emit_after_persist(trace("sent", &envelope));
+        self.emit_after_persist(Effect::Output(Output::Send { link, message: envelope.into() }));
     }
 
-    /// The farm or the queue has answered a request, or never will. [`Notice::Resumed`] follows, after earlier effects.
-    pub fn resume(&mut self, pending: Box<Pending>, answer: Option<Body>) {
-        self.out.notice(Notice::Resumed(pending, answer));
+    /// Resumes a pending request with the response from the farm or the queue, if any. Emits [`CourseNotice::Resumed`]
+    /// after all earlier effects.
+    pub fn resume(&mut self, pending: Box<PendingCourseRequest>, answer: Option<Body>) {
+        self.out.notice(CourseNotice::Resumed(pending, answer));
     }
 
     /// The link on which this worker has registered.
@@ -291,13 +293,13 @@ impl Course {
         self.sessions.iter().find(|(_, session)| session.party.node_id == id).map(|(link, _)| *link)
     }
 
-    pub fn check_later(&mut self, now: Time) {
-        self.next_check.get_or_insert(now + CHECK);
+    pub fn schedule_check(&mut self, now: Time) {
+        self.next_check.get_or_insert(now + CHECK_INTERVAL);
     }
 }
 
-/// The line of the log that the course requires for each message. Routine messages appear only in the debug log.
-pub fn trace<N>(way: &str, envelope: &Envelope) -> Effect<N> {
+/// Creates the log line that the course requires for each message. Routine messages are logged at debug level.
+pub fn trace<N>(direction: &str, envelope: &Envelope) -> Effect<N> {
     use Payload::*;
     let Envelope { source, destination, request_id, payload, .. } = envelope;
     let level = match payload {
@@ -314,7 +316,7 @@ pub fn trace<N>(way: &str, envelope: &Envelope) -> Effect<N> {
         }
         _ => quote(&payload.json(), 320),
     };
-    let subject = format!("{} {way}", payload.kind());
+    let subject = format!("{} {direction}", payload.kind());
     let text =
         format!("{subject}: {source} of {} to {destination}, request_id {request_id}: {content}", source.group_label);
     match level {
@@ -323,8 +325,8 @@ pub fn trace<N>(way: &str, envelope: &Envelope) -> Effect<N> {
     }
 }
 
-impl StateMachine for Course {
-    type Notice = Notice;
+impl StateMachine for CourseProtocol {
+    type Notice = CourseNotice;
 
     fn deadline(&self) -> Option<Time> {
         self.next_check
@@ -333,24 +335,24 @@ impl StateMachine for Course {
     fn tick(&mut self, now: Time) {
         if self.next_check.take_if(|due| *due <= now).is_some() {
             self.requests.tick(now);
-            self.carry_out_requests(now);
-            self.out.notice(Notice::Check);
+            self.forward_request_effects(now);
+            self.out.notice(CourseNotice::Check);
             if self.stored < self.changes || self.purposes().next().is_some() {
-                self.check_later(now);
+                self.schedule_check(now);
             }
         }
     }
 
     fn excuse(&mut self, lost: Duration, now: Time) {
-        self.sessions.values_mut().for_each(|session| session.heard = (session.heard + lost).min(now));
+        self.sessions.values_mut().for_each(|session| session.last_seen = (session.last_seen + lost).min(now));
     }
 
-    fn outbox(&mut self) -> Option<&mut Outbox<Notice>> {
+    fn outbox(&mut self) -> Option<&mut Outbox<CourseNotice>> {
         Some(&mut self.out)
     }
 
     fn check_invariants(&self) {
-        self.book.check_invariants();
+        self.state.check_invariants();
         assert!(self.held.iter().all(|(needed, _)| *needed > self.stored), "nothing waits for a finished write");
     }
 }

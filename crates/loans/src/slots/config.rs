@@ -8,117 +8,118 @@ use mutirao_wire::{Address, Json, ServiceName};
 
 use crate::whole::{Lend, LoanConfig};
 
-/// When a master borrows, and what it lends.
+/// The lending mode, which determines when a master borrows and whether it lends slots or whole workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Rule {
+pub enum LendingRule {
     /// Free slots are lent as soon as a job waits.
     Slots,
     /// Whole workers are lent to a master that is saturated.
     Threshold,
 }
 
-/// What the operator has chosen for a master, beside its [`LoanConfig`].
+/// The operator's slot lending options for a master, in addition to its [`LoanConfig`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotConfig {
-    /// `None`: the threshold rule if somebody has set a threshold, otherwise slots.
-    pub rule: Option<Rule>,
-    /// Whether capacity, release or hold was set, even if only to its default.
+    /// The lending mode. `None` selects the threshold rule if a threshold was set, and slot lending otherwise.
+    pub rule: Option<LendingRule>,
+    /// Whether `capacity`, `release` or `hold` was set explicitly, even to its default value.
     pub sets_threshold: bool,
     /// Whether `keep` was set. Its default applies only to whole workers.
     pub sets_keep: bool,
     /// Whether `cooldown` was set. Its default applies only to whole workers.
     pub sets_cooldown: bool,
     /// The masters of other clusters that this master connects to.
-    pub neighbours: Vec<Neighbour>,
-    /// The time zone and locale that this master sends to neighbours, as an object of variables. `None`: it sends none.
+    pub neighbours: Vec<NeighbourConfig>,
+    /// The time zone and locale variables to send to neighbours, if any, as a JSON object.
     pub locale: Option<Json>,
-    /// Whether it sends them to its own workers too, as the master of a lab does.
+    /// Whether the locale is also sent to this master's own workers, as in a lab.
     pub has_common_locale: bool,
 }
 
 /// A master of another cluster that this master connects to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Neighbour {
+pub struct NeighbourConfig {
     pub address: Address,
-    /// What it may do here.
-    pub grant: Grant,
+    /// The neighbour's permissions on this master.
+    pub grant: NeighbourGrant,
 }
 
-/// What a master of another cluster may do here.
+/// The permissions of a master of another cluster on this master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Grant {
-    /// Who has it, at most 64 bytes. All masters that have one name share its slots.
+pub struct NeighbourGrant {
+    /// The grantee's name, at most 64 bytes. Masters with the same name share the slot limit.
     pub name: String,
-    /// The most slots that it may use at a time. `None`: all.
+    /// Maximum number of slots that the neighbour may use at a time. `None` means no limit.
     pub slots: Option<u32>,
-    /// The only methods of which jobs are exchanged with it: `service.method`, or a beginning with `*` behind it.
-    /// Empty: all.
+    /// The methods whose jobs may be exchanged with the neighbour: `service.method`, or a prefix followed by `*`. Empty
+    /// allows all.
     pub methods: Vec<String>,
-    /// Whether this neighbour's commands must run confined.
-    pub confined: bool,
-    /// The circle through which it is a neighbour. It then has the grants only of the workers that trust this circle.
+    /// Whether this neighbour's commands must be sandboxed.
+    pub sandboxed: bool,
+    /// The circle through which the two masters are neighbours, if any. The neighbour's jobs then get extra sandbox
+    /// permissions only on workers that trust this circle.
     pub circle: Option<String>,
 }
 
-impl Grant {
-    /// Whether jobs of this master may run on its workers.
-    pub(super) fn may_see(&self, method: &Method) -> bool {
+impl NeighbourGrant {
+    /// Whether this master's jobs of `method` may run on the neighbour's workers.
+    pub(super) fn may_borrow_for(&self, method: &Method) -> bool {
         self.methods.is_empty() || self.patterns_for(method).next().is_some()
     }
 
-    /// Whether its jobs may run on the workers of this master.
-    pub(super) fn may_run(&self, method: &Method) -> bool {
+    /// Whether the neighbour's jobs of `method` may run on this master's workers.
+    pub(super) fn may_lend_for(&self, method: &Method) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
             // This master could not unwrap the job. A worker of another release might, and find a command in it.
             (WRAPPER, _) => false,
-            ("shell", _) if self.confined && self.methods.is_empty() => true,
+            ("shell", _) if self.sandboxed && self.methods.is_empty() => true,
             // A command can read the secret of its worker, so the pattern must name `shell`.
             ("shell", _) => self.patterns_for(method).any(|pattern| pattern.starts_with("shell.")),
-            _ => self.may_see(method),
+            _ => self.may_borrow_for(method),
         }
     }
 
-    /// The method that a worker runs in place of this one, if the job must be confined.
-    pub(super) fn confining(&self, method: &Method) -> Option<ServiceName> {
-        (self.confined && method.service.as_str() == "shell")
+    /// The method that a worker runs instead of `method`, if the job must be sandboxed.
+    pub(super) fn sandboxed_method(&self, method: &Method) -> Option<ServiceName> {
+        (self.sandboxed && method.service.as_str() == "shell")
             .then(|| ServiceName::new(GUEST).expect("a name of letters"))
     }
 
     fn patterns_for(&self, method: &Method) -> impl Iterator<Item = &String> {
         let name = method.to_string();
         let fits = move |pattern: &&String| match pattern.strip_suffix('*') {
-            Some(beginning) => name.starts_with(beginning),
+            Some(prefix) => name.starts_with(prefix),
             None => **pattern == name,
         };
         self.methods.iter().filter(fits)
     }
 }
 
-/// The settings that are in force.
+/// The effective slot lending settings.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Policy {
-    /// The rule towards masters of this cluster. Neighbours always use slots.
-    pub rule: Rule,
+pub struct SlotPolicy {
+    /// The lending mode between masters of this cluster. Neighbours always use slot lending.
+    pub rule: LendingRule,
     pub lend: Lend,
-    /// This many healthy workers run no guests.
+    /// The number of healthy workers to keep free of guests.
     pub keep: u32,
-    /// The most workers on which one borrower has slots.
+    /// Maximum number of workers on which one borrower has slots.
     pub cap: Option<u32>,
-    /// A borrower that has given back its last slot gets none for this long.
+    /// After returning its last slot, a borrower gets no new one for this long.
     pub cooldown: Duration,
-    /// How long a job of this master waits before a guest is stopped for it.
+    /// How long a local job waits before a guest is preempted for it.
     pub grace: Duration,
 }
 
 impl SlotConfig {
-    /// The settings in force. A value of `loans` that is not the default counts as set.
-    pub fn policy(&self, loans: &LoanConfig) -> Policy {
+    /// Computes the effective settings. Any non-default value in `loans` counts as explicitly set.
+    pub fn policy(&self, loans: &LoanConfig) -> SlotPolicy {
         let default = LoanConfig::default();
         let has_keep = self.sets_keep || loans.keep != default.keep;
         let has_cooldown = self.sets_cooldown || loans.cooldown != default.cooldown;
-        Policy {
-            rule: self.rule.unwrap_or(if self.sets_threshold { Rule::Threshold } else { Rule::Slots }),
+        SlotPolicy {
+            rule: self.rule.unwrap_or(if self.sets_threshold { LendingRule::Threshold } else { LendingRule::Slots }),
             lend: loans.lend,
             keep: if has_keep { loans.keep } else { 0 },
             cap: loans.cap,

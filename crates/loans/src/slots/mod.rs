@@ -1,62 +1,64 @@
-//! Slots: a master whose jobs wait runs them on free slots of other masters' workers.
+//! Slot lending: a master runs its waiting jobs on free slots of other masters' workers.
 //!
 //! ```text
 //!        as borrower                                         as lender
-//!   a job has waited 25 ms ── WANT ────────────────────> remembers the want
-//!                                                           │ a slot is free, and no job of its own needs it
+//!   a job has waited 25 ms ── WANT ────────────────────> records the slot request
+//!                                                           │ a slot is free, and no local job needs it
 //!   starts an attempt <─────────────────────────── OFFER ───┘
-//!        └── RUN, or the slot goes back at once ───────> gives the job to its worker, as a guest
+//!        └── RUN, or returns the slot at once ─────────> assigns the job to its worker, as a guest
 //!   records the result <──────────── ENDED, and perhaps the next offer
 //! ```
 //!
-//! The worker never leaves its owner, and takes orders only from it. So a slot works for one master at a time, a
-//! worker never exceeds its slots, and the owner decides anew each time a slot becomes free. The job stays in the
-//! queue of the borrower. Whole workers are lent by the crate `loans`.
+//! The worker stays with the lender, and takes assignments only from it. As a result, a slot serves one master at a
+//! time, a worker is never oversubscribed, and the lender decides afresh each time a slot becomes free. The job stays
+//! in the borrower's queue. Whole workers are lent by the module `whole`.
 //!
-//! A *partner* is the master at the other end of a link. A *guest* is an attempt of a partner on a worker of this
-//! master. A *neighbour* is a partner of another cluster, which is known only by a token (see [`Grant`]).
+//! A *partner* is the master at the other end of a link. A *guest* is a partner's attempt running on a local worker. A
+//! *neighbour* is a partner from another cluster, identified only by a token (see [`NeighbourGrant`]).
 //!
 //! # Rules
 //!
-//! - **The owner comes first.** The node gives free slots to its own jobs before it calls [`Slots::lend`]. If one of
-//!   its jobs has waited for the grace time, the youngest guest that is in its way is stopped.
-//! - **Borrowers share equally.** A free slot goes to the one that has the fewest, then to the one that has lent most.
-//! - **Offers are made for needs.** A job with needs uses only an offer that was made for exactly these. If it fits on
-//!   no worker now, other guests leave room for it on one.
-//! - **Nobody polls.** A lender remembers what is wanted until the borrower changes it.
-//! - **A cut link loses nothing.** Guests go on and results are kept. On the next link the lender lists what it has,
-//!   and the borrower queues the rest again. Without a link for the timeout, both give up. Such attempts do not count.
-//!   In a lab, both wait longer for older attempts.
-//! - **An orderly restart is like a cut link.** A lender stores its guests when it stops.
+//! - **The lender comes first.** The node gives free slots to its own jobs before it calls [`SlotLoans::lend`]. If one
+//!   of its jobs has waited for the grace period, the youngest guest that blocks it is preempted.
+//! - **Borrowers share equally.** A free slot goes to the borrower with the fewest slots. Ties go to the one that has
+//!   lent the most.
+//! - **Offers are specific to resource needs.** A job with needs uses only an offer made for exactly those needs. If it
+//!   fits on no worker now, other guests leave capacity for it on one.
+//! - **Nobody polls.** A lender remembers a borrower's request for slots (its *want*) until the borrower changes it.
+//! - **A broken link loses nothing.** Guests keep running and results are kept. On the next link the lender lists the
+//!   attempts that it has, and the borrower requeues the rest. If the link stays down for the timeout, both abandon the
+//!   attempts, which do not count against the job. In a lab, both wait longer for older attempts.
+//! - **A clean restart is like a broken link.** A lender persists its guests when it stops.
 //!
 //! # What the node must do
 //!
-//! [`Slots`] knows neither the queue nor the farm. The node therefore takes these steps each time it has assigned
-//! its own jobs, and then carries out the effects:
+//! [`SlotLoans`] has no access to the queue or the farm. Each time the node has assigned its own jobs, it must
+//! therefore take these steps and then execute the effects:
 //!
-//! 1. It starts a job on each slot from [`Slots::next_offer`], or declines the slot.
-//! 2. If [`Slots`] needs to know, it reports the waiting jobs with [`Slots::waiting`], and the masters that could help
-//!    with [`Slots::ask`].
-//! 3. It calls [`Slots::make_room`] to stop guests that delay its own jobs, and [`Slots::lend`] to offer free slots.
-//! 4. It calls [`Slots::settle`] last.
+//! 1. Start a job on each slot from [`SlotLoans::next_offer`], or decline the slot.
+//! 2. When [`SlotLoans`] asks for them, report the waiting jobs with [`SlotLoans::set_waiting_jobs`], and the potential
+//!    lenders with [`SlotLoans::ask_candidates`].
+//! 3. Call [`SlotLoans::preempt_blocking_guest`] to stop guests that delay local jobs, and [`SlotLoans::lend`] to offer
+//!    free slots.
+//! 4. Finally, call [`SlotLoans::flush`].
 
-mod account;
-mod book;
 mod borrower;
 mod config;
+mod credit;
 mod lender;
 mod links;
+mod loan_table;
 mod refusals;
 mod shortage;
 mod state_machine;
 #[cfg(test)]
 mod tests;
 
-pub use account::Account;
-pub use borrower::{Offer, OfferedPython};
-pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
-pub use lender::{Sender, Spare};
-pub use links::{Acquaintance, Candidate, FileRoute};
+pub use borrower::{OfferedPython, SlotOffer};
+pub use config::{LendingRule, NeighbourConfig, NeighbourGrant, SlotConfig, SlotPolicy};
+pub use credit::CreditAccount;
+pub use lender::{GuestOrigin, SpareWorker};
+pub use links::{FileRoute, KnownPeerInfo, LenderCandidate};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
@@ -64,71 +66,73 @@ use mutirao_wire::setup::Origin;
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, LoanId, Needs, OutputTaken, ServerId};
-pub use state_machine::Slots;
+pub use state_machine::SlotLoans;
 
-/// Jobs that wait together. They have one method and equal needs, and may use the same workers.
+/// Describes a ready queue: waiting jobs that have the same method and needs, and may use the same workers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Lane {
+pub struct ReadyQueueInfo {
     pub method: Method,
-    /// Tells it from other lanes, as long as it has jobs.
+    /// Identifies the ready queue for as long as it has jobs.
     pub number: u32,
-    /// Its jobs run only on workers of this master.
+    /// Whether the jobs may run only on this master's workers.
     pub is_local: bool,
     pub needs: Needs,
 }
 
-/// The jobs of a lane for which this master has no free slot.
+/// The jobs of a ready queue for which this master has no free slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Waiting {
-    pub lane: Lane,
-    /// How many could start now, at least 1.
+pub struct WaitingJobs {
+    pub ready_queue: ReadyQueueInfo,
+    /// The number of jobs that could start now, at least 1.
     pub count: u64,
-    /// Since when the oldest has waited.
+    /// When the oldest job started waiting.
     pub since: Time,
-    /// Such jobs have been slow here, or no worker here can run them.
+    /// Whether jobs of this kind have been slow on this master, or no local worker can run them.
     pub is_slow: bool,
-    /// A worker here can run them when it is free.
-    pub has_home: bool,
-    /// Those of [`Slots::offered_workers`] that must not get them.
+    /// Whether one of this master's workers can run the jobs once it is free.
+    pub can_run_locally: bool,
+    /// The workers among [`SlotLoans::offered_workers`] that must not get these jobs.
     pub except: Vec<ServerId>,
-    /// Whose they are. `None` outside a lab.
-    pub person: Option<mutirao_wire::slots::Standing>,
+    /// The user who submitted the jobs. `None` outside a lab.
+    pub user: Option<mutirao_wire::slots::Standing>,
 }
 
-/// What [`Slots`] tells the rest of the node.
+/// Notices from [`SlotLoans`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
-    /// Keep room for this many jobs on an own worker, because it is offered. `needs`: those of the jobs that have any.
-    /// Replaces the last such notice.
+pub enum SlotNotice {
+    /// Reserve capacity for `jobs` jobs on a local worker, because it has been offered. `needs` lists the requirements
+    /// of the jobs that have any. Replaces the previous reservation.
     Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
-    /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
-    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, sender: Sender },
-    /// Stop a guest. Its slot is free at once.
+    /// Assign a guest to a local worker. If that is impossible, call [`SlotLoans::guest_lost`].
+    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, sender: GuestOrigin },
+    /// Stop a guest. Its slot becomes free immediately.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
-    /// Tell an own worker how much output of a guest was received.
-    Taken { worker: ServerId, taken: OutputTaken },
-    /// Tell an own worker the higher limits of a guest.
-    Raise { worker: ServerId, limits: mutirao_wire::schedule::Limits },
-    /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
+    /// Acknowledge to a local worker how much of a guest's output was received.
+    OutputAck { worker: ServerId, taken: OutputTaken },
+    /// Send a guest's raised limits to a local worker.
+    RaiseLimits { worker: ServerId, limits: mutirao_wire::schedule::Limits },
+    /// A lender is running an attempt that this master is not tracking. Respond immediately with
+    /// [`SlotLoans::resolve_claim`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
-    /// An attempt on a borrowed slot has ended. `neighbour`: what this cluster calls the lender, if that is one.
+    /// An attempt on a borrowed slot has finished. `neighbour` is this cluster's name for the lender, if the lender is
+    /// a neighbour.
     Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<Origin> },
-    /// A borrowed worker lacks what an attempt needs.
+    /// A lender's worker cannot run an attempt, because it lacks something that the job requires.
     Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
-    /// A lender has given up an attempt that this master does not know, perhaps because of a restart.
+    /// A lender has abandoned an attempt that this master is not tracking, perhaps because of a restart.
     Abandoned { worker: ServerId, attempt: Attempt },
     /// A loan has begun or ended. The node publishes the event.
     Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String },
-    /// An attempt on a borrowed slot has no result.
+    /// An attempt on a borrowed slot has ended without a result.
     Lost { attempt: Attempt, reason: String, loss: Loss },
-    /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.
-    Printed(LinkId, JobOutput),
-    /// An attempt on a borrowed slot has printed this so far.
+    /// Output from an attempt on a borrowed slot. Acknowledge it with TAKEN on this link.
+    Output(LinkId, JobOutput),
+    /// A progress report from an attempt on a borrowed slot.
     Progress(mutirao_wire::Progress),
-    /// A job of a neighbour has ended here.
+    /// A neighbour's job has ended on a local worker.
     GuestEnded(Box<mutirao_wire::guests::GuestView>),
-    /// A neighbour that calls this master is connected, or is `gone` for this reason.
-    Caller { id: ServerId, name: String, gone: Option<String> },
-    /// A worker of another master has this name.
-    Named { worker: ServerId, name: String },
+    /// A neighbour has connected to this master, or has disconnected for the reason in `gone`.
+    InboundNeighbour { id: ServerId, name: String, gone: Option<String> },
+    /// Reports the name of another master's worker.
+    WorkerName { worker: ServerId, name: String },
 }

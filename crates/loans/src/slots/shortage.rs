@@ -1,7 +1,7 @@
-//! Since when jobs have waited, and so when this master is short and when a guest must make room.
+//! Tracks how long jobs have waited, which decides when this master borrows slots and when it preempts a guest.
 //!
-//! A lane has waited since its oldest job has, but no longer than it has been seen waiting. A job that comes back from
-//! a failed attempt or from the disk is older than its wait.
+//! A ready queue's wait starts with that of its oldest job, but no earlier than the queue was first seen waiting. A job
+//! that is requeued after a failed attempt, or restored from disk, is older than its wait.
 
 use std::time::Duration;
 
@@ -10,142 +10,155 @@ use mutirao_wire::ServerId;
 use mutirao_wire::slots::{Standing, Want};
 use mutirao_wire::time::Time;
 
-use super::{Lane, Waiting};
+use super::{ReadyQueueInfo, WaitingJobs};
 
-/// A lane that has waited this long is short. Less would borrow for queues that empty by themselves.
-const SHORT_AFTER: Duration = Duration::from_millis(25);
+/// How long a ready queue waits before slots are borrowed for it. A shorter delay would borrow for queues that drain by
+/// themselves.
+const BORROW_DELAY: Duration = Duration::from_millis(25);
 
-/// The same for a lane that shrinks quickly.
-const SHRINKING_SHORT_AFTER: Duration = Duration::from_millis(75);
+/// The delay before borrowing for a ready queue that is shrinking quickly.
+const SHRINKING_BORROW_DELAY: Duration = Duration::from_millis(75);
 
-/// The same for jobs that are known to be slow. The first quick job of a burst has time to correct that.
-const SLOW_SHORT_AFTER: Duration = Duration::from_millis(5);
+/// The delay before borrowing for jobs that are known to be slow. It gives the first quick job of a burst time to
+/// correct that estimate.
+const SLOW_JOB_BORROW_DELAY: Duration = Duration::from_millis(5);
 
-/// For this long after a borrowed slot was used, a lane is short at once, so that a chain of bursts waits only once.
-const WARM_FOR: Duration = Duration::from_secs(1);
+/// For this long after a borrowed slot was used, borrowing starts without delay, so that a series of bursts waits only
+/// once.
+const NO_DELAY_PERIOD: Duration = Duration::from_secs(1);
 
-/// The shortest time between two looks at the queue, and what each lane adds to it.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-const LOOK_PER_LANE: Duration = Duration::from_micros(20);
+/// The minimum time between two polls of the job queue. Each ready queue adds `POLL_INTERVAL_PER_QUEUE`.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_PER_QUEUE: Duration = Duration::from_micros(20);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Watched {
+struct QueueBacklog {
     first_seen: Time,
     since: Time,
     count: u64,
-    /// The highest count since it was first seen.
+    /// The highest `count` since the ready queue was first seen.
     peak: u64,
     is_slow: bool,
-    has_home: bool,
+    can_run_locally: bool,
     except: Vec<ServerId>,
-    person: Option<Standing>,
-    /// It stays short until it is empty.
-    is_short: bool,
+    user: Option<Standing>,
+    /// Whether slots should be borrowed. This stays set until the ready queue is empty.
+    needs_slots: bool,
 }
 
-impl Watched {
-    fn short_at(&self) -> Time {
+impl QueueBacklog {
+    fn borrow_at(&self) -> Time {
         let shrinks = self.count * 4 <= self.peak * 3;
         let wait = match (self.is_slow, shrinks) {
-            (true, _) => SLOW_SHORT_AFTER,
-            (false, true) => SHRINKING_SHORT_AFTER,
-            (false, false) => SHORT_AFTER,
+            (true, _) => SLOW_JOB_BORROW_DELAY,
+            (false, true) => SHRINKING_BORROW_DELAY,
+            (false, false) => BORROW_DELAY,
         };
         self.since + wait
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Shortage {
-    lanes: SortedMap<Lane, Watched>,
-    /// The earliest time of the next look, unless one is urgent.
+pub(super) struct ShortageTracker {
+    ready_queues: SortedMap<ReadyQueueInfo, QueueBacklog>,
+    /// The earliest time of the next poll, unless one is urgent.
     not_before: Time,
-    /// When the next look is due.
+    /// When the next poll is due.
     pub(super) due: Option<Time>,
-    /// The next look must come before the node rests.
+    /// Whether the next poll must happen before the node goes idle.
     pub(super) is_urgent: bool,
-    warm_until: Time,
+    no_delay_until: Time,
 }
 
-impl Shortage {
-    /// Notes that the queue may have changed. `has_jobs`: some wait.
+impl ShortageTracker {
+    /// Schedules a poll because the queue may have changed. `has_jobs` is true if any jobs are waiting.
     #[inline]
-    pub(super) fn changed(&mut self, has_jobs: bool) {
-        if has_jobs || !self.lanes.is_empty() {
+    pub(super) fn on_queue_changed(&mut self, has_jobs: bool) {
+        if has_jobs || !self.ready_queues.is_empty() {
             self.due = Some(self.due.map_or(self.not_before, |due| due.min(self.not_before)));
         }
     }
 
-    /// Notes that a borrowed slot is used.
-    pub(super) fn warm(&mut self, now: Time) {
-        self.warm_until = now + WARM_FOR;
+    /// Records the use of a borrowed slot, which suspends the borrowing delay for a while.
+    pub(super) fn on_slot_used(&mut self, now: Time) {
+        self.no_delay_until = now + NO_DELAY_PERIOD;
     }
 
-    /// Takes all lanes with waiting jobs.
-    pub(super) fn look(&mut self, all: Vec<Waiting>, grace: Duration, now: Time) {
-        let mut before = std::mem::take(&mut self.lanes);
-        for Waiting { lane, count, since, is_slow, has_home, except, person } in all {
-            let new = Watched {
+    /// Updates the tracker from the full list of ready queues with waiting jobs.
+    pub(super) fn update(&mut self, all: Vec<WaitingJobs>, grace: Duration, now: Time) {
+        let mut before = std::mem::take(&mut self.ready_queues);
+        for WaitingJobs { ready_queue, count, since, is_slow, can_run_locally, except, user } in all {
+            let new = QueueBacklog {
                 first_seen: now,
                 since: now,
                 count,
                 peak: count,
                 is_slow,
-                has_home,
+                can_run_locally,
                 except: Vec::new(),
-                person: None,
-                is_short: false,
+                user: None,
+                needs_slots: false,
             };
-            let mut watched = before.remove(&lane).unwrap_or(new);
-            watched.since = since.max(watched.first_seen);
-            watched.count = count;
-            watched.is_slow = is_slow;
-            watched.has_home = has_home;
-            watched.except = except;
-            watched.person = person;
-            watched.peak = watched.peak.max(count);
-            watched.is_short |= watched.short_at() <= now || now < self.warm_until;
-            self.lanes.insert(lane, watched);
+            let mut backlog = before.remove(&ready_queue).unwrap_or(new);
+            backlog.since = since.max(backlog.first_seen);
+            backlog.count = count;
+            backlog.is_slow = is_slow;
+            backlog.can_run_locally = can_run_locally;
+            backlog.except = except;
+            backlog.user = user;
+            backlog.peak = backlog.peak.max(count);
+            backlog.needs_slots |= backlog.borrow_at() <= now || now < self.no_delay_until;
+            self.ready_queues.insert(ready_queue, backlog);
         }
-        let becomes_short = self.lanes.values().filter(|it| !it.is_short).map(Watched::short_at);
-        let becomes_overdue = self.lanes.values().map(|it| it.since + grace).filter(|due| *due > now);
-        self.due = becomes_short.chain(becomes_overdue).min();
-        self.not_before = now + LOOK_EVERY + LOOK_PER_LANE * u32::try_from(self.lanes.len()).unwrap_or(u32::MAX);
+        let borrow_times = self.ready_queues.values().filter(|it| !it.needs_slots).map(QueueBacklog::borrow_at);
+        let becomes_overdue = self.ready_queues.values().map(|it| it.since + grace).filter(|due| *due > now);
+        self.due = borrow_times.chain(becomes_overdue).min();
+        self.not_before =
+            now + POLL_INTERVAL + POLL_INTERVAL_PER_QUEUE * u32::try_from(self.ready_queues.len()).unwrap_or(u32::MAX);
         self.is_urgent = false;
     }
 
-    /// The workers that must not get the jobs of a lane.
-    pub(super) fn except(&self, lane: &Lane) -> &[ServerId] {
-        self.lanes.get(lane).map_or(&[], |it| &it.except)
+    /// The workers that must not get the jobs of a ready queue.
+    pub(super) fn excluded_workers(&self, ready_queue: &ReadyQueueInfo) -> &[ServerId] {
+        self.ready_queues.get(ready_queue).map_or(&[], |it| &it.except)
     }
 
-    /// The person who is next among those whose jobs a want stands for, and who can use all workers that it allows.
-    pub(super) fn neediest(&self, want: &Want) -> Option<&Standing> {
-        let lanes = self.short().filter(|(lane, _)| lane.method == want.method && lane.needs == want.needs);
-        let people = lanes.filter_map(|(lane, _)| Some((self.except(lane).len(), self.lanes[lane].person.as_ref()?)));
-        people.min_by_key(|(excepted, person)| (*excepted, person.load())).map(|(_, person)| person)
+    /// The next user in fair-share order among those whose jobs `want` covers and who can use all the workers that it
+    /// allows.
+    pub(super) fn next_user(&self, want: &Want) -> Option<&Standing> {
+        let ready_queues = self
+            .demand()
+            .filter(|(ready_queue, _)| ready_queue.method == want.method && ready_queue.needs == want.needs);
+        let users = ready_queues.filter_map(|(ready_queue, _)| {
+            Some((self.excluded_workers(ready_queue).len(), self.ready_queues[ready_queue].user.as_ref()?))
+        });
+        users.min_by_key(|(excepted, user)| (*excepted, user.load())).map(|(_, user)| user)
     }
 
-    pub(super) fn has_home(&self, lane: &Lane) -> bool {
-        self.lanes.get(lane).is_some_and(|watched| watched.has_home)
+    pub(super) fn can_run_locally(&self, ready_queue: &ReadyQueueInfo) -> bool {
+        self.ready_queues.get(ready_queue).is_some_and(|backlog| backlog.can_run_locally)
     }
 
-    /// The lanes for which slots are borrowed, each with the number of its jobs.
-    pub(super) fn short(&self) -> impl Iterator<Item = (&Lane, u64)> {
-        self.lanes.iter().filter(|(lane, it)| it.is_short && !lane.is_local).map(|(lane, it)| (lane, it.count))
+    /// The ready queues that need borrowed slots, each with its job count.
+    pub(super) fn demand(&self) -> impl Iterator<Item = (&ReadyQueueInfo, u64)> {
+        self.ready_queues
+            .iter()
+            .filter(|(ready_queue, it)| it.needs_slots && !ready_queue.is_local)
+            .map(|(ready_queue, it)| (ready_queue, it.count))
     }
 
-    /// The lanes that have waited for the grace time, each with that wait.
-    pub(super) fn overdue(&self, grace: Duration, now: Time) -> impl Iterator<Item = (&Lane, Duration)> {
-        let waits = self.lanes.iter().map(move |(lane, it)| (lane, now.since(it.since)));
+    /// The ready queues that have waited for at least the grace period, each with its waiting time.
+    pub(super) fn overdue(&self, grace: Duration, now: Time) -> impl Iterator<Item = (&ReadyQueueInfo, Duration)> {
+        let waits = self.ready_queues.iter().map(move |(ready_queue, it)| (ready_queue, now.since(it.since)));
         waits.filter(move |(_, waited)| *waited >= grace)
     }
 
-    /// The process did not run for `lost`. Results may wait in its sockets, so nobody is stopped for that time.
-    pub(super) fn excuse(&mut self, lost: Duration) {
-        for watched in self.lanes.values_mut() {
-            watched.first_seen = watched.since + lost;
-            watched.since = watched.first_seen;
+    /// Discounts a suspension of this process for `lost`. Results may be waiting in its sockets, so that time must not
+    /// cause a preemption.
+    pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
+        for backlog in self.ready_queues.values_mut() {
+            backlog.first_seen = backlog.since + lost;
+            backlog.since = backlog.first_seen;
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The state machine of slots: its parts, and the inputs and queries that concern both sides.
+//! The slot lending state machine: its components, and the inputs and queries common to lenders and borrowers.
 //!
-//! The modules `borrower` and `lender` add the methods of one side each.
+//! The modules `borrower` and `lender` add the role-specific methods.
 
 use std::time::Duration;
 
@@ -11,143 +11,144 @@ use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};
 
-use super::book::Book;
-use super::borrower::Borrowing;
-use super::lender::Lending;
-use super::links::Links;
-use super::shortage::Shortage;
-use super::{Account, Acquaintance, Grant, Neighbour, Notice, Policy};
+use super::borrower::SlotBorrower;
+use super::lender::SlotLender;
+use super::links::SlotLinks;
+use super::loan_table::SlotLoanTable;
+use super::shortage::ShortageTracker;
+use super::{CreditAccount, KnownPeerInfo, NeighbourConfig, NeighbourGrant, SlotNotice, SlotPolicy};
 
-/// How long a worker is not lent after an operator has had its guests stopped.
-const RESTS_FOR: Duration = Duration::from_secs(600);
+/// How long lending of a worker stays paused after an operator has evicted its guests.
+const RELEASE_PAUSE: Duration = Duration::from_secs(600);
 
 /// The slots that a master lends and borrows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Slots {
-    pub(super) policy: Policy,
-    pub(super) patience: Patience,
-    pub(super) links: Links,
-    pub(super) shortage: Shortage,
-    pub(super) borrowing: Borrowing,
-    pub(super) lending: Lending,
-    pub(super) book: Book,
-    /// Something has changed since [`Slots::settle`].
-    pub(super) is_unsettled: bool,
-    /// The deadline of all parts but `shortage`, as of [`Slots::settle`].
+pub struct SlotLoans {
+    pub(super) policy: SlotPolicy,
+    pub(super) grace_policy: Patience,
+    pub(super) links: SlotLinks,
+    pub(super) shortage: ShortageTracker,
+    pub(super) borrowing: SlotBorrower,
+    pub(super) lending: SlotLender,
+    pub(super) loan_table: SlotLoanTable,
+    /// Whether any state has changed since the last [`SlotLoans::flush`].
+    pub(super) needs_flush: bool,
+    /// The earliest deadline of all parts except `shortage`, as of the last [`SlotLoans::flush`].
     due: Option<Time>,
 }
 
-impl Slots {
-    /// `own`: what this master tells its partners, with any side.
-    pub fn new(own: Hello, policy: Policy, neighbours: &[Neighbour]) -> Slots {
-        let mut links = Links::new(own);
+impl SlotLoans {
+    /// `own` is the HELLO that this master sends to its partners. Its `side` is ignored.
+    pub fn new(own: Hello, policy: SlotPolicy, neighbours: &[NeighbourConfig]) -> SlotLoans {
+        let mut links = SlotLinks::new(own);
         for neighbour in neighbours.iter() {
             links.add_neighbour(&neighbour.address, &neighbour.grant);
         }
-        Slots {
+        SlotLoans {
             policy,
-            patience: Patience::Strict,
+            grace_policy: Patience::Strict,
             due: links.deadline(),
             links,
-            shortage: Shortage::default(),
-            borrowing: Borrowing::default(),
-            lending: Lending::default(),
-            book: Book::default(),
-            is_unsettled: true,
+            shortage: ShortageTracker::default(),
+            borrowing: SlotBorrower::default(),
+            lending: SlotLender::default(),
+            loan_table: SlotLoanTable::default(),
+            needs_flush: true,
         }
     }
 
-    /// Applies new settings. Jobs that run go on.
-    pub fn configure(&mut self, policy: Policy) {
+    /// Applies new settings. Running jobs continue.
+    pub fn configure(&mut self, policy: SlotPolicy) {
         self.policy = policy;
         self.shortage.is_urgent = true;
         self.lending.may_lend = true;
-        self.is_unsettled = true;
+        self.needs_flush = true;
     }
 
-    /// Sets how long attempts outlast silence. Call it before anything else.
-    pub fn set_patience(&mut self, patience: Patience) {
-        self.patience = patience;
+    /// Sets how long attempts survive an unreachable partner or worker. Call it before anything else.
+    pub fn set_grace_policy(&mut self, grace_policy: Patience) {
+        self.grace_policy = grace_policy;
     }
 
-    /// The neighbour with this name is revoked, so nothing waits for it any longer.
+    /// Ends the extended grace period of the named neighbour, which has been revoked.
     pub fn revoke_neighbour(&mut self, name: &str, now: Time) {
         let prefix = format!("{name}/");
-        self.lose_patience(&|partner| partner.as_str().starts_with(&prefix), now);
+        self.shorten_grace_period(&|partner| partner.as_str().starts_with(&prefix), now);
     }
 
-    /// The same for the partner on this link, if there is one.
+    /// Ends the extended grace period of the partner on this link, if there is one.
     pub fn revoke_link(&mut self, link: LinkId, now: Time) {
-        if let Some((_, revoked)) = self.links.heard(link, now) {
-            self.lose_patience(&|partner| *partner == revoked, now);
+        if let Some((_, revoked)) = self.links.on_message(link, now) {
+            self.shorten_grace_period(&|partner| *partner == revoked, now);
         }
     }
 
-    pub fn policy(&self) -> &Policy {
+    pub fn policy(&self) -> &SlotPolicy {
         &self.policy
     }
 
-    /// A neighbour has shown its token on this accepted link. Call it before its HELLO.
-    pub fn granted(&mut self, link: LinkId, grant: Grant) {
-        self.links.grant(link, grant);
+    /// Sets the permissions of an inbound link on which a neighbour has presented its token. Call it before handling
+    /// the link's HELLO.
+    pub fn set_grant(&mut self, link: LinkId, grant: NeighbourGrant) {
+        self.links.set_grant(link, grant);
     }
 
-    /// Ends the links that this master has opened to an address. With a grant, it calls a neighbour there from now on.
-    pub fn call_neighbour(&mut self, address: &mutirao_wire::Address, grant: Option<&Grant>, now: Time) {
-        for link in self.links.forget(address) {
-            self.hang_up(link, "this master no longer calls it there", now);
+    /// Closes this master's outbound links to `address`. With a grant, it then connects to a neighbour at that address.
+    pub fn set_neighbour(&mut self, address: &mutirao_wire::Address, grant: Option<&NeighbourGrant>, now: Time) {
+        for link in self.links.remove_target(address) {
+            self.disconnect(link, "this master no longer calls it there", now);
         }
         if let Some(grant) = grant {
             self.links.add_neighbour(address, grant);
-            mutirao_wire::slots::Side::ALL.into_iter().for_each(|side| self.links.call(side, address, now));
+            mutirao_wire::slots::Side::ALL.into_iter().for_each(|side| self.links.connect(side, address, now));
         }
-        self.is_unsettled = true;
+        self.needs_flush = true;
     }
 
-    /// Whether this link is used for slots.
+    /// Whether this link is used for slot lending.
     pub fn has_link(&self, link: LinkId) -> bool {
-        self.links.has(link)
+        self.links.contains(link)
     }
 
-    /// A link that this machine has asked for is open.
-    pub fn opened(&mut self, link: LinkId, now: Time) {
-        self.links.opened(link, now);
+    /// Handles the opening of a link that this state machine requested.
+    pub fn on_opened(&mut self, link: LinkId, now: Time) {
+        self.links.on_opened(link, now);
     }
 
-    /// Any link has ended, or could not be opened.
-    pub fn closed(&mut self, link: LinkId, reason: &str, now: Time) {
-        self.is_unsettled |= self.links.has(link);
-        self.note_caller(link, Some(reason));
-        let ended = self.links.closed(link, reason, now);
-        self.unlink(link, ended, now);
+    /// Handles a link that closed or failed to open. It need not be a slot link.
+    pub fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        self.needs_flush |= self.links.contains(link);
+        self.notify_inbound_neighbour(link, Some(reason));
+        let ended = self.links.on_closed(link, reason, now);
+        self.on_partner_disconnected(link, ended, now);
     }
 
-    /// A link for slots has brought an error.
-    pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
-        self.is_unsettled = true;
-        self.note_caller(link, Some(&reason));
+    /// Handles an error message received on a slot link.
+    pub fn on_error(&mut self, link: LinkId, reason: String, now: Time) {
+        self.needs_flush = true;
+        self.notify_inbound_neighbour(link, Some(&reason));
         self.revoke_link(link, now);
-        let ended = self.links.refused(link, reason, now);
-        self.unlink(link, ended, now);
+        let ended = self.links.on_error(link, reason, now);
+        self.on_partner_disconnected(link, ended, now);
     }
 
-    /// Whether this master has opened the link to reach a master of its own cluster.
-    pub fn has_called_member(&self, link: LinkId) -> bool {
-        self.links.has_called_member(link)
+    /// Whether this is an outbound link to a master of the same cluster.
+    pub fn is_outbound_to_member(&self, link: LinkId) -> bool {
+        self.links.is_outbound_to_member(link)
     }
 
-    /// Heartbeats or gossip say that this master is gone.
+    /// Closes the links to a peer that heartbeats or gossip have found to be down.
     pub fn peer_timeout(&mut self, peer: &ServerId, now: Time) {
         for link in [self.borrowing.link_of(peer), self.lending.link_of(peer)].into_iter().flatten() {
-            self.hang_up(link, "it does not answer heartbeats", now);
+            self.disconnect(link, "it does not answer heartbeats", now);
         }
     }
 
-    /// Handles the first message of a partner. An earlier link of the same partner and side is closed.
-    pub fn hello(&mut self, link: LinkId, hello: Hello, known: Acquaintance, now: Time) {
-        self.is_unsettled = true;
-        let (side, partner) = match self.links.hello(link, hello, known, now) {
-            Ok(met) => met,
+    /// Handles a partner's HELLO. Closes any earlier link to the same partner in the same role.
+    pub fn on_hello(&mut self, link: LinkId, hello: Hello, known: KnownPeerInfo, now: Time) {
+        self.needs_flush = true;
+        let (side, partner) = match self.links.on_hello(link, hello, known, now) {
+            Ok(accepted) => accepted,
             Err(reason) => return self.reject(link, reason, now),
         };
         let earlier = match side {
@@ -155,24 +156,24 @@ impl Slots {
             Side::Lender => self.lending.link_of(&partner.id),
         };
         if let Some(earlier) = earlier {
-            self.hang_up(earlier, "a newer connection replaces it", now);
+            self.disconnect(earlier, "a newer connection replaces it", now);
         }
         match side {
-            Side::Borrower => self.lender_linked(link, partner, now),
-            Side::Lender => self.borrower_linked(link, partner, now),
+            Side::Borrower => self.on_lender_connected(link, partner, now),
+            Side::Lender => self.on_borrower_connected(link, partner, now),
         }
-        self.note_caller(link, None);
+        self.notify_inbound_neighbour(link, None);
     }
 
-    /// Handles any later message. One that does not fit its link ends that link.
-    pub fn message(&mut self, link: LinkId, message: SlotMessage, now: Time) {
-        self.is_unsettled = true;
-        let fits = match self.links.heard(link, now) {
-            Some((Side::Borrower, partner)) => self.lender_says(link, &partner, message, now),
-            Some((Side::Lender, partner)) => self.borrower_says(&partner, message, now),
+    /// Handles a message after HELLO. A message that is invalid on its link closes the link.
+    pub fn on_message(&mut self, link: LinkId, message: SlotMessage, now: Time) {
+        self.needs_flush = true;
+        let is_valid = match self.links.on_message(link, now) {
+            Some((Side::Borrower, partner)) => self.on_lender_message(link, &partner, message, now),
+            Some((Side::Lender, partner)) => self.on_borrower_message(&partner, message, now),
             None => false,
         };
-        if !fits {
+        if !is_valid {
             self.reject(
                 link,
                 "this message comes before HELLO or from the wrong side, or too much is unconfirmed",
@@ -181,114 +182,116 @@ impl Slots {
         }
     }
 
-    /// Whether the node must call [`Slots::settle`].
+    /// Whether the node must call [`SlotLoans::flush`].
     #[inline]
-    pub fn is_unsettled(&self) -> bool {
-        self.is_unsettled
+    pub fn needs_flush(&self) -> bool {
+        self.needs_flush
     }
 
-    /// Sends what is due after the node's steps. `is_stored`: whether the end of an attempt is durable.
-    pub fn settle(&mut self, is_stored: &dyn Fn(&Attempt) -> bool, now: Time) {
-        self.settle_borrowing(is_stored, now);
-        self.settle_lending(now);
-        let parts = [self.links.deadline(), self.borrowing_deadline(), self.lending.deadline(), self.book.due];
+    /// Sends the pending messages at the end of a scheduling pass. `is_stored` tests whether an attempt's outcome has
+    /// been persisted.
+    pub fn flush(&mut self, is_stored: &dyn Fn(&Attempt) -> bool, now: Time) {
+        self.flush_borrowing(is_stored, now);
+        self.flush_lending(now);
+        let parts = [self.links.deadline(), self.borrowing_deadline(), self.lending.deadline(), self.loan_table.due];
         self.due = parts.into_iter().flatten().min();
-        self.is_unsettled = false;
+        self.needs_flush = false;
     }
 
-    /// Tells a partner what it has done wrong, and closes its link.
+    /// Sends a protocol error to a partner, and closes its link.
     fn reject(&mut self, link: LinkId, reason: &str, now: Time) {
         let error = ErrorAnswer::new("SLOTS", ErrorCode::WrongState, format!("{reason}; the connection is closed"));
         self.links.out.send(link, Message::plain(Body::Error(Box::new(error))));
-        self.hang_up(link, reason, now);
+        self.disconnect(link, reason, now);
     }
 
-    pub(super) fn hang_up(&mut self, link: LinkId, reason: &str, now: Time) {
+    pub(super) fn disconnect(&mut self, link: LinkId, reason: &str, now: Time) {
         let text = format!("a connection for slots is closed: {reason}");
         self.links.out.log_limited(LogLevel::Debug, "connections for slots that are closed", text);
-        self.closed(link, reason, now);
+        self.on_closed(link, reason, now);
         self.links.close(link);
     }
 
-    fn unlink(&mut self, link: LinkId, ended: Option<(Side, ServerId)>, now: Time) {
+    fn on_partner_disconnected(&mut self, link: LinkId, ended: Option<(Side, ServerId)>, now: Time) {
         match ended {
-            Some((Side::Borrower, partner)) => self.lender_unlinked(link, &partner, now),
-            Some((Side::Lender, partner)) => self.borrower_unlinked(link, &partner, now),
+            Some((Side::Borrower, partner)) => self.on_lender_disconnected(link, &partner, now),
+            Some((Side::Lender, partner)) => self.on_borrower_disconnected(link, &partner, now),
             None => {}
         }
     }
 
-    /// The loans on which jobs run, lent and borrowed.
+    /// The views of all loans with running jobs, both lent and borrowed.
     pub fn views(&self, now: Time) -> impl Iterator<Item = LoanView> {
-        self.book.views(now)
+        self.loan_table.views(now)
     }
 
-    /// The workers of which this master lends or borrows slots now, each with one of its partners.
+    /// The workers whose slots this master is currently lending or borrowing, each with one of the partners involved.
     pub fn workers(&self, side: Side) -> SortedMap<&ServerId, &ServerId> {
-        self.book.workers(side)
+        self.loan_table.workers(side)
     }
 
-    /// Ends the loans of a worker for an operator. Returns what happens, as a sentence without its subject. `None`:
+    /// Ends a worker's loans at an operator's request. Returns a description to follow the worker's name, or `None` if
     /// it has no loan.
     pub fn release(&mut self, worker: &ServerId, now: Time) -> Option<&'static str> {
-        self.is_unsettled = true;
+        self.needs_flush = true;
         if self.is_shared(worker) {
             self.lending.released.insert(worker.clone(), now + self.policy.grace);
-            self.lending.resting.insert(worker.clone(), now + self.policy.grace + RESTS_FOR);
+            self.lending.paused.insert(worker.clone(), now + self.policy.grace + RELEASE_PAUSE);
             return Some(
                 "is released: its guest jobs are stopped after the grace time, and it is lent again 10 minutes later, or \
                  after `node member resume`",
             );
         }
-        self.spare_worker(worker, now).then_some("is released: it finishes its jobs, and gets no more of them for now")
+        self.release_borrowed_worker(worker, now)
+            .then_some("is released: it finishes its jobs, and gets no more of them for now")
     }
 
-    /// Why an own worker is not lent, if an operator has released it a short while ago.
-    pub fn why_rests(&self, worker: &ServerId, now: Time) -> Option<String> {
-        let rest = age_text(self.lending.resting.get(worker)?.since(now));
+    /// Explains why a local worker is not being lent, if an operator released it recently.
+    pub fn why_paused(&self, worker: &ServerId, now: Time) -> Option<String> {
+        let rest = age_text(self.lending.paused.get(worker)?.since(now));
         Some(format!("an operator has ended its loans, {rest} to go"))
     }
 
-    /// Undoes [`Slots::release`] for an own worker. Returns whether it was released.
+    /// Undoes [`SlotLoans::release`] for a local worker. Returns whether it was released.
     pub fn resume(&mut self, worker: &ServerId) -> bool {
         self.lending.released.remove(worker);
         self.lending.may_lend = true;
-        self.is_unsettled = true;
-        self.lending.resting.remove(worker).is_some()
+        self.needs_flush = true;
+        self.lending.paused.remove(worker).is_some()
     }
 
     /// Whether slots of this worker are lent or borrowed, or were within the last second.
     pub fn has_loan(&self, worker: &ServerId) -> bool {
-        self.book.has(worker)
+        self.loan_table.has_worker(worker)
     }
 
-    /// The worker of a loan that has this id or name.
-    pub fn named(&self, name: &str) -> Option<&ServerId> {
-        self.book.named(name)
+    /// Finds a lent or borrowed worker by id or name.
+    pub fn find_worker(&self, name: &str) -> Option<&ServerId> {
+        self.loan_table.find_worker(name)
     }
 
-    /// A borrowed worker and its owner, for display.
+    /// A borrowed worker and its lender, for display.
     pub fn describe(&self, worker: &ServerId) -> Option<String> {
-        self.names_of(worker).map(|(name, owner)| format!("{name}, borrowed from {owner}"))
+        self.names_of(worker).map(|(name, lender)| format!("{name}, borrowed from {lender}"))
     }
 
-    /// The names of a borrowed worker and of its owner.
+    /// The names of a borrowed worker and of its lender.
     pub fn names_of(&self, worker: &ServerId) -> Option<(&str, &str)> {
-        self.book.names_of(worker)
+        self.loan_table.names_of(worker)
     }
 
-    pub fn account(&self) -> &Account {
-        &self.book.account
+    pub fn account(&self) -> &CreditAccount {
+        &self.loan_table.account
     }
 
-    /// For the node, which restores and stores the account, and tells it of whole workers.
-    pub fn account_mut(&mut self) -> &mut Account {
-        &mut self.book.account
+    /// Lets the node restore and persist the credit account, and add loans of whole workers to it.
+    pub fn account_mut(&mut self) -> &mut CreditAccount {
+        &mut self.loan_table.account
     }
 }
 
-impl StateMachine for Slots {
-    type Notice = Notice;
+impl StateMachine for SlotLoans {
+    type Notice = SlotNotice;
 
     #[inline]
     fn deadline(&self) -> Option<Time> {
@@ -299,30 +302,30 @@ impl StateMachine for Slots {
         if self.due.is_none_or(|due| due > now) {
             return;
         }
-        self.is_unsettled = true;
+        self.needs_flush = true;
         for (link, reason) in self.links.tick(now) {
-            self.hang_up(link, &reason, now);
+            self.disconnect(link, &reason, now);
         }
         self.tick_borrowing(now);
         self.tick_lending(now);
-        self.book.tick(&mut self.links.out, now);
+        self.loan_table.tick(&mut self.links.out, now);
     }
 
     fn excuse(&mut self, lost: Duration, now: Time) {
-        self.links.excuse(lost, now);
-        self.shortage.excuse(lost);
-        self.borrowing.excuse(lost);
-        self.lending.excuse(lost);
-        self.book.account.excuse(lost, now);
-        self.is_unsettled = true;
+        self.links.compensate_for_suspend(lost, now);
+        self.shortage.compensate_for_suspend(lost);
+        self.borrowing.compensate_for_suspend(lost);
+        self.lending.compensate_for_suspend(lost);
+        self.loan_table.account.compensate_for_suspend(lost, now);
+        self.needs_flush = true;
     }
 
     fn check_invariants(&self) {
-        self.borrowing.check_invariants(self.book.slots(Side::Borrower));
-        self.lending.check_invariants(self.book.slots(Side::Lender));
+        self.borrowing.check_invariants(self.loan_table.slots(Side::Borrower));
+        self.lending.check_invariants(self.loan_table.slots(Side::Lender));
     }
 
-    fn outbox(&mut self) -> Option<&mut Outbox<Notice>> {
+    fn outbox(&mut self) -> Option<&mut Outbox<SlotNotice>> {
         Some(&mut self.links.out)
     }
 }

@@ -1,4 +1,4 @@
-//! The settings of lending and borrowing.
+//! The settings for lending and borrowing workers.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub enum Lend {
     Everyone,
     /// `group`: only members of this master's group.
     Group,
-    /// `nobody`.
+    /// `nobody`: lending is disabled.
     Nobody,
 }
 
@@ -21,7 +21,7 @@ impl Lend {
     /// All values, in the order of this enum.
     pub const ALL: [Lend; 3] = [Lend::Everyone, Lend::Group, Lend::Nobody];
 
-    /// The word for it on the command line.
+    /// The value's name on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Lend::Everyone => "everyone",
@@ -30,7 +30,7 @@ impl Lend {
         }
     }
 
-    /// Parses the word from the command line.
+    /// Parses a value's name on the command line.
     pub fn parse(text: &str) -> Option<Lend> {
         Lend::ALL.into_iter().find(|lend| lend.as_str() == text)
     }
@@ -41,15 +41,16 @@ impl Lend {
 pub struct LoanConfig {
     /// Who may borrow. Default: everyone. Recommended: everyone in a classroom, the group in production.
     pub lend: Lend,
-    /// Healthy workers that stay here and are never lent. Default 1, range 0 to 20,000.
+    /// The number of healthy workers that are never lent. Default 1, range 0 to 20,000.
     pub keep: u32,
     /// Maximum number of workers that are lent to one borrower at a time. Default: no limit. Range 1 to 20,000.
     pub cap: Option<u32>,
-    /// After a loan has ended, or a policy has refused one, the same borrower gets no new loan for this long. This
-    /// master itself asks nobody for this long after it has sent unneeded guests home. Default 5 s, range 0 to 1 h.
+    /// How long a borrower gets no new loan after one has ended or was refused by policy. This master also waits this
+    /// long before borrowing again after returning unneeded workers. Default 5 s, range 0 to 1 h.
     pub cooldown: Duration,
     /// How long a loan lasts without a renewal. Native borrowers renew after a third of it. Default 30 s, range 1 s to
-    /// 1 h. A shorter lease brings workers home sooner after a network cut; a longer one survives longer cuts.
+    /// 1 h. A shorter lease brings workers home sooner after a network partition; a longer one survives longer
+    /// partitions.
     pub lease: Duration,
     /// How long a recalled worker may keep running its jobs. Default 10 s, range 0 to 1 h. Recommended: the usual
     /// length of a job.
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_settings_are_named() {
+    fn errors_name_the_invalid_setting() {
         let name = |config: LoanConfig| match config.check().unwrap_err() {
             ConfigError::Range { setting, .. } => setting,
         };
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_have_words() {
+    fn policy_names_round_trip() {
         assert!(Lend::ALL.into_iter().all(|lend| Lend::parse(lend.as_str()) == Some(lend)));
         assert_eq!(Lend::parse("Everyone"), None);
     }

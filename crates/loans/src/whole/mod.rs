@@ -1,84 +1,87 @@
-//! Loans of whole workers: a master whose queue overflows borrows workers from its neighbours and later sends them
-//! back. Only the state machine of these loans belongs here.
+//! Loans of whole workers: a master whose queue overflows borrows workers from its peers and later sends them back.
+//! Only the state machine of these loans belongs here.
 //!
 //! ```text
-//!        as borrower A                                            as owner B
-//!   load ──> wants neighbours ── Ask ─────────────────────────> asked ── decide ── Reserve, Propose
-//!                    │   5 s, then the next                               │ agreed, or 1 s
+//!        as borrower A                                            as lender B
+//!   saturated ──> starts a round ── RequestWorkers ───────────> decides ── Reserve, Propose
+//!                    │   5 s, then the next peer                          │ agreed, or 1 s
 //!            promised <───────────────────────── Answer accepted ─────────┤
-//!                    │ 10 s: did not arrive                               └ Order: the worker goes
-//!   came ────────> active ── Renew at a third of the lease ───> renew: the lease starts again
+//!                    │ 10 s: did not arrive                               └ MoveWorker
+//!   worker arrives > active ── Renew at a third of the lease ─> restarts the lease
 //!                    │                                                    │
-//!   load, recalled ──┤ Release: finish, then grace, then Stop             ├ saturated ── Recall
-//!   lease over ──────┘ Notify                                             ├ not arrived, lease over, borrower TIMEOUT
-//!   gone                                                                  └ home: the loan is over at once
+//!   idle, recalled ──┤ Release: finish, then grace, then Stop             ├ saturated ── Recall
+//!   lease expired ───┘ NotifyReturned                                     ├ not arrived, lease expired, borrower TIMEOUT
+//!   worker leaves                                                         └ worker returns: the loan ends immediately
 //! ```
 //!
-//! A master is both borrower and owner, so one state machine, [`Loans`], plays both roles. It knows nothing of links,
-//! the registry or the farm: the node passes in facts and carries out the [`Effect`]s in order.
+//! Every master can both borrow and lend, so one state machine, [`WorkerLoans`], plays both roles. A worker's own
+//! master is its *home master* or *owner*. The state machine has no access to links, the registry or the farm: the node
+//! supplies the inputs and executes the [`LoanEffect`]s in order.
 //!
-//! A *native* master or worker runs this program and knows leases and epochs. A *stranger* is a master that runs
-//! another program and knows neither. A *foreign* worker runs another program, too.
+//! A *native* master or worker runs this program and supports leases and epochs. A *third-party* one runs another
+//! program and supports neither.
 //!
 //! # Rules
 //!
-//! - **Only the owner gives orders about its worker.** Each order, and each return home, has its own [`Epoch`]. The
-//!   epoch's counter is `boot << 24 | n`. The boot number is advanced durably at each start, before anything is sent,
-//!   so no epoch is used twice and no order needs a write of its own.
-//! - **A borrower may only send a guest home.** That order carries the epoch of the loan that it ends and its
-//!   [`NativeMove::loan_id`](mutirao_wire::NativeMove). The owner then welcomes the worker with a new epoch
-//!   ([`Notice::AtHome`]), which outranks any older order that arrives late.
-//! - **The user of a worker stops before its owner expects it to.** The borrower counts the lease from when it *sent*
-//!   the request or renewal, the worker from when it *asked* the borrower for its terms, and the owner from when it
-//!   *answered*. The owner also adds a margin of a twentieth, because clocks run at different speeds. The worker takes
-//!   its lease from the borrower's welcome, not from the order that sent it there.
-//! - **Every loan ends.** The owner ends it at once, without asking the group, when the worker returns or does not
-//!   arrive, when the lease runs out, or when the borrower dies. The ledger is corrected later ([`Loans::in_ledger`]).
-//! - **Strangers do not renew leases.** Their heartbeats renew the loan ([`Loans::peer_alive`]). If no heartbeats
-//!   arrive and the worker is foreign, the loan is open-ended but ends after [`UNHEARD_FOR`].
+//! - **Only the lender decides where its worker moves.** Each move command, and each return home, has its own
+//!   [`Epoch`]. The epoch's counter is `boot << 24 | n`. The boot number is incremented and persisted at startup,
+//!   before anything is sent, so no epoch is reused and no command needs its own disk write.
+//! - **A borrower may only send a borrowed worker home.** That command carries the epoch and the
+//!   [`NativeMove::loan_id`](mutirao_wire::NativeMove) of the loan that it ends. The lender then welcomes the worker
+//!   with a new epoch ([`LoanNotice::AtHome`]), which supersedes any older command that arrives late.
+//! - **A borrower stops using a worker before the lender expects it to.** The borrower measures the lease from when it
+//!   *sent* the request or renewal, the worker from when it *asked* the borrower for the lease terms, and the lender
+//!   from when it *answered*. The lender also adds a margin of 5% for clock drift. The worker takes its lease from the
+//!   borrower's welcome, not from the move command.
+//! - **Every loan ends.** The lender ends it at once, without asking the group, when the worker returns or does not
+//!   arrive, when the lease runs out, or when the borrower dies. The ledger is corrected later
+//!   ([`WorkerLoans::reconcile_with_ledger`]).
+//! - **Third-party masters do not renew leases.** Their heartbeats renew the loan ([`WorkerLoans::peer_alive`]). If no
+//!   heartbeats arrive and the worker is third-party, the loan is open-ended but ends after [`UNMONITORED_LOAN_LIMIT`].
 //!
 //! # What the worker must do
 //!
 //! The model check assumes this behaviour:
 //!
-//! - It obeys an order from its owner, or one that announces its adoption, if the epoch is higher than the highest that
-//!   it has seen.
-//! - As a guest, it obeys a [`MoveKind::Return`](mutirao_wire::MoveKind::Return) from its borrower if the epoch is not
-//!   lower than the highest that it has seen and the order names its current loan. As an orphan, it obeys a return that
-//!   names no loan. It then goes to the home address that it already knows, and does not record the epoch, because only
-//!   the owner may raise it. It obeys nothing else.
-//! - It may finish its running jobs before it follows an order. If a higher order arrives meanwhile, only the higher
-//!   one counts: a worker at home that is told to return stays there.
-//! - It records the epoch of a welcome at home, which arrives before the first job. It ignores what a borrower's
-//!   welcome says about its owner, home and epoch.
-//! - It counts `LEASE_MS` of a welcome from when it asked, and goes home when that time is over or the borrower is
-//!   lost. If its order says that the borrower is a stranger, it leaves after the longest stay ([`longest_stay`]),
-//!   whatever the stranger says.
+//! - The worker obeys a move command from its home master, or one that announces its adoption, if the epoch is higher
+//!   than any it has seen.
+//! - While lent, the worker obeys a [`MoveKind::Return`](mutirao_wire::MoveKind::Return) from its borrower if the epoch
+//!   is at least the highest it has seen and the command names its current loan. As an orphan, it obeys a return that
+//!   names no loan. It then connects to the home address it already knows, and does not record the epoch, which only
+//!   its home master may raise. It ignores all other commands.
+//! - The worker may finish its running jobs before it follows a move command. A command with a higher epoch that
+//!   arrives meanwhile supersedes it: a worker at home that is told to return stays there.
+//! - The worker records the epoch in its home master's welcome, which arrives before the first job. It ignores the
+//!   owner, home address and epoch in a borrower's welcome.
+//! - The worker measures a welcome's `LEASE_MS` from when it sent its request, and returns home when the lease expires
+//!   or the borrower is lost. If the move command marks the borrower as third-party, the worker leaves after
+//!   [`third_party_loan_limit`] regardless.
 //!
 //! The ledger ignores the `LEND` record of a loan that has already ended. A late proposal can produce one.
 //!
 //! # Timing
 //!
-//! The node calls [`Loans::wants_neighbours`] after each input.
+//! The node calls [`WorkerLoans::needs_round`] after each input.
 
 mod address;
-mod agenda;
 mod borrower;
 mod config;
 mod context;
+mod deadlines;
+mod lender;
 #[cfg(test)]
 mod model;
-mod owner;
-mod show;
 mod state_machine;
 #[cfg(test)]
 mod tests;
+mod views;
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use address::of_borrower;
+pub use address::borrower_address;
 pub use config::{Lend, LoanConfig};
+pub use lender::WorkerOffer;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::Neighbour;
@@ -87,305 +90,304 @@ use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
     Returned, ServerId, ServiceName, WorkerMove,
 };
-pub use owner::Offer;
-pub use state_machine::{Counts, Loans};
+pub use state_machine::{LoanCounts, WorkerLoans};
 
-/// How long an owner waits for its group to agree on a loan. After that it lends on its own authority.
-const AGREE_WITHIN: Duration = Duration::from_secs(1);
+/// How long a lender waits for its group to agree on a loan. After that it lends on its own authority.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before a proposal that the group did not agree on is repeated.
-const PROPOSE_AGAIN: Duration = Duration::from_secs(5);
+/// The delay before a proposal that the group did not agree on is repeated.
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Maximum number of records that are proposed to the group at a time.
+/// Maximum number of outstanding proposals to the group.
 const MAX_PROPOSED: usize = 64;
 
-/// Maximum number of ended loans that wait to be recorded in the ledger. [`Loans::in_ledger`] finds any others again.
+/// Maximum number of ended loans waiting to be recorded in the ledger. [`WorkerLoans::reconcile_with_ledger`]
+/// rediscovers any that are dropped.
 const MAX_UNRECORDED: usize = 4096;
 
-/// Maximum number of requests for workers that wait for the group's agreement. Each also reserves at least one worker.
-const MAX_DEALS: usize = 256;
+/// Maximum number of loan requests awaiting the group's agreement. Each also reserves at least one worker.
+const MAX_PENDING_GRANTS: usize = 256;
 
-/// Maximum number of borrowers that are cooling down. If one is dropped from the table, it may borrow again a little
-/// early.
-const MAX_COOLING: usize = 1024;
+/// Maximum number of borrowers in cooldown. A borrower evicted from the table may borrow again slightly early.
+const MAX_COOLDOWNS: usize = 1024;
 
 /// Maximum number of `COMMAND_RELEASE`s whose completion is reported. Later ones are not reported; the borrower sees
 /// its workers leave anyway.
 const MAX_RELEASES: usize = 256;
 
-/// Maximum number of workers that are lent at a time, and of those that are borrowed: as many as a farm can hold.
+/// Maximum number of concurrent loans in each direction, equal to a farm's worker limit.
 const MAX_LOANS: usize = mutirao_state_machine::MAX_WORKERS;
 
-/// Maximum number of ended loans that are still shown.
+/// Maximum number of ended loans kept for display.
 const MAX_SHOWN_ENDED: usize = 64;
 
-/// Maximum number of neighbours that are asked in one round. If there are more, the next round begins with those that
-/// were not asked.
+/// Maximum number of peers that are asked in one round. If there are more, the next round begins with those that were
+/// not asked.
 const MAX_ROUND: usize = 16;
 
-/// Maximum number of workers that all other masters together may have promised to this master at a time.
+/// Maximum number of workers that lenders have promised but that have not arrived yet.
 const MAX_PROMISED: usize = 256;
 
-/// Maximum number of services that [`Saturation::needs`] and a request for workers name. If there are more, those with
-/// the most waiting jobs.
+/// Maximum number of services listed in [`Saturation::needs`] and in a loan request. Those with the most waiting jobs
+/// take priority.
 pub const MAX_NEEDS: usize = 256;
 
-/// The only service of the classroom's programs, both workers and masters.
-pub const FOREIGN_SERVICE: &str = "query";
+/// The only service that third-party classroom workers and masters support.
+pub const THIRD_PARTY_SERVICE: &str = "query";
 
-/// A loan to a stranger whose heartbeats are not heard ends after this time. Otherwise it would last forever if the
-/// worker never came home.
-pub(crate) const UNHEARD_FOR: Duration = Duration::from_secs(3600);
+/// The maximum duration of a loan to a third-party master from which no heartbeats arrive. Otherwise the loan would
+/// last forever if the worker never returned.
+pub(crate) const UNMONITORED_LOAN_LIMIT: Duration = Duration::from_secs(3600);
 
-/// The longest stay of a native worker at a stranger. A stranger knows no leases, may forget who owns the worker, and
-/// does not report when the worker leaves. If it still needs help, it can ask again.
-const STRANGER_STAY: Duration = Duration::from_secs(600);
+/// The maximum duration of a native worker's loan to a third-party master. Such a master has no leases, may forget who
+/// owns the worker, and does not report when it leaves. It can ask again if it still needs workers.
+const THIRD_PARTY_LOAN_LIMIT: Duration = Duration::from_secs(600);
 
-/// The longest stay of a native worker at a stranger, if leases last `lease`.
-pub fn longest_stay(lease: Duration) -> Duration {
-    lease.max(STRANGER_STAY)
+/// The maximum duration of a native worker's loan to a third-party master, given the lease duration.
+pub fn third_party_loan_limit(lease: Duration) -> Duration {
+    lease.max(THIRD_PARTY_LOAN_LIMIT)
 }
 
-/// A worker that works for another master than its owner.
+/// A loan of a whole worker, as counted for the lending credit.
 #[derive(Clone, Copy, Debug)]
 pub struct WholeLoan<'a> {
-    /// The side of this master.
+    /// Whether this master is the lender or the borrower.
     pub side: Side,
     pub worker: &'a ServerId,
-    /// The other master, and its name.
+    /// The other master's id and name.
     pub partner: (&'a ServerId, &'a str),
 }
 
-/// What others are told about this master.
+/// This master's identity, as sent to other masters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct LocalMaster {
+pub struct LocalMasterInfo {
     pub server_id: ServerId,
     pub name: String,
     pub group: String,
-    /// The address that it gives to others.
+    /// The advertised address.
     pub address: Address,
 }
 
 /// Identifies a request to another master. Tokens are never reused. The node reports exactly one result for each,
-/// unless [`Notice::Drop`] cancels it.
+/// unless [`LoanNotice::CancelRequest`] cancels it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(pub u64);
+pub struct LoanRequestToken(pub u64);
 
-/// Identifies a proposal to the group. Proposals are never reused. The node reports one result for each with
-/// [`Loans::agreed`].
+/// Identifies a proposal to the group. Ids are never reused. The node reports one result for each with
+/// [`WorkerLoans::on_proposal_result`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Proposal(pub u64);
+pub struct ProposalId(pub u64);
 
-/// Why the group has not agreed on a proposal, as one sentence.
+/// Why the group has not agreed on a proposal. Each variant holds a one-sentence explanation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Unagreed {
-    /// It never will: there is no group, or the proposal was not sent.
+pub enum ProposalFailure {
+    /// The group will never agree: there is none, or the proposal was not sent.
     Never(String),
-    /// It may still agree: the leader is gone, or has not answered.
+    /// The group may still agree: the leader is gone, or has not answered.
     Unknown(String),
 }
 
 /// The waiting jobs of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Need {
+pub struct ServiceDemand {
     pub service: ServiceName,
-    /// How many jobs: at least 1.
+    /// The number of waiting jobs, at least 1.
     pub waiting: u64,
-    /// One of this master's workers is here, offers the service and takes jobs. If false, guests that offer the service
-    /// are kept.
-    pub own: bool,
+    /// Whether one of this master's own workers is connected, offers the service and accepts jobs. If not, borrowed
+    /// workers that offer the service are kept.
+    pub has_local_worker: bool,
 }
 
 /// The load of this master's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Saturation {
-    /// More jobs than `capacity` were pending for the hold time, and the number has not stayed below `release` since.
+    /// Whether the pending count exceeded `capacity` for the hold time, and has not stayed below `release` since.
     pub saturated: bool,
-    /// The queue is not saturated, and fewer jobs than `release` are pending: guests that are not needed go home.
+    /// Whether the queue is unsaturated with fewer than `release` jobs pending, so that unneeded borrowed workers are
+    /// returned.
     pub released: bool,
-    /// The queue is not saturated, but borrowed workers have left jobs behind that no own worker can run. `needs` has
-    /// only these.
-    pub has_leftovers: bool,
+    /// Whether the queue is unsaturated, but borrowed workers have left behind jobs that no local worker can run.
+    /// `needs` then lists only those jobs.
+    pub has_stranded_jobs: bool,
     pub pending: u64,
     /// The queue becomes saturated above this number of pending jobs.
     pub capacity: u64,
     /// The saturation ends below this number of pending jobs.
     pub release: u64,
-    /// How long the number must stay above `capacity`, or below `release`.
+    /// How long the pending count must stay above `capacity`, or below `release`, for the state to change.
     pub hold: Duration,
-    /// This master's workers that are here and healthy.
+    /// The number of this master's own workers that are connected and healthy.
     pub workers: u64,
     /// The pending jobs of each service, sorted by name, at most [`MAX_NEEDS`] services. Empty if this master neither
     /// borrows workers nor needs to.
-    pub needs: Vec<Need>,
-    /// The guests that have stopped asking for work. They help with no job.
+    pub needs: Vec<ServiceDemand>,
+    /// The borrowed workers that have stopped asking for work, and so provide no capacity.
     pub absent: Vec<ServerId>,
 }
 
 impl Saturation {
-    /// Whether `other` differs in nothing but the number of pending jobs and their services.
+    /// Whether `other` is equal apart from the number of pending jobs and their services.
     pub fn differs_only_in_jobs(&self, other: &Saturation) -> bool {
-        let turns = |one: &Saturation| (one.saturated, one.released, one.capacity, one.release, one.hold, one.workers);
-        turns(self) == turns(other)
+        let key = |one: &Saturation| (one.saturated, one.released, one.capacity, one.release, one.hold, one.workers);
+        key(self) == key(other)
     }
 }
 
-/// A worker of this master that is here.
+/// One of this master's own connected workers, as a candidate for lending.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Candidate {
+pub struct LendCandidate {
     pub worker: ServerId,
-    /// It knows epochs and leases.
+    /// Whether the worker supports epochs and leases.
     pub native: bool,
-    /// It runs nothing and is not reserved.
+    /// Whether the worker runs nothing and is not reserved.
     pub idle: bool,
-    /// It is reserved for another master and gets no new jobs.
+    /// Whether the worker is reserved for another master and gets no new jobs.
     pub promised: bool,
     pub quarantined: bool,
-    /// It takes no new jobs.
+    /// Whether the worker has stopped accepting jobs.
     pub draining: bool,
-    /// The services that it offers.
     pub services: Vec<ServiceName>,
-    /// How often it was adopted, according to the ledger.
+    /// How many times the worker was adopted, according to the ledger.
     pub generation: u64,
-    /// Where its connection comes from, for the details of an offer.
+    /// The remote address of the worker's connection, which is included in an offer.
     pub address: Option<Address>,
 }
 
 /// A worker of another master that has registered here.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Guest {
+pub struct ArrivingWorker {
     pub worker: ServerId,
-    /// Its owner, as the worker says.
+    /// The worker's home master, as the worker reports it.
     pub owner: Option<ServerId>,
-    /// The known peer that `owner` refers to. `None`: it refers to no peer, or it is unclear to which.
-    pub lender: Option<Party>,
-    /// Its owner's address, as the worker says.
+    /// The known peer that `owner` refers to. `None` if no peer matches or the match is ambiguous.
+    pub lender: Option<LoanParty>,
+    /// The home master's address, as the worker reports it.
     pub home: Option<Address>,
-    /// Its loan. Only native workers of native owners name one.
+    /// The worker's loan. Only native workers of native lenders name one.
     pub loan_id: Option<LoanId>,
-    /// The highest epoch that it has seen.
+    /// The highest epoch that the worker has seen.
     pub epoch: Option<Epoch>,
     pub native: bool,
-    /// The services that it offers.
     pub services: Vec<ServiceName>,
 }
 
 /// A request for workers from another master, with what is known about that master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Asked {
+pub struct IncomingLoanRequest {
     /// Where to send the answer. The reply's `id` is the `request_id`.
     pub reply: Reply,
     /// The address that the request came from.
     pub from: IpAddr,
     pub request: LoanRequest,
-    /// The peer that asks: the one authenticated on the link, or the one that `master_id` names if the link's address
-    /// is where that peer is called or heard from. A native master that is unknown here is treated as a stranger,
-    /// because nobody could tell whose renewals to believe.
+    /// The requesting peer: the one authenticated on the link, or the one that `master_id` names if the link comes from
+    /// an address known for that peer. An unknown native master is treated as third-party, because its renewals could
+    /// not be verified.
     pub known: Option<Neighbour>,
     /// Addresses of configured peers and members. If the request names a host, that host must be the connection's or
     /// one of these.
     pub trusted: Vec<Address>,
-    /// All workers of this master that are here.
-    pub candidates: Vec<Candidate>,
+    /// This master's own connected workers.
+    pub candidates: Vec<LendCandidate>,
 }
 
 /// A master to send a message to. The node uses the native link to `peer`, or else connects to `address`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Party {
+pub struct LoanParty {
     pub peer: ServerId,
-    /// Its address, if known. Only members, configured peers and senders of requests have one.
+    /// The master's address, if known. Only members, configured peers and senders of requests have one.
     pub address: Option<Address>,
 }
 
-type Effect = mutirao_state_machine::Effect<Notice>;
+type LoanEffect = mutirao_state_machine::Effect<LoanNotice>;
 
-/// What [`Loans`] tells the rest of the node.
+/// Notices from [`WorkerLoans`] to the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Notice {
-    /// Ask this master for workers. The result comes as [`Loans::answered`] or [`Loans::failed`], unless
-    /// [`Notice::Drop`] cancels it.
-    Ask {
-        token: Token,
-        to: Party,
+pub enum LoanNotice {
+    /// Ask this master for workers. The result comes as [`WorkerLoans::on_loan_answer`] or [`WorkerLoans::on_failed`],
+    /// unless [`LoanNotice::CancelRequest`] cancels it.
+    RequestWorkers {
+        token: LoanRequestToken,
+        to: LoanParty,
         /// The native link to the master, if one is open.
         link: Option<LinkId>,
-        /// A uuid.
+        /// A UUID that identifies the request.
         request_id: RequestId,
         request: LoanRequest,
     },
-    /// Send a renewal to an owner, or a recall to a borrower. The result comes as [`Loans::done_by`] or
-    /// [`Loans::failed`], unless [`Notice::Drop`] cancels it.
-    Act {
-        token: Token,
-        to: Party,
-        /// A uuid.
+    /// Send a renewal to a lender, or a recall to a borrower. The result comes as [`WorkerLoans::on_action_done`] or
+    /// [`WorkerLoans::on_failed`], unless [`LoanNotice::CancelRequest`] cancels it.
+    SendAction {
+        token: LoanRequestToken,
+        to: LoanParty,
+        /// A UUID that identifies the request.
         request_id: RequestId,
         action: LoanAction,
     },
-    /// Send `COMMAND_RELEASE` to an owner. The result comes as [`Loans::release_answered`] or [`Loans::failed`], unless
-    /// [`Notice::Drop`] cancels it.
-    GiveBack { token: Token, to: Party, release: Release },
+    /// Send `COMMAND_RELEASE` to a lender. The result comes as [`WorkerLoans::on_release_answer`] or
+    /// [`WorkerLoans::on_failed`], unless [`LoanNotice::CancelRequest`] cancels it.
+    SendRelease { token: LoanRequestToken, to: LoanParty, release: Release },
     /// Cancel a request: its answer is not needed any more. Close the connection if it was opened for this request.
-    Drop { token: Token },
+    CancelRequest { token: LoanRequestToken },
     /// Send `notify_worker_returned`. No answer is expected.
-    Notify {
-        to: Party,
-        /// For strangers a uuid, which they expect. For native masters the id of the loan.
+    NotifyReturned {
+        to: LoanParty,
+        /// A UUID for third-party masters, which expect one, or the loan id for native masters.
         request_id: Option<RequestId>,
         returned: Returned,
     },
     /// Send `RELEASE_COMPLETED` on `link`. If the link is gone, send it to the peer `to`, if that is known. Each worker
     /// of a `COMMAND_RELEASE` is reported in exactly one of these.
-    Completed {
+    ReleaseCompleted {
         link: LinkId,
-        /// The master that gave the workers back, as it names itself.
+        /// The self-reported id of the master that returned the workers.
         to: Option<ServerId>,
         answer: ReleaseAnswer,
     },
-    /// Ask the group to agree on this record. The result comes as [`Loans::agreed`]; without a group it is an immediate
-    /// error.
-    Propose { proposal: Proposal, record: LoanRecord },
+    /// Ask the group to agree on this record. The result comes as [`WorkerLoans::on_proposal_result`]; without a group
+    /// it is an immediate error.
+    Propose { proposal: ProposalId, record: LoanRecord },
     /// Reserve this worker: give it no new jobs.
     Reserve { worker: ServerId },
     /// Cancel the reservation of this worker.
-    Free { worker: ServerId },
-    /// Order this worker to move to another master. The farm tells it now, or at its next ALIVE.
-    Order { worker: ServerId, order: WorkerMove },
-    /// Cancel the last order to this worker. If the worker is still here, tell it to stay: send a
-    /// [`MoveKind::Redirect`](mutirao_wire::MoveKind) with this epoch and without a target. Then it stays even if it
-    /// has read the order and is finishing its jobs. If it is not here, do nothing.
-    TakeBack {
+    Unreserve { worker: ServerId },
+    /// Move this worker to another master. The farm sends the command now, or in response to the worker's next ALIVE.
+    MoveWorker { worker: ServerId, order: WorkerMove },
+    /// Cancel this worker's last move command. If the worker is still connected, send it a
+    /// [`MoveKind::Redirect`](mutirao_wire::MoveKind) with this epoch and no target, so that it stays even if it has
+    /// read the command and is finishing its jobs. Otherwise do nothing.
+    CancelMove {
         worker: ServerId,
-        /// Higher than the epoch of the cancelled order.
+        /// An epoch higher than that of the cancelled command.
         epoch: Epoch,
-        /// One sentence.
+        /// A one-sentence explanation.
         reason: String,
     },
-    /// This worker is home: put this epoch into its welcome. A [`Notice::Order`] may follow at once.
+    /// The worker has registered with its home master: include this epoch in its welcome. A [`LoanNotice::MoveWorker`]
+    /// may follow immediately.
     AtHome {
         worker: ServerId,
-        /// Higher than all epochs before.
+        /// An epoch higher than all earlier ones.
         epoch: Epoch,
     },
-    /// Give this guest no new jobs. Send it home with this order when its jobs are done or the order's grace period is
-    /// over.
+    /// Give this borrowed worker no new jobs. Send it home with `order` once its jobs finish or the order's grace
+    /// period expires.
     Release { worker: ServerId, order: WorkerMove },
-    /// Stop using this guest now and queue its jobs again, whether or not it is still here.
+    /// Stop using this borrowed worker immediately and requeue its jobs, whether or not it is still connected.
     Stop {
         worker: ServerId,
-        /// One sentence.
+        /// A one-sentence explanation.
         reason: String,
     },
-    /// A loan has changed. The node adds the numbers of workers to `detail`, and publishes the event.
+    /// A loan has changed. The node appends the worker counts to `detail`, and publishes the event.
     Changed {
         kind: EventKind,
-        /// The worker that it is about, if any.
+        /// The worker concerned, if any.
         worker: Option<ServerId>,
         /// The other master, if any.
         peer: Option<ServerId>,
         /// The loan that begins or ends, if any.
         loan: Option<LoanId>,
-        /// One sentence.
+        /// A one-sentence description of the change.
         detail: String,
     },
     /// Log a message between masters, in the log that the course requires.
@@ -400,9 +402,9 @@ pub enum Notice {
     },
 }
 
-impl Party {
-    /// The neighbour as the other party of a loan.
-    fn of_neighbour(neighbour: &Neighbour) -> Party {
-        Party { peer: neighbour.peer.clone(), address: Some(neighbour.address.clone()) }
+impl LoanParty {
+    /// The peer as the other party of a loan.
+    fn from_peer(peer: &Neighbour) -> LoanParty {
+        LoanParty { peer: peer.peer.clone(), address: Some(peer.address.clone()) }
     }
 }

@@ -1,16 +1,16 @@
 //! A model check of a single loan: explores every order in which messages, losses, crashes and deadlines can occur.
 //!
-//! There are a borrower A, an owner B and its worker w.
+//! The model has a borrower A, a lender B, and B's worker w.
 //!
 //! - Messages between masters arrive in any order. They may be duplicated, or lost with or without an error at the
 //!   sender.
-//! - Orders to the worker arrive in order, as over TCP, and are lost with the session.
-//! - The worker obeys orders with a higher epoch, and returns that name its current loan. It forgets everything when it
-//!   crashes.
-//! - Time is abstract: any pending deadline may pass at any moment, so no result depends on durations or on clocks that
-//!   agree.
+//! - Move commands reach the worker in order, as over TCP, and are lost when its session ends.
+//! - The worker obeys commands with a higher epoch, and return commands that name its current loan. It loses all state
+//!   when it crashes.
+//! - Time is abstract: any pending deadline may expire at any moment, so no result depends on durations or synchronised
+//!   clocks.
 //!
-//! The guarantees of leases need clocks that agree; the tests in `masters` check those.
+//! The lease guarantees do depend on clocks, and are checked by the tests in `masters`.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -27,150 +27,150 @@ use mutirao_wire::{
 use stateright::{Checker, Model, Property};
 
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Proposal, Saturation,
-    Token, Unagreed,
+    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanRequestToken,
+    LocalMasterInfo, Neighbour, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
 };
 
-/// The model has only this moment.
+/// The model's clock is fixed at this time.
 const NOW: Time = Time::from_micros(1_000_000_000_000);
 pub(super) const A: usize = 0;
 pub(super) const B: usize = 1;
 /// A service that the worker runs, and one that it does not.
-const RUNS: &str = "query";
-const OTHER: &str = "render";
+const SUPPORTED: &str = "query";
+const UNSUPPORTED: &str = "render";
 
-/// How often each event may still happen.
+/// The remaining budget for each kind of event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Left {
-    asks: u8,
+struct LoanModel {
+    requests: u8,
     /// Renewals after the first one.
     renewals: u8,
     /// Messages that are lost or duplicated.
     losses: u8,
-    repeats: u8,
+    duplicates: u8,
     /// Crashes of A, of B and of the worker.
     crashes: [u8; 3],
-    cuts: u8,
-    /// Deadlines that pass while an answer or a worker is still on its way.
+    disconnects: u8,
+    /// Deadlines that expire while a response or a worker is still in transit.
     deadlines: u8,
-    /// Times that B becomes saturated.
+    /// How many times B may become saturated.
     recalls: u8,
-    /// Times that A's queue changes to jobs that the worker cannot run.
-    turns: u8,
+    /// How many times A's queue may switch to jobs that the worker cannot run.
+    service_switches: u8,
 }
 
 /// Messages between masters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-enum Said {
+enum MasterMessage {
     /// The first number is the boot number of the sender. A restarted sender ignores answers to earlier requests.
-    Ask(u64, Token),
-    Renew(u64, Token, Vec<LoanId>),
-    Recall(u64, Token, LoanId, Epoch),
+    Ask(u64, LoanRequestToken),
+    Renew(u64, LoanRequestToken, Vec<LoanId>),
+    Recall(u64, LoanRequestToken, LoanId, Epoch),
     Returned(Option<LoanId>),
-    Accepted(Token, Option<(LoanId, Epoch, bool)>),
-    Done(Token, Vec<LoanId>),
-    Failed(Token),
+    Accepted(LoanRequestToken, Option<(LoanId, Epoch, bool)>),
+    Done(LoanRequestToken, Vec<LoanId>),
+    Failed(LoanRequestToken),
 }
 
-/// An order to the worker on its session.
+/// A move command sent to the worker over its session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Order {
-    /// Whether it has to leave. If false, it stays at home or returns there.
+pub(super) struct ModelMoveOrder {
+    /// Whether the worker must leave home. If false, it stays at home or returns there.
     pub(super) away: bool,
     pub(super) epoch: Epoch,
     pub(super) loan_id: Option<LoanId>,
-    /// The borrower orders this return on its own.
-    pub(super) ends: bool,
+    /// Whether this is a return initiated by the borrower.
+    pub(super) from_borrower: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Worker {
-    /// The master that it is connected to.
+pub(super) struct LoanModelWorker {
+    /// The master that the worker is connected to.
     pub(super) at: Option<usize>,
-    /// Where it goes when its jobs are done, or where it is on its way to.
+    /// The master that the worker is moving to, or will move to when its jobs are done.
     pub(super) target: Option<usize>,
     pub(super) seen: Option<Epoch>,
-    /// The epoch under which it works.
-    works: Epoch,
+    /// The epoch under which the worker runs jobs.
+    active_epoch: Epoch,
     pub(super) loan_id: Option<LoanId>,
-    orders: VecDeque<Order>,
+    orders: VecDeque<ModelMoveOrder>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct World {
-    masters: [Option<Loans>; 2],
+struct LoanModelState {
+    masters: [Option<WorkerLoans>; 2],
     boots: [u64; 2],
-    /// Messages that have not arrived, with their receivers. They may arrive in any order.
-    said: SortedMap<(usize, Said), u8>,
-    proposed: Vec<Proposal>,
-    worker: Worker,
+    /// The messages in flight, keyed with their receivers. They may arrive in any order.
+    in_flight: SortedMap<(usize, MasterMessage), u8>,
+    proposed: Vec<ProposalId>,
+    worker: LoanModelWorker,
     /// Whether each master has yet to notice that the worker's session has ended.
-    unnoticed: [bool; 2],
-    /// B has reserved the worker.
+    undetected_disconnect: [bool; 2],
+    /// Whether B has reserved the worker.
     reserved: bool,
-    needs: bool,
-    /// A needs workers for a service that this worker does not run.
-    turned: bool,
+    has_demand: bool,
+    /// Whether A now needs a service that the worker does not offer.
+    service_switched: bool,
     /// Which master has used the worker at each epoch.
     used: SortedMap<Epoch, usize>,
     used_twice: bool,
     followed_lower: bool,
     worked_for_a: bool,
     recalled: bool,
-    left: Left,
+    budget: LoanModel,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Action {
-    Hear(usize, Said),
-    Lose(usize, Said, bool),
-    Repeat(usize, Said),
+enum LoanModelAction {
+    Deliver(usize, MasterMessage),
+    Lose(usize, MasterMessage, bool),
+    Duplicate(usize, MasterMessage),
     Agree(bool),
     ReadOrder,
     Leave,
     Arrive,
-    Notice(usize),
-    Cut,
+    DetectDisconnect(usize),
+    Disconnect,
     Crash(usize),
     Restart(usize),
     CrashWorker,
-    LeaseOver,
-    Calm,
+    LeaseExpired,
+    EndDemand,
     Saturate,
-    Turn,
+    SwitchService,
     /// B is not saturated any more.
-    Relax,
+    Desaturate,
     BeginRound,
-    Deadline(Due),
+    Deadline(LoanDeadline),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Due {
-    Deal,
+enum LoanDeadline {
+    Agreement,
     Stage,
-    OwnersLease,
+    LenderLease,
     Proposals,
     Ask,
     Promise,
     Renewal,
-    GuestsLease,
+    BorrowerLease,
     Grace,
     Timeout,
-    Spare,
+    Idle,
 }
 
 fn id(text: &str) -> ServerId {
     ServerId::new(text).unwrap()
 }
 
-fn own(master: usize) -> LocalMaster {
+fn identity(master: usize) -> LocalMasterInfo {
     let (name, port) = [("A", 9101), ("B", 9102)][master];
     let address = format!("10.0.0.{}:{port}", master + 1).parse().unwrap();
-    LocalMaster { server_id: id(name), name: name.to_lowercase(), group: "g".to_owned(), address }
+    LocalMasterInfo { server_id: id(name), name: name.to_lowercase(), group: "g".to_owned(), address }
 }
 
-fn neighbour(master: usize) -> Neighbour {
-    let own = own(master);
+fn peer(master: usize) -> Neighbour {
+    let own = identity(master);
     Neighbour {
         peer: own.server_id,
         name: own.name,
@@ -186,9 +186,9 @@ fn neighbour(master: usize) -> Neighbour {
     }
 }
 
-fn loans(master: usize, boot: u64) -> Loans {
+fn loans(master: usize, boot: u64) -> WorkerLoans {
     let config = LoanConfig { keep: 0, cooldown: std::time::Duration::ZERO, ..LoanConfig::default() };
-    Loans::new(own(master), config, boot, 0, NOW)
+    WorkerLoans::new(identity(master), config, boot, 0, NOW)
 }
 
 /// The load of a master, whose jobs all need `service`.
@@ -196,7 +196,8 @@ fn load(saturated: bool, service: &str) -> Saturation {
     let pending = if saturated { 101 } else { 0 };
     let released = !saturated;
     let hold = std::time::Duration::ZERO;
-    let need = || Need { service: ServiceName::new(service).unwrap(), waiting: pending, own: true };
+    let need =
+        || ServiceDemand { service: ServiceName::new(service).unwrap(), waiting: pending, has_local_worker: true };
     let needs = if saturated { vec![need()] } else { Vec::new() };
     Saturation {
         saturated,
@@ -211,25 +212,25 @@ fn load(saturated: bool, service: &str) -> Saturation {
     }
 }
 
-impl Worker {
-    /// A worker that is at home and has seen no order.
-    pub(super) fn new() -> Worker {
+impl LoanModelWorker {
+    /// Creates a worker that is at home and has received no move command.
+    pub(super) fn new() -> LoanModelWorker {
         let at = Some(B);
-        let works = Epoch::default();
-        Worker { at, target: None, seen: None, works, loan_id: None, orders: VecDeque::new() }
+        let active_epoch = Epoch::default();
+        LoanModelWorker { at, target: None, seen: None, active_epoch, loan_id: None, orders: VecDeque::new() }
     }
 
-    /// Reads an order. Returns whether the worker obeys it.
-    pub(super) fn reads(&mut self, order: &Order) -> bool {
-        let obeyed = match order.ends {
+    /// Handles a move command. Returns whether the worker obeys it.
+    pub(super) fn on_order(&mut self, order: &ModelMoveOrder) -> bool {
+        let obeyed = match order.from_borrower {
             true => self.seen.is_none_or(|seen| seen <= order.epoch) && self.loan_id == order.loan_id,
             false => self.seen.is_none_or(|seen| seen < order.epoch),
         };
         if !obeyed {
             return false;
         }
-        if order.ends {
-            // An order from the borrower does not raise the epoch.
+        if order.from_borrower {
+            // A command from the borrower does not raise the epoch.
             self.target = Some(B);
             return true;
         }
@@ -238,40 +239,40 @@ impl Worker {
             self.loan_id = order.loan_id.clone();
             self.target = Some(A);
         } else {
-            // It stays, even if it was about to leave.
+            // The worker stays, even if it was about to leave.
             self.target = None;
             self.loan_id = None;
-            self.works = order.epoch;
+            self.active_epoch = order.epoch;
         }
         true
     }
 }
 
-impl World {
-    fn new(left: Left) -> World {
-        let worker = Worker::new();
-        let mut world = World {
+impl LoanModelState {
+    fn new(budget: LoanModel) -> LoanModelState {
+        let worker = LoanModelWorker::new();
+        let mut state = LoanModelState {
             masters: [Some(loans(A, 1)), Some(loans(B, 1))],
             boots: [1, 1],
-            said: SortedMap::new(),
+            in_flight: SortedMap::new(),
             proposed: Vec::new(),
             worker,
-            unnoticed: [false, false],
+            undetected_disconnect: [false, false],
             reserved: false,
-            needs: true,
-            turned: false,
+            has_demand: true,
+            service_switched: false,
             used: SortedMap::new(),
             used_twice: false,
             followed_lower: false,
             worked_for_a: false,
             recalled: false,
-            left,
+            budget,
         };
-        world.with(A, |loans| loans.load(load(true, RUNS), NOW));
-        world
+        state.with(A, |loans| loans.set_load(load(true, SUPPORTED), NOW));
+        state
     }
 
-    fn with(&mut self, master: usize, act: impl FnOnce(&mut Loans)) {
+    fn with(&mut self, master: usize, act: impl FnOnce(&mut WorkerLoans)) {
         let Some(loans) = &mut self.masters[master] else { return };
         act(loans);
         loans.check_invariants();
@@ -280,94 +281,118 @@ impl World {
             effects.push(effect);
         }
         loans.ctx.rng = Rng::new(0);
-        loans.owner.forget_past();
-        loans.borrower.forget_past();
+        loans.lender.clear_history();
+        loans.borrower.clear_history();
         for effect in effects {
-            self.carry_out(master, effect);
+            self.apply_effect(master, effect);
         }
     }
 
-    fn send(&mut self, to: usize, said: Said) {
-        *self.said.entry((to, said)).or_insert(0) += 1;
+    fn send(&mut self, to: usize, message: MasterMessage) {
+        *self.in_flight.entry((to, message)).or_insert(0) += 1;
     }
 
-    fn carry_out(&mut self, master: usize, effect: Effect) {
+    fn apply_effect(&mut self, master: usize, effect: LoanEffect) {
         let other = 1 - master;
-        let life = self.boots[master];
+        let boot = self.boots[master];
         match effect {
-            Effect::Notice(Notice::Ask { token, .. }) => self.send(other, Said::Ask(life, token)),
-            Effect::Notice(Notice::Act { token, action, .. }) => match action {
-                LoanAction::Renew { loans } => self.send(other, Said::Renew(life, token, loans)),
+            LoanEffect::Notice(LoanNotice::RequestWorkers { token, .. }) => {
+                self.send(other, MasterMessage::Ask(boot, token))
+            }
+            LoanEffect::Notice(LoanNotice::SendAction { token, action, .. }) => match action {
+                LoanAction::Renew { loans } => self.send(other, MasterMessage::Renew(boot, token, loans)),
                 LoanAction::Recall { loan_id, epoch, .. } => {
                     self.recalled = true;
-                    self.send(other, Said::Recall(life, token, loan_id, epoch));
+                    self.send(other, MasterMessage::Recall(boot, token, loan_id, epoch));
                 }
                 action => panic!("{action:?}"),
             },
-            Effect::Notice(Notice::Notify { returned, .. }) => self.send(other, Said::Returned(returned.loan_id)),
-            Effect::Answer { reply, body } => {
-                let token = Token(reply.turn.map_or(0, Turn::number));
-                let said = match body {
+            LoanEffect::Notice(LoanNotice::NotifyReturned { returned, .. }) => {
+                self.send(other, MasterMessage::Returned(returned.loan_id))
+            }
+            LoanEffect::Answer { reply, body } => {
+                let token = LoanRequestToken(reply.turn.map_or(0, Turn::number));
+                let message = match body {
                     Body::LoanAnswer(answer) => match *answer {
                         LoanAnswer::Accepted { mut workers, .. } => {
                             let terms = workers.remove(0).terms.unwrap();
-                            Said::Accepted(token, Some((terms.loan_id, terms.epoch, terms.agreed)))
+                            MasterMessage::Accepted(token, Some((terms.loan_id, terms.epoch, terms.agreed)))
                         }
-                        LoanAnswer::Rejected { .. } => Said::Accepted(token, None),
+                        LoanAnswer::Rejected { .. } => MasterMessage::Accepted(token, None),
                     },
-                    Body::LoanDone(done) => Said::Done(token, done.renewed.into_iter().map(|(id, _)| id).collect()),
+                    Body::LoanDone(done) => {
+                        MasterMessage::Done(token, done.renewed.into_iter().map(|(id, _)| id).collect())
+                    }
                     body => panic!("{body:?}"),
                 };
                 // A restarted master ignores answers to earlier requests.
                 if reply.link == LinkId(self.boots[other] * 2) {
-                    self.send(other, said);
+                    self.send(other, message);
                 }
             }
-            Effect::Notice(Notice::Propose { proposal, record: LoanRecord::Lend(_) }) => self.proposed.push(proposal),
-            Effect::Notice(Notice::Propose { proposal, record: LoanRecord::End { .. } }) => {
-                self.with(master, |loans| loans.agreed(proposal, Ok(1), NOW));
+            LoanEffect::Notice(LoanNotice::Propose { proposal, record: LoanRecord::Lend(_) }) => {
+                self.proposed.push(proposal)
             }
-            Effect::Notice(Notice::Reserve { .. }) => self.reserved = true,
-            Effect::Notice(Notice::Free { .. }) => self.reserved = false,
-            Effect::Notice(Notice::Order { order, .. }) => self.tell(B, MoveKind::Redirect, order.native.unwrap()),
-            Effect::Notice(Notice::Release { order, .. }) => self.tell(A, MoveKind::Return, order.native.unwrap()),
-            Effect::Notice(Notice::TakeBack { epoch, .. }) => {
+            LoanEffect::Notice(LoanNotice::Propose { proposal, record: LoanRecord::End { .. } }) => {
+                self.with(master, |loans| loans.on_proposal_result(proposal, Ok(1), NOW));
+            }
+            LoanEffect::Notice(LoanNotice::Reserve { .. }) => self.reserved = true,
+            LoanEffect::Notice(LoanNotice::Unreserve { .. }) => self.reserved = false,
+            LoanEffect::Notice(LoanNotice::MoveWorker { order, .. }) => {
+                self.send_order(B, MoveKind::Redirect, order.native.unwrap())
+            }
+            LoanEffect::Notice(LoanNotice::Release { order, .. }) => {
+                self.send_order(A, MoveKind::Return, order.native.unwrap())
+            }
+            LoanEffect::Notice(LoanNotice::CancelMove { epoch, .. }) => {
                 self.reserved = false;
                 if self.worker.at == Some(B) {
-                    self.worker.orders.push_back(Order { away: false, epoch, loan_id: None, ends: false });
+                    self.worker.orders.push_back(ModelMoveOrder {
+                        away: false,
+                        epoch,
+                        loan_id: None,
+                        from_borrower: false,
+                    });
                 }
             }
-            Effect::Notice(Notice::AtHome { epoch, .. }) => {
+            LoanEffect::Notice(LoanNotice::AtHome { epoch, .. }) => {
                 // The worker reads the welcome before anything else.
                 if self.worker.at == Some(B) && self.worker.seen.is_none_or(|seen| seen < epoch) {
                     self.worker.seen = Some(epoch);
-                    self.worker.works = epoch;
+                    self.worker.active_epoch = epoch;
                     self.worker.target = None;
                 }
             }
 
-            Effect::Notice(Notice::Drop { .. }) | Effect::Notice(Notice::Stop { .. }) | Effect::Unanswered { .. } => {}
-            Effect::Notice(Notice::Changed { .. })
-            | Effect::Notice(Notice::Trace { .. })
-            | Effect::Decision { .. }
-            | Effect::Output(Output::Log { .. })
-            | Effect::LogLimited { .. } => {}
+            LoanEffect::Notice(LoanNotice::CancelRequest { .. })
+            | LoanEffect::Notice(LoanNotice::Stop { .. })
+            | LoanEffect::Unanswered { .. } => {}
+            LoanEffect::Notice(LoanNotice::Changed { .. })
+            | LoanEffect::Notice(LoanNotice::Trace { .. })
+            | LoanEffect::Decision { .. }
+            | LoanEffect::Output(Output::Log { .. })
+            | LoanEffect::LogLimited { .. } => {}
             other => panic!("unexpected between native masters: {other:?}"),
         }
     }
 
-    fn tell(&mut self, from: usize, kind: MoveKind, native: mutirao_wire::NativeMove) {
+    fn send_order(&mut self, from: usize, kind: MoveKind, native: mutirao_wire::NativeMove) {
         let away = kind == MoveKind::Redirect;
-        let ends = from == A;
+        let from_borrower = from == A;
         if self.worker.at == Some(from) {
-            self.worker.orders.push_back(Order { away, epoch: native.epoch, loan_id: native.loan_id, ends });
+            self.worker.orders.push_back(ModelMoveOrder {
+                away,
+                epoch: native.epoch,
+                loan_id: native.loan_id,
+                from_borrower,
+            });
         }
     }
 
     /// Records which master uses the worker, and which master believes that it does.
-    fn look(&mut self) {
+    fn record_usage(&mut self) {
         if let Some(at) = self.worker.at {
-            let before = *self.used.entry(self.worker.works).or_insert(at);
+            let before = *self.used.entry(self.worker.active_epoch).or_insert(at);
             self.used_twice |= before != at;
             self.worked_for_a |= at == A;
         }
@@ -383,27 +408,28 @@ impl World {
         }
     }
 
-    fn hear(&mut self, to: usize, said: Said) {
-        let reply = |life: u64, token: Token| Reply { link: LinkId(life * 2), id: None, turn: Turn::new(token.0) };
-        let from = own(1 - to).server_id;
-        match said {
-            Said::Ask(life, token) => {
+    fn deliver(&mut self, to: usize, message: MasterMessage) {
+        let reply =
+            |boot: u64, token: LoanRequestToken| Reply { link: LinkId(boot * 2), id: None, turn: Turn::new(token.0) };
+        let from = identity(1 - to).server_id;
+        match message {
+            MasterMessage::Ask(boot, token) => {
                 let here = self.worker.at == Some(B) && self.worker.target.is_none() && !self.reserved;
-                let candidate = Candidate {
+                let candidate = LendCandidate {
                     worker: id("w"),
                     native: true,
                     idle: true,
                     promised: false,
                     quarantined: false,
                     draining: false,
-                    services: vec![ServiceName::new(RUNS).unwrap()],
+                    services: vec![ServiceName::new(SUPPORTED).unwrap()],
                     generation: 0,
                     address: None,
                 };
                 let request = LoanRequest {
                     master: Some(id("A")),
                     name: None,
-                    address: Some(own(A).address),
+                    address: Some(identity(A).address),
                     port: None,
                     load: 101,
                     capacity: 100,
@@ -412,25 +438,32 @@ impl World {
                     dialect: None,
                 };
                 let candidates = if here { vec![candidate] } else { Vec::new() };
-                let known = Some(neighbour(A));
+                let known = Some(peer(A));
                 let from = IpAddr::from([10, 0, 0, 1]);
-                let asked = Asked { reply: reply(life, token), from, request, known, trusted: Vec::new(), candidates };
-                self.with(to, |loans| loans.asked(asked, NOW));
+                let asked = IncomingLoanRequest {
+                    reply: reply(boot, token),
+                    from,
+                    request,
+                    known,
+                    trusted: Vec::new(),
+                    candidates,
+                };
+                self.with(to, |loans| loans.on_loan_request(asked, NOW));
             }
-            Said::Renew(life, token, ids) => {
-                self.with(to, |loans| loans.renew(reply(life, token), &from, true, ids, NOW));
+            MasterMessage::Renew(boot, token, ids) => {
+                self.with(to, |loans| loans.renew(reply(boot, token), &from, true, ids, NOW));
             }
-            Said::Recall(life, token, loan_id, epoch) => {
+            MasterMessage::Recall(boot, token, loan_id, epoch) => {
                 let grace = std::time::Duration::from_secs(10);
                 let action = LoanAction::Recall { loan_id, worker: id("w"), epoch, grace };
-                self.with(to, |loans| loans.recalled(reply(life, token), &from, action, NOW));
+                self.with(to, |loans| loans.on_recall(reply(boot, token), &from, action, NOW));
             }
-            Said::Returned(loan_id) => {
+            MasterMessage::Returned(loan_id) => {
                 let returned = Returned { worker: id("w"), loan_id };
                 let host = IpAddr::from([10, 0, 0, 1]);
-                self.with(to, |loans| loans.returned(Some(&from), host, returned, None, NOW));
+                self.with(to, |loans| loans.on_worker_returned(Some(&from), host, returned, None, NOW));
             }
-            Said::Accepted(token, terms) => {
+            MasterMessage::Accepted(token, terms) => {
                 let lease = std::time::Duration::from_secs(30);
                 let answer = match terms {
                     None => LoanAnswer::Rejected { master: None, reason: "refused".to_owned() },
@@ -445,52 +478,52 @@ impl World {
                         dialect: None,
                     },
                 };
-                self.with(to, |loans| loans.answered(token, answer, NOW));
+                self.with(to, |loans| loans.on_loan_answer(token, answer, NOW));
             }
-            Said::Done(token, ids) => {
+            MasterMessage::Done(token, ids) => {
                 let renewed = ids.into_iter().map(|id| (id, std::time::Duration::from_secs(30))).collect();
                 let done = LoanDone { action: "RENEW".to_owned(), index: None, renewed };
-                self.with(to, |loans| loans.done_by(token, done, NOW));
+                self.with(to, |loans| loans.on_action_done(token, done, NOW));
             }
-            Said::Failed(token) => self.with(to, |loans| loans.failed(token, "lost", NOW)),
+            MasterMessage::Failed(token) => self.with(to, |loans| loans.on_failed(token, "lost", NOW)),
         }
     }
 
-    fn take(&mut self, to: usize, said: &Said) {
-        let count = self.said.get_mut(&(to, said.clone())).unwrap();
+    fn take(&mut self, to: usize, message: &MasterMessage) {
+        let count = self.in_flight.get_mut(&(to, message.clone())).unwrap();
         *count -= 1;
         if *count == 0 {
-            self.said.remove(&(to, said.clone()));
+            self.in_flight.remove(&(to, message.clone()));
         }
     }
 
     /// Ends the worker's session. Its master notices later.
-    fn unplug(&mut self) {
+    fn disconnect_worker(&mut self) {
         self.worker.orders.clear();
         if let Some(at) = self.worker.at.take() {
-            self.unnoticed[at] = true;
+            self.undetected_disconnect[at] = true;
         }
     }
 
     fn arrive(&mut self) {
         let to = self.worker.target.take().unwrap();
         if self.masters[to].is_none() {
-            // Nobody is there, so go home, or try again if this is home.
+            // The target is down, so go home, or retry if the target is the home master.
             self.worker.target = Some(B);
             return;
         }
         self.worker.at = Some(to);
-        self.worker.works = self.worker.seen.unwrap_or_default();
-        // It is back before the master has noticed that it was away.
-        self.unnoticed[to] = false;
+        self.worker.active_epoch = self.worker.seen.unwrap_or_default();
+        // The worker is back before the master has noticed the disconnect.
+        self.undetected_disconnect[to] = false;
         if to == B {
             self.worker.loan_id = None;
             self.reserved = false;
             let seen = self.worker.seen;
-            self.with(B, |loans| loans.home(&id("w"), seen, 0, NOW));
+            self.with(B, |loans| loans.on_worker_home(&id("w"), seen, 0, NOW));
         } else {
-            let home = own(B);
-            let guest = Guest {
+            let home = identity(B);
+            let arrival = ArrivingWorker {
                 worker: id("w"),
                 owner: Some(home.server_id),
                 lender: None,
@@ -498,190 +531,193 @@ impl World {
                 loan_id: self.worker.loan_id.clone(),
                 epoch: self.worker.seen,
                 native: true,
-                services: vec![ServiceName::new(RUNS).unwrap()],
+                services: vec![ServiceName::new(SUPPORTED).unwrap()],
             };
-            self.with(A, |loans| loans.came(guest, NOW));
+            self.with(A, |loans| loans.on_worker_arrived(arrival, NOW));
         }
     }
 
     fn read_order(&mut self) {
         let order = self.worker.orders.pop_front().unwrap();
         let seen = self.worker.seen;
-        if self.worker.reads(&order) {
+        if self.worker.on_order(&order) {
             self.followed_lower |= seen.is_some_and(|seen| order.epoch < seen);
         }
     }
 
-    fn force(&mut self, due: Due) -> bool {
+    fn force(&mut self, due: LoanDeadline) -> bool {
         let worker = id("w");
         let [a, b] = &mut self.masters;
         match due {
-            Due::Deal => b.as_mut().is_some_and(|loans| loans.owner.force_deal(NOW)),
-            Due::Stage => b.as_mut().is_some_and(|loans| loans.owner.force_stage(&worker, NOW)),
-            Due::OwnersLease => b.as_mut().is_some_and(|loans| loans.owner.force_lease(&worker, NOW)),
-            Due::Proposals => b.as_mut().is_some_and(|loans| loans.owner.force_proposals(NOW)),
-            Due::Ask => a.as_mut().is_some_and(|loans| loans.borrower.force_ask(NOW)),
-            Due::Promise => a.as_mut().is_some_and(|loans| loans.borrower.force_promises(NOW)),
-            Due::Renewal => a.as_mut().is_some_and(|loans| loans.borrower.force_renewal(&worker, NOW)),
-            Due::GuestsLease => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, true, NOW)),
-            Due::Grace => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, false, NOW)),
-            Due::Timeout => b.as_ref().is_some_and(|loans| loans.has_lent(&worker)),
-            Due::Spare => a.as_mut().is_some_and(|loans| loans.borrower.force_spare(&worker, NOW)),
+            LoanDeadline::Agreement => b.as_mut().is_some_and(|loans| loans.lender.force_agreement_timeout(NOW)),
+            LoanDeadline::Stage => b.as_mut().is_some_and(|loans| loans.lender.force_stage(&worker, NOW)),
+            LoanDeadline::LenderLease => b.as_mut().is_some_and(|loans| loans.lender.force_lease(&worker, NOW)),
+            LoanDeadline::Proposals => b.as_mut().is_some_and(|loans| loans.lender.force_proposals(NOW)),
+            LoanDeadline::Ask => a.as_mut().is_some_and(|loans| loans.borrower.force_request_timeout(NOW)),
+            LoanDeadline::Promise => a.as_mut().is_some_and(|loans| loans.borrower.force_promises(NOW)),
+            LoanDeadline::Renewal => a.as_mut().is_some_and(|loans| loans.borrower.force_renewal(&worker, NOW)),
+            LoanDeadline::BorrowerLease => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, true, NOW)),
+            LoanDeadline::Grace => a.as_mut().is_some_and(|loans| loans.borrower.force_end(&worker, false, NOW)),
+            LoanDeadline::Timeout => b.as_ref().is_some_and(|loans| loans.has_lent(&worker)),
+            LoanDeadline::Idle => a.as_mut().is_some_and(|loans| loans.borrower.force_idle_timeout(&worker, NOW)),
         }
     }
 
-    fn may_begin(&self) -> bool {
+    fn may_begin_round(&self) -> bool {
         let Some(loans) = &self.masters[A] else { return false };
         let mut loans = loans.clone();
         loans.borrower.force_round(NOW);
-        self.masters[B].is_some() && loans.wants_neighbours(NOW)
+        self.masters[B].is_some() && loans.needs_round(NOW)
     }
 
-    fn actions(&self) -> Vec<Action> {
-        let left = &self.left;
+    fn actions(&self) -> Vec<LoanModelAction> {
+        let budget = &self.budget;
         let worker = &self.worker;
         let mut actions = Vec::new();
-        for (to, said) in self.said.keys() {
-            actions.push(Action::Hear(*to, said.clone()));
-            if left.losses > 0 {
-                actions.push(Action::Lose(*to, said.clone(), false));
-                if !matches!(said, Said::Returned(_) | Said::Failed(_)) {
-                    actions.push(Action::Lose(*to, said.clone(), true));
+        for (to, message) in self.in_flight.keys() {
+            actions.push(LoanModelAction::Deliver(*to, message.clone()));
+            if budget.losses > 0 {
+                actions.push(LoanModelAction::Lose(*to, message.clone(), false));
+                if !matches!(message, MasterMessage::Returned(_) | MasterMessage::Failed(_)) {
+                    actions.push(LoanModelAction::Lose(*to, message.clone(), true));
                 }
             }
-            if left.repeats > 0 {
-                actions.push(Action::Repeat(*to, said.clone()));
+            if budget.duplicates > 0 {
+                actions.push(LoanModelAction::Duplicate(*to, message.clone()));
             }
         }
         if !self.proposed.is_empty() {
-            actions.push(Action::Agree(true));
-            if left.losses > 0 {
-                actions.push(Action::Agree(false));
+            actions.push(LoanModelAction::Agree(true));
+            if budget.losses > 0 {
+                actions.push(LoanModelAction::Agree(false));
             }
         }
         if worker.at.is_some() && !worker.orders.is_empty() {
-            actions.push(Action::ReadOrder);
+            actions.push(LoanModelAction::ReadOrder);
         }
         if worker.at.is_some() && worker.target.is_some() {
-            actions.push(Action::Leave);
+            actions.push(LoanModelAction::Leave);
         }
         if worker.at.is_none() && worker.target.is_some_and(|to| to == A || self.masters[B].is_some()) {
-            actions.push(Action::Arrive);
+            actions.push(LoanModelAction::Arrive);
         }
-        actions.extend((0..2).filter(|master| self.unnoticed[*master]).map(Action::Notice));
-        if left.cuts > 0 && worker.at.is_some() {
-            actions.push(Action::Cut);
+        actions
+            .extend((0..2).filter(|master| self.undetected_disconnect[*master]).map(LoanModelAction::DetectDisconnect));
+        if budget.disconnects > 0 && worker.at.is_some() {
+            actions.push(LoanModelAction::Disconnect);
         }
-        if left.crashes[2] > 0 {
-            actions.push(Action::CrashWorker);
+        if budget.crashes[2] > 0 {
+            actions.push(LoanModelAction::CrashWorker);
         }
         for master in 0..2 {
             if self.masters[master].is_none() {
-                actions.push(Action::Restart(master));
-            } else if left.crashes[master] > 0 {
-                actions.push(Action::Crash(master));
+                actions.push(LoanModelAction::Restart(master));
+            } else if budget.crashes[master] > 0 {
+                actions.push(LoanModelAction::Crash(master));
             }
         }
-        if worker.at == Some(A) && worker.target.is_none() && left.deadlines > 0 {
-            actions.push(Action::LeaseOver);
+        if worker.at == Some(A) && worker.target.is_none() && budget.deadlines > 0 {
+            actions.push(LoanModelAction::LeaseExpired);
         }
-        if self.needs {
-            actions.push(Action::Calm);
+        if self.has_demand {
+            actions.push(LoanModelAction::EndDemand);
         }
-        if self.needs && left.turns > 0 && self.masters[A].is_some() {
-            actions.push(Action::Turn);
+        if self.has_demand && budget.service_switches > 0 && self.masters[A].is_some() {
+            actions.push(LoanModelAction::SwitchService);
         }
-        let of_b = self.masters[B].as_ref();
-        if of_b.is_some_and(|loans| loans.borrower.load.saturated) {
-            actions.push(Action::Relax);
-        } else if left.recalls > 0 && of_b.is_some() {
-            actions.push(Action::Saturate);
+        let lender = self.masters[B].as_ref();
+        if lender.is_some_and(|loans| loans.borrower.load.saturated) {
+            actions.push(LoanModelAction::Desaturate);
+        } else if budget.recalls > 0 && lender.is_some() {
+            actions.push(LoanModelAction::Saturate);
         }
-        if left.asks > 0 && self.may_begin() {
-            actions.push(Action::BeginRound);
+        if budget.requests > 0 && self.may_begin_round() {
+            actions.push(LoanModelAction::BeginRound);
         }
-        let mut dues = vec![Due::Proposals];
-        if left.deadlines > 0 {
-            dues.extend([
-                Due::Deal,
-                Due::Stage,
-                Due::OwnersLease,
-                Due::Ask,
-                Due::Promise,
-                Due::GuestsLease,
-                Due::Grace,
+        let mut deadlines = vec![LoanDeadline::Proposals];
+        if budget.deadlines > 0 {
+            deadlines.extend([
+                LoanDeadline::Agreement,
+                LoanDeadline::Stage,
+                LoanDeadline::LenderLease,
+                LoanDeadline::Ask,
+                LoanDeadline::Promise,
+                LoanDeadline::BorrowerLease,
+                LoanDeadline::Grace,
             ]);
-            dues.extend([Due::Timeout, Due::Spare]);
+            deadlines.extend([LoanDeadline::Timeout, LoanDeadline::Idle]);
         }
-        if left.renewals > 0 {
-            dues.push(Due::Renewal);
+        if budget.renewals > 0 {
+            deadlines.push(LoanDeadline::Renewal);
         }
-        actions.extend(dues.into_iter().filter(|due| self.clone().force(*due)).map(Action::Deadline));
+        actions.extend(deadlines.into_iter().filter(|due| self.clone().force(*due)).map(LoanModelAction::Deadline));
         actions
     }
 
-    fn act(&mut self, action: Action) {
+    fn act(&mut self, action: LoanModelAction) {
         match action {
-            Action::Hear(to, said) => {
-                self.take(to, &said);
-                self.hear(to, said);
+            LoanModelAction::Deliver(to, message) => {
+                self.take(to, &message);
+                self.deliver(to, message);
             }
-            Action::Lose(to, said, told) => {
-                self.left.losses -= 1;
-                self.take(to, &said);
+            LoanModelAction::Lose(to, message, sender_notices) => {
+                self.budget.losses -= 1;
+                self.take(to, &message);
                 // The sender learns that the link broke, or gets no answer.
-                let asker = match &said {
-                    Said::Ask(life, token) | Said::Renew(life, token, _) | Said::Recall(life, token, ..) => {
-                        Some((1 - to, *token)).filter(|(asker, _)| self.boots[*asker] == *life)
+                let requester = match &message {
+                    MasterMessage::Ask(boot, token)
+                    | MasterMessage::Renew(boot, token, _)
+                    | MasterMessage::Recall(boot, token, ..) => {
+                        Some((1 - to, *token)).filter(|(requester, _)| self.boots[*requester] == *boot)
                     }
-                    Said::Accepted(token, _) | Said::Done(token, _) => Some((to, *token)),
-                    Said::Returned(_) | Said::Failed(_) => None,
+                    MasterMessage::Accepted(token, _) | MasterMessage::Done(token, _) => Some((to, *token)),
+                    MasterMessage::Returned(_) | MasterMessage::Failed(_) => None,
                 };
-                if let Some((asker, token)) = asker.filter(|_| told) {
-                    self.send(asker, Said::Failed(token));
+                if let Some((requester, token)) = requester.filter(|_| sender_notices) {
+                    self.send(requester, MasterMessage::Failed(token));
                 }
             }
-            Action::Repeat(to, said) => {
-                self.left.repeats -= 1;
-                self.send(to, said);
+            LoanModelAction::Duplicate(to, message) => {
+                self.budget.duplicates -= 1;
+                self.send(to, message);
             }
-            Action::Agree(yes) => {
-                self.left.losses -= u8::from(!yes);
+            LoanModelAction::Agree(yes) => {
+                self.budget.losses -= u8::from(!yes);
                 let proposal = self.proposed.remove(0);
-                let outcome = if yes { Ok(1) } else { Err(Unagreed::Unknown("cut".to_owned())) };
-                self.with(B, |loans| loans.agreed(proposal, outcome, NOW));
+                let outcome = if yes { Ok(1) } else { Err(ProposalFailure::Unknown("cut".to_owned())) };
+                self.with(B, |loans| loans.on_proposal_result(proposal, outcome, NOW));
             }
-            Action::ReadOrder => self.read_order(),
-            Action::Leave => self.unplug(),
-            Action::Arrive => self.arrive(),
-            Action::Notice(master) => {
-                self.unnoticed[master] = false;
+            LoanModelAction::ReadOrder => self.read_order(),
+            LoanModelAction::Leave => self.disconnect_worker(),
+            LoanModelAction::Arrive => self.arrive(),
+            LoanModelAction::DetectDisconnect(master) => {
+                self.undetected_disconnect[master] = false;
                 let worker = id("w");
                 self.with(master, |loans| match master {
-                    B => loans.left(&worker, NOW),
-                    _ => loans.gone(&worker, NOW),
+                    B => loans.on_worker_left(&worker, NOW),
+                    _ => loans.on_borrowed_worker_gone(&worker, NOW),
                 });
             }
-            Action::Cut => {
-                self.left.cuts -= 1;
+            LoanModelAction::Disconnect => {
+                self.budget.disconnects -= 1;
                 let at = self.worker.at;
-                // The worker continues when it is connected again; if it was about to leave, it leaves.
-                self.unplug();
+                // The worker reconnects to the same master, unless it was about to leave.
+                self.disconnect_worker();
                 self.worker.target = self.worker.target.or(at);
             }
-            Action::CrashWorker => {
-                self.left.crashes[2] -= 1;
-                self.unplug();
+            LoanModelAction::CrashWorker => {
+                self.budget.crashes[2] -= 1;
+                self.disconnect_worker();
                 self.worker.seen = None;
                 self.worker.loan_id = None;
                 self.worker.target = Some(B);
             }
-            Action::Crash(master) => {
-                self.left.crashes[master] -= 1;
+            LoanModelAction::Crash(master) => {
+                self.budget.crashes[master] -= 1;
                 self.masters[master] = None;
                 self.boots[master] += 1;
-                self.unnoticed[master] = false;
-                self.said.retain(|(to, _), _| *to != master);
+                self.undetected_disconnect[master] = false;
+                self.in_flight.retain(|(to, _), _| *to != master);
                 if master == B {
                     self.reserved = false;
                     self.proposed = Vec::new();
@@ -693,126 +729,139 @@ impl World {
                     self.worker.target = self.worker.target.or(Some(master));
                 }
             }
-            Action::Restart(master) => {
+            LoanModelAction::Restart(master) => {
                 self.masters[master] = Some(loans(master, self.boots[master]));
-                let saturated = master == A && self.needs;
-                let service = if self.turned { OTHER } else { RUNS };
-                self.with(master, |loans| loans.load(load(saturated, service), NOW));
+                let saturated = master == A && self.has_demand;
+                let service = if self.service_switched { UNSUPPORTED } else { SUPPORTED };
+                self.with(master, |loans| loans.set_load(load(saturated, service), NOW));
             }
-            Action::LeaseOver => {
-                self.left.deadlines -= 1;
+            LoanModelAction::LeaseExpired => {
+                self.budget.deadlines -= 1;
                 self.worker.target = Some(B);
             }
-            Action::Calm => {
-                self.needs = false;
-                self.with(A, |loans| loans.load(load(false, RUNS), NOW));
+            LoanModelAction::EndDemand => {
+                self.has_demand = false;
+                self.with(A, |loans| loans.set_load(load(false, SUPPORTED), NOW));
             }
-            Action::Saturate => {
-                self.left.recalls -= 1;
-                self.with(B, |loans| loans.load(load(true, RUNS), NOW));
+            LoanModelAction::Saturate => {
+                self.budget.recalls -= 1;
+                self.with(B, |loans| loans.set_load(load(true, SUPPORTED), NOW));
             }
-            Action::Relax => self.with(B, |loans| loans.load(load(false, RUNS), NOW)),
-            Action::Turn => {
-                self.left.turns -= 1;
-                self.turned = true;
-                self.with(A, |loans| loans.load(load(true, OTHER), NOW));
+            LoanModelAction::Desaturate => self.with(B, |loans| loans.set_load(load(false, SUPPORTED), NOW)),
+            LoanModelAction::SwitchService => {
+                self.budget.service_switches -= 1;
+                self.service_switched = true;
+                self.with(A, |loans| loans.set_load(load(true, UNSUPPORTED), NOW));
             }
-            Action::BeginRound => {
-                self.left.asks -= 1;
-                let other = vec![neighbour(B)];
+            LoanModelAction::BeginRound => {
+                self.budget.requests -= 1;
+                let other = vec![peer(B)];
                 self.with(A, |loans| {
                     loans.borrower.force_round(NOW);
-                    loans.neighbours(other, NOW);
+                    loans.start_round(other, NOW);
                 });
             }
-            Action::Deadline(due) => {
+            LoanModelAction::Deadline(due) => {
                 match due {
-                    Due::Proposals => {}
-                    Due::Renewal => self.left.renewals -= 1,
-                    _ => self.left.deadlines -= 1,
+                    LoanDeadline::Proposals => {}
+                    LoanDeadline::Renewal => self.budget.renewals -= 1,
+                    _ => self.budget.deadlines -= 1,
                 }
                 self.force(due);
                 let master = match due {
-                    Due::Deal | Due::Stage | Due::OwnersLease | Due::Proposals | Due::Timeout => B,
+                    LoanDeadline::Agreement
+                    | LoanDeadline::Stage
+                    | LoanDeadline::LenderLease
+                    | LoanDeadline::Proposals
+                    | LoanDeadline::Timeout => B,
                     _ => A,
                 };
                 self.with(master, |loans| match due {
-                    Due::Timeout => loans.peer_timeout(&id("A"), NOW),
+                    LoanDeadline::Timeout => loans.peer_timeout(&id("A"), NOW),
                     _ => loans.tick(NOW),
                 });
             }
         }
-        self.look();
+        self.record_usage();
     }
 
-    /// Lets everything settle without further faults: all messages arrive, no master needs workers, and waits without
-    /// an answer end. Returns whether no loan is left on either side and the worker is at home.
-    fn heals(&self) -> bool {
-        let mut world = self.clone();
-        let quiet = Left { deadlines: 1, ..Left::default() };
+    /// Runs the model to quiescence without further faults: all messages arrive, demand ends, and unanswered requests
+    /// time out. Returns whether no loan is left on either side and the worker is at home.
+    fn recovers(&self) -> bool {
+        let mut state = self.clone();
+        let quiet = LoanModel { deadlines: 1, ..LoanModel::default() };
         for _ in 0..200 {
-            world.left = quiet;
-            let actions = world.actions();
-            let early = |action: &&Action| {
-                matches!(action, Action::Deadline(due) if *due != Due::Proposals) || **action == Action::LeaseOver
+            state.budget = quiet;
+            let actions = state.actions();
+            let early = |action: &&LoanModelAction| {
+                matches!(action, LoanModelAction::Deadline(due) if *due != LoanDeadline::Proposals)
+                    || **action == LoanModelAction::LeaseExpired
             };
             let Some(action) = actions.iter().find(|action| !early(action)).or(actions.first()) else { break };
-            world.act(action.clone());
+            state.act(action.clone());
         }
-        let at_peace = |loans: &Option<Loans>| loans.as_ref().is_some_and(|loans| loans.counts() == (0, 0));
-        world.masters.iter().all(at_peace)
-            && world.worker.at == Some(B)
-            && world.worker.target.is_none()
-            && !world.used_twice
-            && !world.reserved
+        let has_no_loans = |loans: &Option<WorkerLoans>| loans.as_ref().is_some_and(|loans| loans.counts() == (0, 0));
+        state.masters.iter().all(has_no_loans)
+            && state.worker.at == Some(B)
+            && state.worker.target.is_none()
+            && !state.used_twice
+            && !state.reserved
     }
 }
 
-impl Model for Left {
-    type State = World;
-    type Action = Action;
+impl Model for LoanModel {
+    type State = LoanModelState;
+    type Action = LoanModelAction;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World::new(*self)]
+    fn init_states(&self) -> Vec<LoanModelState> {
+        vec![LoanModelState::new(*self)]
     }
 
-    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        actions.extend(world.actions());
+    fn actions(&self, state: &LoanModelState, actions: &mut Vec<LoanModelAction>) {
+        actions.extend(state.actions());
     }
 
-    fn next_state(&self, world: &World, action: Action) -> Option<World> {
-        let mut next = world.clone();
+    fn next_state(&self, state: &LoanModelState, action: LoanModelAction) -> Option<LoanModelState> {
+        let mut next = state.clone();
         next.act(action);
         Some(next)
     }
 
-    fn properties(&self) -> Vec<Property<Left>> {
+    fn properties(&self) -> Vec<Property<LoanModel>> {
         vec![
-            Property::always("never used by two masters at one epoch", |_, world: &World| !world.used_twice),
-            Property::always("never a lower epoch is followed", |_, world: &World| !world.followed_lower),
-            // It is enough to check states without messages on their way, because every other state leads to one of
-            // those.
-            Property::always("every loan ends, and the worker comes home", |_, world: &World| {
-                !world.said.is_empty() || !world.worker.orders.is_empty() || world.heals()
+            Property::always("never used by two masters at one epoch", |_, state: &LoanModelState| !state.used_twice),
+            Property::always("never a lower epoch is followed", |_, state: &LoanModelState| !state.followed_lower),
+            // Checking states with no messages in flight is enough, because every other state leads to one.
+            Property::always("every loan ends, and the worker comes home", |_, state: &LoanModelState| {
+                !state.in_flight.is_empty() || !state.worker.orders.is_empty() || state.recovers()
             }),
-            Property::sometimes("it works for the borrower", |_, world: &World| world.worked_for_a),
-            Property::sometimes("it is home again after it did", |_, world: &World| {
-                world.worked_for_a && world.worker.at == Some(B) && world.worker.target.is_none()
+            Property::sometimes("it works for the borrower", |_, state: &LoanModelState| state.worked_for_a),
+            Property::sometimes("it is home again after it did", |_, state: &LoanModelState| {
+                state.worked_for_a && state.worker.at == Some(B) && state.worker.target.is_none()
             }),
-            Property::sometimes("it is sent home while the borrower is saturated", |left: &Left, world: &World| {
-                left.turns == 0 || (world.needs && world.worker.at == Some(B) && world.worked_for_a)
+            Property::sometimes(
+                "it is sent home while the borrower is saturated",
+                |budget: &LoanModel, state: &LoanModelState| {
+                    budget.service_switches == 0
+                        || (state.has_demand && state.worker.at == Some(B) && state.worked_for_a)
+                },
+            ),
+            Property::sometimes("it is recalled", |budget: &LoanModel, state: &LoanModelState| {
+                budget.recalls == 0 || state.recalled
             }),
-            Property::sometimes("it is recalled", |left: &Left, world: &World| left.recalls == 0 || world.recalled),
-            Property::sometimes("it works for the borrower while the owner is down", |left: &Left, world: &World| {
-                left.crashes[B] == 0 || (world.masters[B].is_none() && world.worker.at == Some(A))
-            }),
+            Property::sometimes(
+                "it works for the borrower while the owner is down",
+                |budget: &LoanModel, state: &LoanModelState| {
+                    budget.crashes[B] == 0 || (state.masters[B].is_none() && state.worker.at == Some(A))
+                },
+            ),
         ]
     }
 }
 
 /// Checks all states, and prints how many there are.
-fn check(left: Left) {
-    let checker = left.checker().spawn_bfs().join();
+fn check(budget: LoanModel) {
+    let checker = budget.checker().spawn_bfs().join();
     println!(
         "{} states, {} with repetitions, depth {}",
         checker.unique_state_count(),
@@ -824,54 +873,54 @@ fn check(left: Left) {
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_when_nothing_is_lost() {
-    check(Left { asks: 1, renewals: 1, recalls: 1, ..Left::default() });
+fn invariants_hold_when_nothing_is_lost() {
+    check(LoanModel { requests: 1, renewals: 1, recalls: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_loss_and_an_early_deadline() {
-    check(Left { asks: 1, losses: 1, deadlines: 1, ..Left::default() });
+fn invariants_hold_under_a_loss_and_an_early_deadline() {
+    check(LoanModel { requests: 1, losses: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_repeat_and_an_early_deadline() {
-    check(Left { asks: 1, repeats: 1, deadlines: 1, ..Left::default() });
+fn invariants_hold_under_a_duplicate_and_an_early_deadline() {
+    check(LoanModel { requests: 1, duplicates: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_when_each_crashes_once() {
-    check(Left { asks: 1, crashes: [1, 1, 1], ..Left::default() });
+fn invariants_hold_when_each_crashes_once() {
+    check(LoanModel { requests: 1, crashes: [1, 1, 1], ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_recall_and_an_early_deadline() {
-    check(Left { asks: 1, recalls: 1, deadlines: 1, ..Left::default() });
+fn invariants_hold_under_a_recall_and_an_early_deadline() {
+    check(LoanModel { requests: 1, recalls: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_under_a_recall_and_a_cut() {
-    check(Left { asks: 1, recalls: 1, cuts: 1, ..Left::default() });
+fn invariants_hold_under_a_recall_and_a_disconnect() {
+    check(LoanModel { requests: 1, recalls: 1, disconnects: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
-fn laws_hold_when_the_queue_turns_to_what_the_worker_does_not_run() {
-    check(Left { asks: 2, turns: 1, deadlines: 1, ..Left::default() });
+fn invariants_hold_when_the_queue_switches_to_an_unsupported_service() {
+    check(LoanModel { requests: 2, service_switches: 1, deadlines: 1, ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "2,000,000 states take a minute and a half: run it when the loans change"]
-fn large_search_laws_hold_when_each_crashes_once_and_messages_are_lost_and_repeated() {
-    check(Left { asks: 1, losses: 1, repeats: 1, crashes: [1, 1, 1], ..Left::default() });
+fn large_search_invariants_hold_when_each_crashes_once_and_messages_are_lost_and_repeated() {
+    check(LoanModel { requests: 1, losses: 1, duplicates: 1, crashes: [1, 1, 1], ..LoanModel::default() });
 }
 
 #[test]
 #[ignore = "270,000 states take half a minute: run it when the loans change"]
-fn large_search_laws_hold_under_two_requests_a_recall_and_an_early_deadline() {
-    check(Left { asks: 2, recalls: 1, deadlines: 1, ..Left::default() });
+fn large_search_invariants_hold_under_two_requests_a_recall_and_an_early_deadline() {
+    check(LoanModel { requests: 2, recalls: 1, deadlines: 1, ..LoanModel::default() });
 }

@@ -1,11 +1,11 @@
-//! Tests of lending and borrowing: single conversations, and masters that talk over an unreliable network.
+//! Tests of lending and borrowing: single exchanges, and masters connected by an unreliable network.
 
 mod borrower;
+mod demand;
 mod fairness;
+mod lender;
 mod masters;
-mod need;
-mod owner;
-mod strangers;
+mod third_party;
 mod worker;
 
 use std::net::IpAddr;
@@ -21,8 +21,8 @@ use mutirao_wire::{
 };
 
 use super::{
-    Asked, Candidate, Effect, Guest, LoanConfig, Loans, LocalMaster, Need, Neighbour, Notice, Party, Proposal,
-    Saturation, Token, Unagreed,
+    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanParty,
+    LoanRequestToken, LocalMasterInfo, Neighbour, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
 };
 
 fn id(text: &str) -> ServerId {
@@ -45,17 +45,17 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-fn own(name: &str, port: u16) -> LocalMaster {
+fn identity(name: &str, port: u16) -> LocalMasterInfo {
     let address = address(&format!("10.0.0.{}:{port}", port - 9100));
-    LocalMaster { server_id: id(name), name: name.to_lowercase(), group: "g".to_owned(), address }
+    LocalMasterInfo { server_id: id(name), name: name.to_lowercase(), group: "g".to_owned(), address }
 }
 
-fn reply(link: u64, mark: &str) -> Reply {
-    Reply { link: LinkId(link), id: RequestId::new(mark), turn: None }
+fn reply(link: u64, request_id: &str) -> Reply {
+    Reply { link: LinkId(link), id: RequestId::new(request_id), turn: None }
 }
 
-pub(super) fn neighbour(name: &str, port: u16) -> Neighbour {
-    let own = own(name, port);
+pub(super) fn loan_peer(name: &str, port: u16) -> Neighbour {
+    let own = identity(name, port);
     Neighbour {
         peer: own.server_id,
         name: own.name,
@@ -71,8 +71,8 @@ pub(super) fn neighbour(name: &str, port: u16) -> Neighbour {
     }
 }
 
-fn candidate(worker: &str) -> Candidate {
-    Candidate {
+fn candidate(worker: &str) -> LendCandidate {
+    LendCandidate {
         worker: id(worker),
         native: true,
         idle: true,
@@ -87,7 +87,7 @@ fn candidate(worker: &str) -> Candidate {
 
 /// A request from the native master A.
 fn request(needed: u32) -> LoanRequest {
-    let a = own("A", 9101);
+    let a = identity("A", 9101);
     let native = NativeLoanRequest { services: vec![service("sleep")], group: a.group };
     LoanRequest {
         master: Some(a.server_id),
@@ -102,41 +102,42 @@ fn request(needed: u32) -> LoanRequest {
     }
 }
 
-/// That request, as it arrives at an owner that knows A and has these workers.
-fn asked(needed: u32, workers: &[&str]) -> Asked {
-    Asked {
+/// A's request as it arrives at a lender that knows A and has these workers.
+fn incoming_request(needed: u32, workers: &[&str]) -> IncomingLoanRequest {
+    IncomingLoanRequest {
         reply: reply(4, "r-1"),
         from: IpAddr::from([10, 0, 0, 1]),
         request: request(needed),
-        known: Some(neighbour("A", 9101)),
+        known: Some(loan_peer("A", 9101)),
         trusted: Vec::new(),
         candidates: workers.iter().map(|worker| candidate(worker)).collect(),
     }
 }
 
-/// These numbers of jobs wait for each service. This master's own workers run every service except `render` and
+/// Builds the demand from (service, waiting jobs) pairs. The local workers offer every service except `render` and
 /// `slepp`.
-fn needs(waiting: &[(&str, u64)]) -> Vec<Need> {
+fn needs(waiting: &[(&str, u64)]) -> Vec<ServiceDemand> {
     let own = |name: &str| !["render", "slepp"].contains(&name);
     let some = waiting.iter().filter(|(_, waiting)| *waiting > 0);
-    some.map(|(name, waiting)| Need { service: service(name), waiting: *waiting, own: own(name) }).collect()
+    some.map(|(name, waiting)| ServiceDemand { service: service(name), waiting: *waiting, has_local_worker: own(name) })
+        .collect()
 }
 
 /// A saturated queue. Half of its jobs need `query`, half `sleep`.
 fn saturated(pending: u64, workers: u64) -> Saturation {
-    Saturation { saturated: true, released: false, workers, ..calm(pending) }
+    Saturation { saturated: true, released: false, workers, ..unsaturated(pending) }
 }
 
-fn calm(pending: u64) -> Saturation {
+fn unsaturated(pending: u64) -> Saturation {
     let needs = needs(&[("query", pending / 2), ("sleep", pending - pending / 2)]);
     let released = pending < 60;
     let hold = seconds(2);
     Saturation { released, pending, capacity: 100, release: 60, hold, workers: 4, needs, ..Saturation::default() }
 }
 
-/// A state machine, with everything that it has reported.
-struct Harness {
-    loans: Loans,
+/// Wraps a `WorkerLoans`, and records the events, traces and decisions that it emits.
+struct WholeLoanHarness {
+    loans: WorkerLoans,
     now: Time,
     /// All events since the start.
     events: Vec<(EventKind, String)>,
@@ -144,50 +145,50 @@ struct Harness {
     decisions: Vec<String>,
 }
 
-impl Harness {
+impl WholeLoanHarness {
     /// The current loan of a worker, or its last one.
     fn view(&self, worker: &str) -> Option<mutirao_wire::LoanView> {
         let fits = |view: &mutirao_wire::LoanView| view.worker == id(worker);
-        self.loans.views(self.now).into_iter().find(fits).or_else(|| Some(self.loans.ended(fits, self.now)?.0))
+        self.loans.views(self.now).into_iter().find(fits).or_else(|| Some(self.loans.find_ended(fits, self.now)?.0))
     }
 
-    fn new(name: &str, port: u16) -> Harness {
-        Harness::with(name, port, LoanConfig::default())
+    fn new(name: &str, port: u16) -> WholeLoanHarness {
+        WholeLoanHarness::with(name, port, LoanConfig::default())
     }
 
-    fn with(name: &str, port: u16, config: LoanConfig) -> Harness {
-        let loans = Loans::new(own(name, port), config, 1, 7, Time::ZERO);
-        Harness { loans, now: Time::ZERO, events: Vec::new(), traces: Vec::new(), decisions: Vec::new() }
+    fn with(name: &str, port: u16, config: LoanConfig) -> WholeLoanHarness {
+        let loans = WorkerLoans::new(identity(name, port), config, 1, 7, Time::ZERO);
+        WholeLoanHarness { loans, now: Time::ZERO, events: Vec::new(), traces: Vec::new(), decisions: Vec::new() }
     }
 
-    /// Returns the new effects that need an action, and records the others.
-    fn effects(&mut self) -> Vec<Effect> {
+    /// Drains the new effects. Records the informational ones, and returns the rest.
+    fn effects(&mut self) -> Vec<LoanEffect> {
         self.loans.check_invariants();
         let mut rest = Vec::new();
         while let Some(effect) = self.loans.poll_effect() {
             match effect {
-                Effect::Notice(Notice::Changed { kind, detail, .. }) => self.events.push((kind, detail)),
-                Effect::Notice(Notice::Trace { out, kind, request_id, peer }) => {
+                LoanEffect::Notice(LoanNotice::Changed { kind, detail, .. }) => self.events.push((kind, detail)),
+                LoanEffect::Notice(LoanNotice::Trace { out, kind, request_id, peer }) => {
                     self.traces.push((out, kind, request_id, peer))
                 }
-                Effect::Decision { text, .. } => self.decisions.push(text),
-                Effect::Output(Output::Log { .. }) | Effect::LogLimited { .. } => {}
+                LoanEffect::Decision { text, .. } => self.decisions.push(text),
+                LoanEffect::Output(Output::Log { .. }) | LoanEffect::LogLimited { .. } => {}
                 effect => rest.push(effect),
             }
         }
         rest
     }
 
-    /// Advances the time and does everything that is due on the way.
-    fn pass(&mut self, until: Time) -> Vec<Effect> {
+    /// Advances the clock, firing each deadline along the way.
+    fn advance_to(&mut self, until: Time) -> Vec<LoanEffect> {
         let mut effects = Vec::new();
         while let Some(due) = self.loans.deadline().filter(|due| *due <= until) {
             self.now = self.now.max(due);
             self.loans.tick(self.now);
             effects.extend(self.effects());
             let later = self.loans.deadline().is_none_or(|due| due > self.now);
-            assert!(later || self.loans.wants_neighbours(self.now), "the loop would never end");
-            if self.loans.wants_neighbours(self.now) {
+            assert!(later || self.loans.needs_round(self.now), "the loop would never end");
+            if self.loans.needs_round(self.now) {
                 break;
             }
         }
@@ -197,16 +198,18 @@ impl Harness {
         effects
     }
 
-    fn told(&self, kind: EventKind) -> usize {
+    fn event_count(&self, kind: EventKind) -> usize {
         self.events.iter().filter(|(one, _)| *one == kind).count()
     }
 
     /// Lets the group agree on all proposals, and returns the other effects.
-    fn agree(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
+    fn agree(&mut self, effects: Vec<LoanEffect>) -> Vec<LoanEffect> {
         let mut rest = Vec::new();
         for effect in effects {
             match effect {
-                Effect::Notice(Notice::Propose { proposal, .. }) => self.loans.agreed(proposal, Ok(9), self.now),
+                LoanEffect::Notice(LoanNotice::Propose { proposal, .. }) => {
+                    self.loans.on_proposal_result(proposal, Ok(9), self.now)
+                }
                 effect => rest.push(effect),
             }
         }
@@ -215,9 +218,9 @@ impl Harness {
     }
 }
 
-fn answer_of(effects: &[Effect]) -> &LoanAnswer {
+fn answer_of(effects: &[LoanEffect]) -> &LoanAnswer {
     let answers = effects.iter().filter_map(|effect| match effect {
-        Effect::Answer { body: Body::LoanAnswer(answer), .. } => Some(&**answer),
+        LoanEffect::Answer { body: Body::LoanAnswer(answer), .. } => Some(&**answer),
         _ => None,
     });
     let all: Vec<&LoanAnswer> = answers.collect();
@@ -225,38 +228,42 @@ fn answer_of(effects: &[Effect]) -> &LoanAnswer {
     all[0]
 }
 
-fn refusal_of(effects: &[Effect]) -> &str {
+fn refusal_of(effects: &[LoanEffect]) -> &str {
     let LoanAnswer::Rejected { reason, .. } = answer_of(effects) else { panic!("{effects:?}") };
     reason.split(':').next().unwrap()
 }
 
-fn orders(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
+fn move_commands(effects: &[LoanEffect]) -> Vec<(ServerId, WorkerMove)> {
     let orders = effects.iter().filter_map(|effect| match effect {
-        Effect::Notice(Notice::Order { worker, order }) => Some((worker.clone(), order.clone())),
+        LoanEffect::Notice(LoanNotice::MoveWorker { worker, order }) => Some((worker.clone(), order.clone())),
         _ => None,
     });
     orders.collect()
 }
 
-fn proposals(effects: &[Effect]) -> Vec<(Proposal, LoanRecord)> {
+fn proposals(effects: &[LoanEffect]) -> Vec<(ProposalId, LoanRecord)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Notice(Notice::Propose { proposal, record }) => Some((*proposal, record.clone())),
+        LoanEffect::Notice(LoanNotice::Propose { proposal, record }) => Some((*proposal, record.clone())),
         _ => None,
     });
     all.collect()
 }
 
-fn actions(effects: &[Effect]) -> Vec<(Token, Party, LoanAction)> {
+fn actions(effects: &[LoanEffect]) -> Vec<(LoanRequestToken, LoanParty, LoanAction)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Notice(Notice::Act { token, to, action, .. }) => Some((*token, to.clone(), action.clone())),
+        LoanEffect::Notice(LoanNotice::SendAction { token, to, action, .. }) => {
+            Some((*token, to.clone(), action.clone()))
+        }
         _ => None,
     });
     all.collect()
 }
 
-fn asks(effects: &[Effect]) -> Vec<(Token, ServerId, u32)> {
+fn worker_requests(effects: &[LoanEffect]) -> Vec<(LoanRequestToken, ServerId, u32)> {
     let all = effects.iter().filter_map(|effect| match effect {
-        Effect::Notice(Notice::Ask { token, to, request, .. }) => Some((*token, to.peer.clone(), request.needed)),
+        LoanEffect::Notice(LoanNotice::RequestWorkers { token, to, request, .. }) => {
+            Some((*token, to.peer.clone(), request.needed))
+        }
         _ => None,
     });
     all.collect()

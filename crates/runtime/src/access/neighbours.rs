@@ -6,7 +6,7 @@
 use std::fmt;
 
 use mutirao_auth::{AnyClaims, NeighbourClaims, Rights};
-use mutirao_loans::slots::Grant;
+use mutirao_loans::slots::NeighbourGrant;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_transport::{Certificates, TokenFile};
@@ -103,12 +103,12 @@ pub(super) fn permits(caller: Option<&NeighbourClaims>, body: &Body) -> Result<(
 }
 
 /// Converts a neighbour token's claims into its permission to use this master's slots.
-pub(super) fn grant_of(claims: &NeighbourClaims) -> Grant {
-    Grant {
+pub(super) fn grant_of(claims: &NeighbourClaims) -> NeighbourGrant {
+    NeighbourGrant {
         name: claims.name().to_owned(),
         slots: claims.slots,
         methods: claims.methods().to_vec(),
-        confined: claims.confined,
+        sandboxed: claims.confined,
         circle: claims.circle.clone(),
     }
 }

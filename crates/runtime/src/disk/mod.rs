@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_core::{CoreInput, CoreView, Startup};
-use mutirao_loans::course::{self, Book};
+use mutirao_loans::course::{self, CourseState};
 use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, StoredState, Ticket};
 use mutirao_store::credit::CreditStore;
 use mutirao_store::guests::GuestWriter;
@@ -64,7 +64,7 @@ impl NodeStores {
     pub(crate) fn open(
         dir: Option<DataDir>,
         settings: &Settings,
-        course: course::Settings,
+        course: course::CourseSettings,
         startup: &mut Startup,
         now: Time,
     ) -> io::Result<NodeStores> {
@@ -193,7 +193,7 @@ impl NodeStores {
     }
 
     /// Stores the loans and epochs of generation 2026/2. The core requests one write at a time.
-    pub(crate) fn store_course_state(&self, state: Box<Book>, scheduler: &LoopScheduler) {
+    pub(crate) fn store_course_state(&self, state: Box<CourseState>, scheduler: &LoopScheduler) {
         let Some(dir) = self.dir.clone() else { return };
         scheduler.in_background(
             move || mutirao_store::course::save(&dir, &state),

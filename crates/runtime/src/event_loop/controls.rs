@@ -7,7 +7,7 @@ use std::{io, thread};
 use crossbeam_channel::{Sender, bounded};
 use mutirao_core::CoreInput;
 use mutirao_http::Response;
-use mutirao_loans::slots::Grant;
+use mutirao_loans::slots::NeighbourGrant;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode};
@@ -52,7 +52,7 @@ impl NodeControls {
     }
 
     /// Closes the connections to the neighbour at this address, and reconnects unless `terms` is `None`.
-    pub fn set_neighbour(&self, address: Address, terms: Option<(Grant, NeighbourLogin)>) {
+    pub fn set_neighbour(&self, address: Address, terms: Option<(NeighbourGrant, NeighbourLogin)>) {
         self.0.run_on_loop(move |reactor| {
             let (grant, login) = terms.unzip();
             reactor.gate().set_login(&address, login);

@@ -97,7 +97,7 @@ impl Transfers<'_> {
         let view = self.core.view();
         let attempt = attempt_of(folder)?;
         let worker = match borrower {
-            Some(borrower) => view.slots()?.host_of(&ServerId::new(borrower)?, &attempt)?.clone(),
+            Some(borrower) => view.slots()?.worker_of_guest(&ServerId::new(borrower)?, &attempt)?.clone(),
             None if view.speculating_worker(&attempt).is_some() => view.speculating_worker(&attempt)?.clone(),
             None => {
                 view.files_of(&attempt.job_id, self.scheduler.now)

@@ -441,7 +441,7 @@ impl Transfers<'_> {
             files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());
         }
         let route = to_lender.and_then(|link| view.slots()?.routes_to_lenders().find(|route| route.link == link));
-        let lender = route.filter(|route| route.pass.is_some()).map(|route| route.partner.to_string());
+        let lender = route.filter(|route| route.token.is_some()).map(|route| route.partner.to_string());
         if lender.is_some() {
             self.files.relays.review_at = Time::ZERO;
             if has_directory {

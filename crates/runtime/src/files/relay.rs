@@ -95,7 +95,7 @@ impl Transfers<'_> {
     /// The route to a borrower, for a request with its transfer token. `None` while the borrower is not connected.
     pub(super) fn upstream(&mut self, borrower: &ServerId, token: String) -> Option<BorrowerRoute> {
         let route = self.core.view().slots()?.routes_to_borrowers().find(|route| route.partner == borrower)?;
-        let called = route.called.cloned().map(|address| (route.link, address));
+        let called = route.outbound_address.cloned().map(|address| (route.link, address));
         let endpoint = called.map(|(link, address)| self.endpoint(link, address));
         let pool = Arc::clone(self.files.relays.pools.entry(borrower.clone()).or_default());
         Some(BorrowerRoute { pool, endpoint, token, scope: Scope::of(&format!("borrower {borrower}")) })
@@ -123,8 +123,8 @@ impl Transfers<'_> {
             let running = route.running.max(self.files.savers.count_via(route.partner.as_str()))
                 + self.files.stopped.count_via(route.link, self.scheduler.now);
             // An invited neighbour always has one link, because opening it may take several slow round trips.
-            let count = running.min(max_links).max(route.is_kept_ready.into());
-            if let Some((address, token)) = route.called.zip(route.pass).filter(|_| count > 0) {
+            let count = running.min(max_links).max(route.keep_open.into());
+            if let Some((address, token)) = route.outbound_address.zip(route.token).filter(|_| count > 0) {
                 wanted.insert(route.link, (count, address.clone(), token.to_owned()));
             }
         }

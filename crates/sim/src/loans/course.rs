@@ -6,7 +6,7 @@
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
 //! 4. **Every loan ends**, in the loan tables of both masters.
 
-use mutirao_loans::course::Settings;
+use mutirao_loans::course::CourseSettings;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
 use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
@@ -38,9 +38,12 @@ pub(super) fn convert(mut plan: Plan) -> Plan {
     Plan { interval, timeout, agreement: None, is_course: true, recovery: std::time::Duration::from_secs(900), ..plan }
 }
 
-pub(crate) fn settings(host: HostId, plan: &Plan) -> Settings {
+pub(crate) fn settings(host: HostId, plan: &Plan) -> CourseSettings {
     let masters = (0..plan.masters).filter(|_| host < plan.masters || host % 2 == 1);
-    Settings { speakers: masters.map(|master| Address::of(address(master))).collect(), ..Settings::default() }
+    CourseSettings {
+        course_addresses: masters.map(|master| Address::of(address(master))).collect(),
+        ..CourseSettings::default()
+    }
 }
 
 /// Derives a job's parameters from its key, so that the result identifies the job.

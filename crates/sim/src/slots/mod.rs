@@ -21,7 +21,7 @@ mod waits;
 use std::time::Duration;
 
 pub(super) use guests::GuestOracle;
-use mutirao_loans::slots::{Grant, Neighbour, Policy, Rule, SlotConfig};
+use mutirao_loans::slots::{LendingRule, NeighbourConfig, NeighbourGrant, SlotConfig, SlotPolicy};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LoadConfig;
@@ -48,7 +48,7 @@ const COMMON_SERVICES: [&str; 2] = ["work", "other"];
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlotPlan {
     /// The lending rule of each master that supports slot lending.
-    pub(super) rules: SortedMap<HostId, Rule>,
+    pub(super) rules: SortedMap<HostId, LendingRule>,
     /// The workers that offer `system.features`.
     pub(super) lendable: SortedSet<HostId>,
     /// Overrides the default services of individual workers.
@@ -69,7 +69,7 @@ impl SlotPlan {
         let mut slots = SlotPlan::default();
         for (host, program) in programs.iter().enumerate() {
             match program {
-                SimProgram::Master { .. } => _ = slots.rules.insert(host, Rule::Slots),
+                SimProgram::Master { .. } => _ = slots.rules.insert(host, LendingRule::Slots),
                 SimProgram::Worker { .. } => _ = slots.lendable.insert(host),
                 _ => {}
             }
@@ -82,7 +82,7 @@ impl SlotPlan {
         let mut slots = SlotPlan::all_lending(programs);
         if rng.chance(50) {
             slots.rules.retain(|_, _| rng.chance(85));
-            slots.rules.values_mut().filter(|_| rng.chance(25)).for_each(|rule| *rule = Rule::Threshold);
+            slots.rules.values_mut().filter(|_| rng.chance(25)).for_each(|rule| *rule = LendingRule::Threshold);
             slots.lendable.retain(|_| rng.chance(70));
         }
         slots
@@ -93,29 +93,29 @@ impl SlotPlan {
         let called = if self.isolates { 1..self.rules.len() } else { 0..master };
         let others = if self.outsider == Some(master) { called } else { 0..0 };
         let neighbours =
-            others.map(|other| Neighbour { address: Address::of(address(other)), grant: unlimited_grant(other) });
+            others.map(|other| NeighbourConfig { address: Address::of(address(other)), grant: unlimited_grant(other) });
         let rule = Some(*self.rules.get(&master)?);
         Some(SlotConfig { rule, neighbours: neighbours.collect(), ..SlotConfig::default() })
     }
 
     /// The rights in the token that this machine presents on its outgoing connections.
-    pub(super) fn token_of(&self, host: HostId) -> Option<Grant> {
-        (self.outsider == Some(host)).then(|| Grant { confined: self.isolates, ..unlimited_grant(host) })
+    pub(super) fn token_of(&self, host: HostId) -> Option<NeighbourGrant> {
+        (self.outsider == Some(host)).then(|| NeighbourGrant { sandboxed: self.isolates, ..unlimited_grant(host) })
     }
 
     /// Whether a master lends and borrows slots.
     pub(super) fn is_used_by(&self, master: HostId) -> bool {
-        self.rules.get(&master) == Some(&Rule::Slots)
+        self.rules.get(&master) == Some(&LendingRule::Slots)
     }
 }
 
-fn unlimited_grant(master: HostId) -> Grant {
-    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new(), confined: false, circle: None }
+fn unlimited_grant(master: HostId) -> NeighbourGrant {
+    NeighbourGrant { name: format!("lab{master}"), slots: None, methods: Vec::new(), sandboxed: false, circle: None }
 }
 
 /// Whether a lender offers every free slot under these settings.
 pub(super) fn lends_all(config: &LoanConfig) -> bool {
-    let Policy { keep, cap, cooldown, .. } = SlotConfig::default().policy(config);
+    let SlotPolicy { keep, cap, cooldown, .. } = SlotConfig::default().policy(config);
     keep == 0 && cap.is_none() && cooldown.is_zero()
 }
 
@@ -157,7 +157,7 @@ pub(super) fn plan(seed: u64, rng: &mut SimRng) -> Plan {
     programs.extend((0..2 + rng.pick(2)).map(|_| SimProgram::JobClient { home: rng.pick(count) }));
 
     let mut slots = SlotPlan { outsider, has_targeted_faults: true, ..SlotPlan::random(&programs, rng) };
-    slots.rules.insert(count - 1, Rule::Slots);
+    slots.rules.insert(count - 1, LendingRule::Slots);
     slots.lendable.insert(last_relief);
     for (host, program) in programs.iter().enumerate() {
         let SimProgram::Worker { home, relief, .. } = *program else { continue };

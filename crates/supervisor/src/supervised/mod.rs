@@ -19,7 +19,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::watch::{FileWatch, IDLE_POLL_INTERVAL};
 use mutirao_lab::{LabResult, admission};
-use mutirao_loans::slots::Grant;
+use mutirao_loans::slots::NeighbourGrant;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_runtime::in_process::NodeControls;
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -54,7 +54,7 @@ pub struct SupervisedNode {
     /// The ids of former circle members whose tokens this master has revoked.
     revoked: SortedSet<String>,
     /// The neighbours that the master connects to, each with its grant and CA fingerprint.
-    outbound: SortedMap<Address, (Grant, String)>,
+    outbound: SortedMap<Address, (NeighbourGrant, String)>,
     routes: NodeRoutes,
     /// The route to each outbound neighbour, and this master's own addresses, at the last poll.
     last_routes: SortedMap<Address, (Address, Vec<String>)>,
@@ -313,7 +313,7 @@ impl SupervisedNode {
         &mut self,
         controls: &NodeControls,
         address: Address,
-        (grant, fingerprint): (Grant, String),
+        (grant, fingerprint): (NeighbourGrant, String),
     ) -> LabResult<()> {
         let theirs = self.home.neighbour_dir(&fingerprint);
         let (token, _) = TokenFile::read(&theirs.path("token"))?;
@@ -331,6 +331,12 @@ impl SupervisedNode {
 }
 
 /// The rights granted to a lab that this lab connects to.
-fn grant_for(lab: &mutirao_lab::roster::Inviter) -> Grant {
-    Grant { name: lab.name.clone(), slots: None, methods: Vec::new(), confined: true, circle: lab.circle.clone() }
+fn grant_for(lab: &mutirao_lab::roster::Inviter) -> NeighbourGrant {
+    NeighbourGrant {
+        name: lab.name.clone(),
+        slots: None,
+        methods: Vec::new(),
+        sandboxed: true,
+        circle: lab.circle.clone(),
+    }
 }

@@ -10,7 +10,7 @@ use mutirao_cli_support::option_types::{
     AdvertiseArg, BindHost, CollectorArg, DurationArg, GroupLabel, NameArg, PeerArg, PeerListArg,
 };
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_loans::course::Settings;
+use mutirao_loans::course::CourseSettings;
 use mutirao_os::PROGRAM;
 use mutirao_wire::Host;
 use mutirao_wire::course::{Manifest, Master, Party, Role};
@@ -48,7 +48,7 @@ pub(crate) struct Team {
     pub(crate) name: Option<NameArg>,
     /// The manifest entry of this master or, on a worker, of its master.
     pub(crate) home: Option<Master>,
-    pub(crate) settings: Settings,
+    pub(crate) settings: CourseSettings,
     /// The manifests that were read.
     pub(crate) files: Vec<PathBuf>,
 }

@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
+use mutirao_loans::course::{CourseLoanRecord, CourseRequestPurpose, CourseRequester, MAX_SENDS, REQUEST_TIMEOUT};
 use mutirao_loans::whole as loans;
-use mutirao_loans::whole::{Guest, Token};
+use mutirao_loans::whole::{ArrivingWorker, LoanRequestToken};
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;
@@ -29,23 +29,30 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl DialectHandler<'_> {
     /// Requests a worker from the master at `address` if it speaks generation 2026/2. Returns whether it does.
-    pub(in crate::node) fn request_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
-        let Some(neighbour) = self.course.neighbours.get(address) else { return false };
+    pub(in crate::node) fn request_help(
+        &mut self,
+        token: LoanRequestToken,
+        address: &Address,
+        tasks_pending: u64,
+    ) -> bool {
+        let Some(neighbour) = self.course.peers.get(address) else { return false };
         let lender = neighbour.party.clone().at(address);
-        let requester_master = self.own_master(&neighbour.own);
+        let requester_master = self.own_master(&neighbour.local_address);
         // Reuse a request that is still being retried, because it may already have reserved a worker.
-        if let Some(running) = self.course.purposes().find(|it| matches!(it, Purpose::Help(_, to) if to == address)) {
-            *running = Purpose::Help(token, address.clone());
+        if let Some(running) =
+            self.course.purposes().find(|it| matches!(it, CourseRequestPurpose::Help(_, to) if to == address))
+        {
+            *running = CourseRequestPurpose::Help(token, address.clone());
             return true;
         }
         let request = Payload::RequestHelp { requester_master, workers_needed: 1, tasks_pending };
-        self.send_to_master(&lender, request, Purpose::Help(token, address.clone()));
+        self.send_to_master(&lender, request, CourseRequestPurpose::Help(token, address.clone()));
         true
     }
 
     pub(super) fn on_help_answer(
         &mut self,
-        token: Token,
+        token: LoanRequestToken,
         address: &Address,
         answer: Result<Payload, String>,
         now: Time,
@@ -58,26 +65,30 @@ impl DialectHandler<'_> {
                 // The address that the lender advertises may work only on its own machine.
                 loan.home_master = loan.home_master.party.at(address);
                 let loan_id = loan.loan_id;
-                let stored = self.course.book();
+                let stored = self.course.state();
                 let why = if !self.is_target(&loan) {
                     "its offer names another target_master"
                 } else if !self.load.report().saturated {
                     "its offer came when it was no longer needed"
-                } else if stored.borrowed(loan_id).is_some() || !Record::fits(&stored.borrowed) {
+                } else if stored.borrowed(loan_id).is_some() || !CourseLoanRecord::has_capacity(&stored.borrowed) {
                     "its loan_id is not new, or too many loans are open"
                 } else {
                     self.record_borrowed((*loan).clone(), LoanState::Offered);
                     return self.confirm_offer(&loan, Some(token), 1);
                 };
-                self.send_to_master(&loan.home_master, Payload::Cancel { loan_id }, Purpose::Tell);
+                self.send_to_master(
+                    &loan.home_master,
+                    Payload::Cancel { loan_id },
+                    CourseRequestPurpose::FireAndForget,
+                );
                 why.to_owned()
             }
             Ok(Payload::Rejected { reason } | Payload::Error { error_message: reason, .. }) => reason,
             Ok(other) => format!("it answered {} {}", other.kind(), other.json()),
-            Err(why) => return self.loans.iter_mut().for_each(|loans| loans.failed(token, &why, now)),
+            Err(why) => return self.loans.iter_mut().for_each(|loans| loans.on_failed(token, &why, now)),
         };
         if let Some(loans) = &mut self.loans {
-            loans.answered(token, LoanAnswer::Rejected { master: None, reason }, now);
+            loans.on_loan_answer(token, LoanAnswer::Rejected { master: None, reason }, now);
         }
     }
 
@@ -87,14 +98,15 @@ impl DialectHandler<'_> {
         target.node_id == own.node_id || target.node_label == own.node_label
     }
 
-    fn confirm_offer(&mut self, loan: &Loan, token: Option<Token>, count: u32) {
+    fn confirm_offer(&mut self, loan: &Loan, token: Option<LoanRequestToken>, count: u32) {
         let request = Payload::Confirm { loan_id: loan.loan_id, assignment_epoch: loan.assignment_epoch };
-        self.send_to_master(&loan.home_master, request, Purpose::Loan(loan.loan_id, token, count));
+        self.send_to_master(&loan.home_master, request, CourseRequestPurpose::Loan(loan.loan_id, token, count));
     }
 
     fn record_borrowed(&mut self, loan: Loan, state: LoanState) {
         let since_ms = self.course.stamper.unix_ms(self.own.now);
-        Record { loan, state, since_ms, native: None, owes_notice: false }.add_to(&mut self.course.edit().borrowed);
+        CourseLoanRecord { loan, state, since_ms, native: None, must_notify_return: false }
+            .add_to(&mut self.course.edit().borrowed);
     }
 
     fn set_borrowed_state(&mut self, loan_id: Uuid, state: LoanState, now: Time) {
@@ -103,10 +115,10 @@ impl DialectHandler<'_> {
             record.state = state;
             record.since_ms = since_ms;
         }
-        self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
+        self.course.loan_deadlines.insert(loan_id, now + REQUEST_TIMEOUT);
         if !state.is_open() {
-            self.course.loans_due.remove(&loan_id);
-            self.course.missed_since.remove(&loan_id);
+            self.course.loan_deadlines.remove(&loan_id);
+            self.course.missing_since.remove(&loan_id);
             if let Some((&link, _)) = self.course.sessions.iter().find(|(_, it)| it.loan_id == Some(loan_id)) {
                 self.close_session(link, "its loan has ended", now);
             }
@@ -117,25 +129,25 @@ impl DialectHandler<'_> {
     pub(super) fn on_lender_answer(
         &mut self,
         loan_id: Uuid,
-        token: Option<Token>,
+        token: Option<LoanRequestToken>,
         count: u32,
         answer: Option<Payload>,
         now: Time,
     ) {
-        let Some(record) = self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()).cloned() else {
+        let Some(record) = self.course.state().borrowed(loan_id).filter(|it| it.state.is_open()).cloned() else {
             return;
         };
         let is_offer = record.state == LoanState::Offered;
         let state = match answer {
             Some(Payload::Committed { .. }) => LoanState::Committed,
-            Some(Payload::Status { loan_state: LoanState::Offered, .. }) if count >= SENDS => return,
+            Some(Payload::Status { loan_state: LoanState::Offered, .. }) if count >= MAX_SENDS => return,
             Some(Payload::Status { loan_state: LoanState::Offered, .. }) => {
                 return self.confirm_offer(&record.loan, token, count + 1);
             }
             Some(Payload::Status { loan_state, .. }) => loan_state,
             Some(error) if is_offer && error.is_error("reservation_expired") => LoanState::Expired,
             _ if is_offer && count == 1 => {
-                let purpose = Purpose::Loan(loan_id, token, count + 1);
+                let purpose = CourseRequestPurpose::Loan(loan_id, token, count + 1);
                 return self.send_to_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
             }
             _ if is_offer => return,
@@ -146,21 +158,21 @@ impl DialectHandler<'_> {
         }
         let Some((token, loans)) = token.zip(self.loans.as_mut()) else { return };
         if !state.is_open() {
-            return loans.failed(token, "its offer ended before it was confirmed", now);
+            return loans.on_failed(token, "its offer ended before it was confirmed", now);
         }
         let workers = vec![OfferedWorker { worker: record.worker(), address: None, terms: None }];
         let master = Some(record.loan.home_master.party.server_id());
-        loans.answered(token, LoanAnswer::Accepted { master, offered: 1, workers, dialect: None }, now);
+        loans.on_loan_answer(token, LoanAnswer::Accepted { master, offered: 1, workers, dialect: None }, now);
     }
 
     /// Handles `register_temporary_worker`. If the loan is not known to be committed yet, the lender is asked.
     pub(super) fn register_borrowed(
         &mut self,
-        requester: Asker,
+        requester: CourseRequester,
         loan: Box<Loan>,
         now: Time,
     ) -> Option<AcceptedRegistration> {
-        let lender = match self.course.book().borrowed(loan.loan_id) {
+        let lender = match self.course.state().borrowed(loan.loan_id) {
             Some(record) => (record.state == LoanState::Offered).then(|| record.loan.home_master.clone()),
             None => Some(loan.home_master.clone()).filter(|it| self.may_connect(&it.address(), requester.reply.link)),
         };
@@ -168,7 +180,7 @@ impl DialectHandler<'_> {
         self.send_to_master(
             &lender,
             Payload::GetStatus { loan_id: loan.loan_id },
-            Purpose::Admit(Box::new(requester), loan),
+            CourseRequestPurpose::Admit(Box::new(requester), loan),
         );
         None
     }
@@ -176,16 +188,16 @@ impl DialectHandler<'_> {
     /// Admits a borrowed worker if the stored loan or the lender's answer shows that the loan is committed.
     pub(super) fn admit_if_committed(
         &mut self,
-        requester: Asker,
+        requester: CourseRequester,
         claimed: Loan,
         status: Option<Payload>,
         now: Time,
     ) -> Option<AcceptedRegistration> {
         let loan_id = claimed.loan_id;
         if let Some(Payload::Status { loan_state: LoanState::Committed, loan: Some(loan), .. }) = status {
-            match self.course.book().borrowed(loan_id).map(|record| record.state) {
+            match self.course.state().borrowed(loan_id).map(|record| record.state) {
                 Some(LoanState::Offered) => self.set_borrowed_state(loan_id, LoanState::WaitingWorker, now),
-                None if self.is_target(&loan) && Record::fits(&self.course.book().borrowed) => {
+                None if self.is_target(&loan) && CourseLoanRecord::has_capacity(&self.course.state().borrowed) => {
                     self.record_borrowed(
                         Loan { loan_id, home_master: claimed.home_master, ..*loan },
                         LoanState::WaitingWorker,
@@ -195,7 +207,7 @@ impl DialectHandler<'_> {
             }
         }
         let record =
-            self.course.book().borrowed(loan_id).filter(|it| it.state.is_open() && it.state != LoanState::Offered);
+            self.course.state().borrowed(loan_id).filter(|it| it.state.is_open() && it.state != LoanState::Offered);
         let refusal = match (record.cloned(), self.identity_conflict(&requester.party)) {
             (None, _) => "invalid_state: this loan is not committed to this master".to_owned(),
             (Some(it), _) if it.loan.assignment_epoch != claimed.assignment_epoch => {
@@ -221,15 +233,15 @@ impl DialectHandler<'_> {
     }
 
     /// Notifies the loans that a borrowed worker has joined the farm.
-    pub(super) fn on_borrowed_joined(&mut self, record: &Record, now: Time) {
+    pub(super) fn on_borrowed_joined(&mut self, record: &CourseLoanRecord, now: Time) {
         let Some(loans) = &mut self.loans else { return };
         let loan = &record.loan;
         let worker = record.worker();
         let owner = loan.home_master.party.server_id();
         let home = Some(loan.home_master.address());
-        let lender = Some(loans::Party { peer: owner.clone(), address: home.clone() });
+        let lender = Some(loans::LoanParty { peer: owner.clone(), address: home.clone() });
         let services = vec![sum_range()];
-        let guest = Guest {
+        let guest = ArrivingWorker {
             worker: worker.clone(),
             owner: Some(owner),
             lender,
@@ -239,9 +251,9 @@ impl DialectHandler<'_> {
             native: false,
             services,
         };
-        loans.came_on(guest, Some(loan.id()), now);
+        loans.on_worker_arrived_with_id(guest, Some(loan.id()), now);
         if record.state == LoanState::Returning {
-            loans.dismiss(&worker, "it was released before", now);
+            loans.return_worker(&worker, "it was released before", now);
         }
     }
 
@@ -276,12 +288,12 @@ impl DialectHandler<'_> {
 
     /// Whether this worker was borrowed under generation 2026/2, in which the lender reports the return.
     pub(in crate::node) fn was_course_borrowed(&self, worker: &ServerId) -> bool {
-        self.course.book().borrowed.iter().any(|record| record.worker() == *worker)
+        self.course.state().borrowed.iter().any(|record| record.worker() == *worker)
     }
 
     /// Handles `notify_worker_returned`.
     pub(super) fn on_worker_returned(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
-        match self.course.book().borrowed(loan_id).filter(|it| it.state.is_open()) {
+        match self.course.state().borrowed(loan_id).filter(|it| it.state.is_open()) {
             Some(record) if record.loan.home_master.party.node_id != from.node_id => {
                 return Payload::error("identity_conflict", "only the home_master of a loan reports the return");
             }
@@ -292,24 +304,30 @@ impl DialectHandler<'_> {
     }
 
     pub(super) fn check_borrowed(&mut self, now: Time) {
-        let open = self.course.book().borrowed.iter().filter(|it| it.state.is_open());
+        let open = self.course.state().borrowed.iter().filter(|it| it.state.is_open());
         for (loan_id, lender) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
             let is_here = self.course.sessions.values().any(|session| session.loan_id == Some(loan_id));
             if is_here {
-                self.course.missed_since.remove(&loan_id);
-            } else if *self.course.missed_since.entry(loan_id).or_insert(now) + ABSENCE_TIMEOUT <= now {
+                self.course.missing_since.remove(&loan_id);
+            } else if *self.course.missing_since.entry(loan_id).or_insert(now) + ABSENCE_TIMEOUT <= now {
                 let text = format!("the loan {loan_id} is given up: its worker has not been here for ten minutes");
                 self.outbox.log(LogLevel::Warn, text);
                 self.set_borrowed_state(loan_id, LoanState::Unknown, now);
                 continue;
             }
-            let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, ..) if *id == loan_id));
-            let is_due = !is_here && !is_asked && self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now);
+            let is_asked =
+                self.course.purposes().any(|it| matches!(it, CourseRequestPurpose::Loan(id, ..) if *id == loan_id));
+            let is_due =
+                !is_here && !is_asked && self.course.loan_deadlines.get(&loan_id).is_none_or(|due| *due <= now);
             if is_due {
-                self.send_to_master(&lender, Payload::GetStatus { loan_id }, Purpose::Loan(loan_id, None, 1));
+                self.send_to_master(
+                    &lender,
+                    Payload::GetStatus { loan_id },
+                    CourseRequestPurpose::Loan(loan_id, None, 1),
+                );
             }
             if is_due || is_here {
-                self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
+                self.course.loan_deadlines.insert(loan_id, now + REQUEST_TIMEOUT);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! This node's identity in generation 2026/2, and the message envelopes that it sends under that identity.
 
-use mutirao_loans::course::{ANSWER_WITHIN, Purpose};
+use mutirao_loans::course::{CourseRequestPurpose, REQUEST_TIMEOUT};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::course::{Envelope, Master, Party, Payload};
 use mutirao_wire::time::Time;
@@ -28,9 +28,9 @@ impl DialectHandler<'_> {
         self.course.stamper.stamp(own, to, payload, self.own.now)
     }
 
-    pub(super) fn send_to_master(&mut self, master: &Master, payload: Payload, purpose: Purpose) {
+    pub(super) fn send_to_master(&mut self, master: &Master, payload: Payload, purpose: CourseRequestPurpose) {
         let request = self.envelope(master.party.clone(), payload);
-        self.course.ask(master.address(), request, purpose, self.own.now);
+        self.course.send_request(master.address(), request, purpose, self.own.now);
     }
 
     /// Sends a worker a move command, which is resent until it leaves. The worker gets no further tasks.
@@ -40,7 +40,7 @@ impl DialectHandler<'_> {
         self.course
             .sessions
             .entry(link)
-            .and_modify(|session| session.order = Some((command.clone(), now + ANSWER_WITHIN)));
+            .and_modify(|session| session.move_command = Some((command.clone(), now + REQUEST_TIMEOUT)));
         self.course.send(link, command);
     }
 

@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::{Asker, Notice, Purpose, Record, Seat};
+use mutirao_loans::course::{CourseLoanRecord, CourseNotice, CourseRequestPurpose, CourseRequester, WorkerEpoch};
 use mutirao_loans::whole as loans;
-use mutirao_loans::whole::Offer;
+use mutirao_loans::whole::WorkerOffer;
 use mutirao_state_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
@@ -39,7 +39,7 @@ impl DialectHandler<'_> {
     }
 
     /// Handles `request_help`.
-    pub(super) fn offer_worker(&mut self, requester: &Asker, target: Master, now: Time) -> Payload {
+    pub(super) fn offer_worker(&mut self, requester: &CourseRequester, target: Master, now: Time) -> Payload {
         let link = requester.reply.link;
         let address = target.address();
         if target.party.node_id != requester.party.node_id {
@@ -55,22 +55,30 @@ impl DialectHandler<'_> {
         }
         let candidates = self.farm.lending_candidates(&self.outbox.links).collect();
         let is_busy = self.queue.pending() >= self.load.config().release.max(1);
-        let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
+        let loans = self.loans.as_mut().filter(|_| CourseLoanRecord::has_capacity(&self.course.state().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());
-        let worker =
-            match loans.ok_or("refused").and_then(|it| it.choose(borrower, sum_range(), candidates, is_busy, now)) {
-                Ok(worker) => worker,
-                Err(reason) => return Payload::Rejected { reason: reason.to_owned() },
-            };
+        let worker = match loans
+            .ok_or("refused")
+            .and_then(|it| it.choose_worker(borrower, sum_range(), candidates, is_busy, now))
+        {
+            Ok(worker) => worker,
+            Err(reason) => return Payload::Rejected { reason: reason.to_owned() },
+        };
         let record = self.record_lent(&worker, &self.directory().address_on(link), target, LoanState::Offered);
         self.hold_offer(&record, now);
         Payload::Offer { loan: Box::new(record.loan), reservation_timeout_ms: RESERVATION_MS }
     }
 
-    fn record_lent(&mut self, id: &ServerId, own: &Address, target_master: Master, state: LoanState) -> Record {
+    fn record_lent(
+        &mut self,
+        id: &ServerId,
+        own: &Address,
+        target_master: Master,
+        state: LoanState,
+    ) -> CourseLoanRecord {
         let home_master = self.own_master(own);
         let session = self.course.link_of(id).map(|link| &self.course.sessions[&link]);
-        let stored = self.course.book();
+        let stored = self.course.state();
         let native = session.is_none().then(|| id.to_string());
         let worker = session.map(|session| session.party.clone()).unwrap_or_else(|| {
             let party = |choice| self.course.settings.worker(&home_master.party, id, self.farm.name_of(id), choice);
@@ -84,25 +92,25 @@ impl DialectHandler<'_> {
         let since_ms = self.course.stamper.unix_ms(self.own.now);
         let stored = self.course.edit();
         stored.offers += 1;
-        stored.seat(Seat { party: worker.clone(), epoch, is_native: native.is_some() });
+        stored.set_epoch(WorkerEpoch { party: worker.clone(), epoch, is_native: native.is_some() });
         let loan_label = format!("{}_loan_{:06}", home_master.party, stored.offers);
         let loan =
             Loan { loan_id, loan_label, worker, home_master, target_master, assignment_epoch: epoch.saturating_add(1) };
-        let record = Record { loan, state, since_ms, native, owes_notice: false };
+        let record = CourseLoanRecord { loan, state, since_ms, native, must_notify_return: false };
         record.clone().add_to(&mut stored.lent);
         record
     }
 
     /// Registers an offer with the loans, and starts the timer for the rest of its reservation.
-    fn hold_offer(&mut self, record: &Record, now: Time) {
+    fn hold_offer(&mut self, record: &CourseLoanRecord, now: Time) {
         let Master { party, .. } = &record.loan.target_master;
         let worker = record.worker();
-        let offer = Offer {
+        let offer = WorkerOffer {
             loan_id: record.loan.id(),
             native: record.native.is_some(),
             service: sum_range(),
             generation: self.farm.epoch_of(&worker).unwrap_or_default().generation,
-            borrower: loans::Party { peer: party.server_id(), address: Some(record.loan.target_master.address()) },
+            borrower: loans::LoanParty { peer: party.server_id(), address: Some(record.loan.target_master.address()) },
             name: party.node_label.clone(),
         };
         if let Some(loans) = self.loans.as_mut() {
@@ -110,12 +118,12 @@ impl DialectHandler<'_> {
         }
         let age = self.course.stamper.unix_ms(now).saturating_sub(record.since_ms);
         self.course
-            .loans_due
+            .loan_deadlines
             .insert(record.loan.loan_id, now + Duration::from_millis(RESERVATION_MS.saturating_sub(age)));
     }
 
     pub(in crate::node) fn restore_lent(&mut self, now: Time) {
-        for record in self.course.book().lent.clone().iter().filter(|it| it.state.is_open()) {
+        for record in self.course.state().lent.clone().iter().filter(|it| it.state.is_open()) {
             self.hold_offer(record, now);
             if let (LoanState::Committed, Some(loans)) = (record.state, &mut self.loans) {
                 loans.resume(&record.worker(), now);
@@ -123,21 +131,21 @@ impl DialectHandler<'_> {
         }
     }
 
-    pub(super) fn edit_lent(&mut self, loan_id: Uuid, change: impl FnMut(&mut Record)) {
+    pub(super) fn edit_lent(&mut self, loan_id: Uuid, change: impl FnMut(&mut CourseLoanRecord)) {
         self.course.edit().lent.iter_mut().filter(|it| it.loan.loan_id == loan_id).for_each(change);
     }
 
     fn set_lent_state(&mut self, loan_id: Uuid, state: LoanState) {
         let since_ms = self.course.stamper.unix_ms(self.own.now);
-        self.course.loans_due.remove(&loan_id);
+        self.course.loan_deadlines.remove(&loan_id);
         self.edit_lent(loan_id, |it| {
-            (it.state, it.since_ms, it.owes_notice) = (state, since_ms, state == LoanState::Closed)
+            (it.state, it.since_ms, it.must_notify_return) = (state, since_ms, state == LoanState::Closed)
         });
     }
 
     /// Handles `confirm_loan`.
-    pub(super) fn confirm_loan(&mut self, requester: Asker, loan_id: Uuid, epoch: u64, now: Time) {
-        let (code, detail) = match self.course.book().lent(loan_id).cloned() {
+    pub(super) fn confirm_loan(&mut self, requester: CourseRequester, loan_id: Uuid, epoch: u64, now: Time) {
+        let (code, detail) = match self.course.state().lent(loan_id).cloned() {
             // Avoid the error code `unknown_loan`: some programs send it, but cannot parse it.
             None => ("invalid_state", "unknown_loan"),
             Some(it) if it.loan.target_master.party.node_id != requester.party.node_id => {
@@ -150,7 +158,7 @@ impl DialectHandler<'_> {
             Some(it) if it.loan.assignment_epoch != epoch => {
                 ("stale_epoch", "assignment_epoch differs from that of the offer")
             }
-            Some(Record { loan, state, .. }) => {
+            Some(CourseLoanRecord { loan, state, .. }) => {
                 if state == LoanState::Offered {
                     self.set_lent_state(loan_id, LoanState::Committed);
                 }
@@ -159,7 +167,7 @@ impl DialectHandler<'_> {
                     Payload::Committed { loan: Box::new(loan), loan_state: LoanState::Committed },
                     now,
                 );
-                return self.course.when_stored(Effect::Notice(Notice::Committed(loan_id)));
+                return self.course.emit_after_persist(Effect::Notice(CourseNotice::Committed(loan_id)));
             }
         };
         self.course.answer(requester, Payload::error(code, detail), now);
@@ -167,7 +175,7 @@ impl DialectHandler<'_> {
 
     /// Sends the worker of a committed loan to its borrower.
     pub(super) fn send_lent_worker(&mut self, loan_id: Uuid, now: Time) {
-        let Some(record) = self.course.book().lent(loan_id).filter(|it| it.state.is_open()).cloned() else { return };
+        let Some(record) = self.course.state().lent(loan_id).filter(|it| it.state.is_open()).cloned() else { return };
         let worker = record.worker();
         if let Some(loans) = self.loans.as_mut() {
             loans.commit(&worker, now);
@@ -182,12 +190,13 @@ impl DialectHandler<'_> {
     /// Lends a worker to a native master if the worker speaks generation 2026/2. Returns whether it does.
     pub(in crate::node) fn lend_enrolled(&mut self, worker: &ServerId, order: &WorkerMove) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
-        if let (Some(address), Some(id), None) = (&order.target, &order.target_id, self.course.book().open_loan(worker))
+        if let (Some(address), Some(id), None) =
+            (&order.target, &order.target_id, self.course.state().open_loan(worker))
         {
             let target = self.as_master(Party::master(id, order.target_name.as_deref().unwrap_or_default()), address);
             let own = self.directory().address_on(self.registry.link_to(id).unwrap_or(link));
             let record = self.record_lent(worker, &own, target, LoanState::Committed);
-            self.course.when_stored(Effect::Notice(Notice::Committed(record.loan.loan_id)));
+            self.course.emit_after_persist(Effect::Notice(CourseNotice::Committed(record.loan.loan_id)));
         }
         true
     }
@@ -196,7 +205,7 @@ impl DialectHandler<'_> {
     /// borrower.
     pub(in crate::node) fn send_loan_before_move(&mut self, link: LinkId, order: &WorkerMove) {
         let id = order.native.as_ref().and_then(|native| native.loan_id.as_ref()?.as_str().parse().ok());
-        if let Some(loan) = id.and_then(|id| self.course.book().lent(id)).map(|it| Box::new(it.loan.clone())) {
+        if let Some(loan) = id.and_then(|id| self.course.state().lent(id)).map(|it| Box::new(it.loan.clone())) {
             let message = self.envelope(loan.worker.clone(), Payload::Redirect { loan }).into();
             self.outbox.outputs.push_back(Output::Send { link, message });
         }
@@ -204,7 +213,7 @@ impl DialectHandler<'_> {
 
     /// Handles `cancel_loan`. A committed loan is not affected.
     pub(super) fn cancel_offer(&mut self, from: &Party, loan_id: Uuid, now: Time) -> Payload {
-        if self.course.book().lent(loan_id).is_some_and(|it| it.loan.target_master.party.node_id == from.node_id) {
+        if self.course.state().lent(loan_id).is_some_and(|it| it.loan.target_master.party.node_id == from.node_id) {
             self.end_offer(loan_id, LoanState::Cancelled, "the borrower has cancelled the offer", now);
         }
         self.loan_status(loan_id)
@@ -212,7 +221,7 @@ impl DialectHandler<'_> {
 
     pub(super) fn end_offer(&mut self, loan_id: Uuid, state: LoanState, why: &str, now: Time) {
         if let Some(worker) =
-            self.course.book().lent(loan_id).filter(|it| it.state == LoanState::Offered).map(Record::worker)
+            self.course.state().lent(loan_id).filter(|it| it.state == LoanState::Offered).map(CourseLoanRecord::worker)
         {
             self.set_lent_state(loan_id, state);
             if let Some(loans) = self.loans.as_mut() {
@@ -225,8 +234,8 @@ impl DialectHandler<'_> {
     /// Builds the answer to `get_loan_status`. For a loan that has ended, it contains the worker's epoch after the
     /// loan.
     pub(super) fn loan_status(&self, loan_id: Uuid) -> Payload {
-        let record = self.course.book().lent(loan_id);
-        let loan = record.map(|Record { loan, state, .. }| {
+        let record = self.course.state().lent(loan_id);
+        let loan = record.map(|CourseLoanRecord { loan, state, .. }| {
             let change = if *state == LoanState::Closed { 1 } else { -i64::from(!state.is_open()) };
             Box::new(Loan { assignment_epoch: loan.assignment_epoch.saturating_add_signed(change), ..loan.clone() })
         });
@@ -235,7 +244,7 @@ impl DialectHandler<'_> {
 
     pub(super) fn close_lent(&mut self, loan: &Loan, is_native: bool) {
         self.set_lent_state(loan.loan_id, LoanState::Closed);
-        self.course.edit().seat(Seat {
+        self.course.edit().set_epoch(WorkerEpoch {
             party: loan.worker.clone(),
             epoch: loan.assignment_epoch.saturating_add(1),
             is_native,
@@ -245,15 +254,16 @@ impl DialectHandler<'_> {
     /// Expires offers, closes the records of loans that the loans state machine has ended, and notifies borrowers of
     /// returns.
     pub(super) fn check_lent(&mut self, now: Time) {
-        let unsettled = self.course.book().lent.iter().filter(|it| it.state.is_open() || it.owes_notice);
+        let unsettled = self.course.state().lent.iter().filter(|it| it.state.is_open() || it.must_notify_return);
         for record in unsettled.cloned().collect::<Vec<_>>() {
             let worker = record.worker();
-            let Record { loan, state, native, .. } = record;
+            let CourseLoanRecord { loan, state, native, .. } = record;
             let loan_id = loan.loan_id;
             let has_ended = !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id()));
-            let is_notifying = |it: &mut Purpose| matches!(it, Purpose::Notify(id) if *id == loan_id);
+            let is_notifying =
+                |it: &mut CourseRequestPurpose| matches!(it, CourseRequestPurpose::Notify(id) if *id == loan_id);
             match state {
-                LoanState::Offered if self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now) => {
+                LoanState::Offered if self.course.loan_deadlines.get(&loan_id).is_none_or(|due| *due <= now) => {
                     self.end_offer(loan_id, LoanState::Expired, "the offer was not confirmed in time", now);
                 }
                 LoanState::Offered if has_ended => {
@@ -263,13 +273,13 @@ impl DialectHandler<'_> {
                 LoanState::Offered => self.farm.reserve(&worker, true, now),
                 LoanState::Committed if has_ended && native.is_some() => {
                     self.close_lent(&loan, true);
-                    self.course.check_later(now);
+                    self.course.schedule_check(now);
                 }
                 LoanState::Closed if !self.course.purposes().any(is_notifying) => {
                     let Loan { loan_label, worker, target_master, assignment_epoch, .. } = loan;
                     let assignment_epoch = assignment_epoch.saturating_add(1);
                     let notice = Payload::Returned { loan_id, loan_label, worker, assignment_epoch, loan_state: state };
-                    self.send_to_master(&target_master, notice, Purpose::Notify(loan_id));
+                    self.send_to_master(&target_master, notice, CourseRequestPurpose::Notify(loan_id));
                 }
                 _ => {}
             }

@@ -15,7 +15,7 @@ mod report;
 mod sessions;
 mod tasks;
 
-use mutirao_loans::course::{Asker, Course, Notice, Purpose, Seen, trace};
+use mutirao_loans::course::{CourseNotice, CourseProtocol, CourseRequestPurpose, CourseRequester, DedupResult, trace};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::ServiceName;
 use mutirao_wire::course::{Envelope, LoanState, Payload, SUM_RANGE};
@@ -32,15 +32,15 @@ impl Node {
     pub(super) fn on_course_message(&mut self, link: LinkId, envelope: Envelope, now: Time) {
         use Payload::*;
         if let Some(row) = self.registry.row_on(link) {
-            if let Some(sequence) = self.course.trials.doubts(&row.address) {
+            if let Some(sequence) = self.course.dialect_probes.on_answer(&row.address) {
                 return self.peers().send_heartbeat(link, sequence);
             }
             return self.dialects().on_probe_answer(link, &envelope, now);
         }
         self.apply(trace("received", &envelope), Node::on_course, now);
-        self.course.check_later(now);
+        self.course.schedule_check(now);
         if let Some(session) = self.course.sessions.get_mut(&link) {
-            session.heard = now;
+            session.last_seen = now;
             self.farm.on_pong(link, None, now);
         }
         if let Some(worker) = self.worker.as_mut().filter(|worker| worker.is_session(link)) {
@@ -56,25 +56,26 @@ impl Node {
         if !is_request {
             return;
         }
-        let requester = Asker::new(self.outbox.links.take(link, None), self.dialects().own_party(), &envelope);
+        let requester =
+            CourseRequester::new(self.outbox.links.take(link, None), self.dialects().own_party(), &envelope);
         if let Unreadable { code, detail, .. } = &envelope.payload {
             return self.course.answer(requester, Payload::error(code, detail), now);
         }
-        match self.course.see(&requester) {
-            Seen::Conflict => {
+        match self.course.record_request(&requester) {
+            DedupResult::Conflict => {
                 let detail = "this request_id was used with another payload; nothing has changed, so use a new one";
                 self.course.answer(requester, Payload::error("request_conflict", detail), now);
             }
             // Replay the cached answer, except for registrations, which may arrive on a new connection, and
             // confirmations, which must resend the redirect.
-            Seen::Answered(first) if !matches!(*first, Registered { accepted: true, .. } | Committed { .. }) => {
+            DedupResult::Answered(first) if !matches!(*first, Registered { accepted: true, .. } | Committed { .. }) => {
                 self.course.answer(requester, *first, now);
             }
             _ => self.on_course_request(requester, envelope.payload, now),
         }
     }
 
-    fn on_course_request(&mut self, requester: Asker, request: Payload, now: Time) {
+    fn on_course_request(&mut self, requester: CourseRequester, request: Payload, now: Time) {
         self.dialects().check_lent(now);
         let answer = match request {
             Payload::Heartbeat { sequence, .. } => Payload::HeartbeatAck { sequence, status: "alive".to_owned() },
@@ -114,25 +115,27 @@ impl Node {
         self.course.answer(requester, answer, now);
     }
 
-    pub(super) fn on_course(&mut self, notice: Notice, now: Time) {
+    pub(super) fn on_course(&mut self, notice: CourseNotice, now: Time) {
         match notice {
-            Notice::Check => self.check_course(now),
-            Notice::Resumed(pending, body) => self.dialects().resume_request(*pending, body, now),
-            Notice::Committed(loan_id) => self.dialects().send_lent_worker(loan_id, now),
-            Notice::Outcome(purpose, answer) => match (*purpose, answer.map(|answer| *answer)) {
-                (Purpose::Help(token, address), answer) => self.dialects().on_help_answer(token, &address, answer, now),
-                (Purpose::Loan(loan_id, token, count), answer) => {
+            CourseNotice::Check => self.check_course(now),
+            CourseNotice::Resumed(pending, body) => self.dialects().resume_request(*pending, body, now),
+            CourseNotice::Committed(loan_id) => self.dialects().send_lent_worker(loan_id, now),
+            CourseNotice::Outcome(purpose, answer) => match (*purpose, answer.map(|answer| *answer)) {
+                (CourseRequestPurpose::Help(token, address), answer) => {
+                    self.dialects().on_help_answer(token, &address, answer, now)
+                }
+                (CourseRequestPurpose::Loan(loan_id, token, count), answer) => {
                     self.dialects().on_lender_answer(loan_id, token, count, answer.ok(), now)
                 }
-                (Purpose::Admit(requester, loan), answer) => {
+                (CourseRequestPurpose::Admit(requester, loan), answer) => {
                     let admission = self.dialects().admit_if_committed(*requester, *loan, answer.ok(), now);
                     self.admit(admission, now);
                 }
-                (Purpose::Notify(loan_id), _) => {
-                    self.dialects().edit_lent(loan_id, |record| record.owes_notice = false)
+                (CourseRequestPurpose::Notify(loan_id), _) => {
+                    self.dialects().edit_lent(loan_id, |record| record.must_notify_return = false)
                 }
-                (Purpose::Report, outcome) => self.dialects().on_report_result(outcome.err()),
-                (Purpose::Tell, _) => {}
+                (CourseRequestPurpose::Report, outcome) => self.dialects().on_report_result(outcome.err()),
+                (CourseRequestPurpose::FireAndForget, _) => {}
             },
         }
     }
@@ -144,11 +147,11 @@ impl Node {
         self.dialects().check_borrowed(now);
         self.dialects().probe_peers(now);
         self.dialects().report_to_collector(now);
-        let Course { sessions, probes, settings, .. } = &self.course;
-        let stored = self.course.book();
+        let CourseProtocol { sessions, probes, settings, .. } = &self.course;
+        let stored = self.course.state();
         let has_loans = stored.lent.iter().chain(&stored.borrowed).map(|it| it.state).any(LoanState::is_open);
         if has_loans || !sessions.is_empty() || probes.iter().any(|it| !it.is_empty()) || settings.collector.is_some() {
-            self.course.check_later(now);
+            self.course.schedule_check(now);
         }
     }
 
@@ -168,7 +171,7 @@ impl Node {
             Some(_) => {}
             None => {
                 if let Some(loans) = &mut self.loans {
-                    loans.home(&worker, None, 0, now);
+                    loans.on_worker_home(&worker, None, 0, now);
                 }
                 self.dialects().check_lent(now);
             }

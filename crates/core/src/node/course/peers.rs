@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::course::Neighbour;
+use mutirao_loans::course::CoursePeer;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;
@@ -24,23 +24,24 @@ impl DialectHandler<'_> {
         let Some(row) = self.registry.row_on(link) else { return false };
         if row.status != Status::Alive {
             // A different program may now be listening at this address.
-            self.course.neighbours.remove(&row.address);
+            self.course.peers.remove(&row.address);
         } else {
-            self.course.trials.end(&row.address);
+            self.course.dialect_probes.remove(&row.address);
         }
-        let speaks = self.is_course_peer(link) || self.course.trials.begins(&row.address, sequence);
+        let speaks = self.is_course_peer(link) || self.course.dialect_probes.start_if_due(&row.address, sequence);
         if speaks {
             self.send_probe(link, &row.address.clone());
         } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
             probes.insert(link, now + PROBE_DELAY.min(self.own.config.timeout / 3));
-            self.course.check_later(now);
+            self.course.schedule_check(now);
         }
         speaks
     }
 
     /// Whether the peer on this link is known to use the course protocol.
     pub(in crate::node) fn is_course_peer(&self, link: LinkId) -> bool {
-        let speaks = |address| self.course.neighbours.contains_key(address) || self.course.settings.speaks(address);
+        let speaks =
+            |address| self.course.peers.contains_key(address) || self.course.settings.uses_course_protocol(address);
         self.registry.address_of(link).is_some_and(speaks)
     }
 
@@ -48,7 +49,7 @@ impl DialectHandler<'_> {
     pub(in crate::node) fn on_peer_disconnected(&mut self, link: LinkId) {
         let is_first = self.worker.is_none() && self.course.probes.as_ref().is_some_and(|it| it.contains_key(&link));
         if let Some(row) = self.registry.row_on(link).filter(|row| is_first && row.status != Status::Alive) {
-            self.course.trials.hung_up(&row.address);
+            self.course.dialect_probes.on_disconnect(&row.address);
         }
     }
 
@@ -65,8 +66,7 @@ impl DialectHandler<'_> {
 
     fn send_probe(&mut self, link: LinkId, address: &Address) {
         let listed = self.course.settings.master_at(address).map(|it| &it.party);
-        let to =
-            self.course.neighbours.get(address).map(|it| &it.party).or(listed).cloned().unwrap_or_else(Party::unknown);
+        let to = self.course.peers.get(address).map(|it| &it.party).or(listed).cloned().unwrap_or_else(Party::unknown);
         let loan_id = self.course.stamper.id();
         let probe = self.envelope(to, Payload::GetStatus { loan_id });
         self.outbox.send(link, probe.into());
@@ -84,14 +84,15 @@ impl DialectHandler<'_> {
         if let Some(worker) = &mut self.worker {
             return worker.on_course_master_detected(party.at(&address), now);
         }
-        let own = self.directory().address_on(link);
+        let local_address = self.directory().address_on(link);
         let problem = match (&answer.payload, self.course.settings.master_at(&address)) {
             (_, Some(listed)) if listed.party != party => {
                 Some(format!("it is {party} ({}), but the manifest has {listed}", party.node_id))
             }
-            (error, _) if was_known && error.is_error("identity_conflict") => {
-                Some(format!("it refuses this master; its list of peers must have exactly {}", self.own_master(&own)))
-            }
+            (error, _) if was_known && error.is_error("identity_conflict") => Some(format!(
+                "it refuses this master; its list of peers must have exactly {}",
+                self.own_master(&local_address)
+            )),
             (Payload::Error { error_message, .. }, _) if was_known => {
                 Some(format!("it refuses get_loan_status: {}", quote(error_message, MAX_QUOTE)))
             }
@@ -112,6 +113,6 @@ impl DialectHandler<'_> {
         self.registry.set_course_form(link, true);
         self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         self.registry.describe(link, party.node_label.clone(), problem);
-        self.course.neighbours.insert(address, Neighbour { party, own });
+        self.course.peers.insert(address, CoursePeer { party, local_address });
     }
 }

@@ -1,6 +1,6 @@
 //! Builds the `performance_report` that a master sends to the course's metrics collector every 10 s.
 
-use mutirao_loans::course::{BEAT, Purpose, Record};
+use mutirao_loans::course::{CourseLoanRecord, CourseRequestPurpose, HEARTBEAT_INTERVAL};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
@@ -16,9 +16,9 @@ impl DialectHandler<'_> {
     pub(super) fn report_to_collector(&mut self, now: Time) {
         let is_due = self.course.next_report <= now && self.worker.is_none();
         if let Some(collector) = self.course.settings.collector.as_ref().filter(|_| is_due).cloned() {
-            self.course.next_report = now + BEAT;
+            self.course.next_report = now + HEARTBEAT_INTERVAL;
             let report = Payload::Report(self.performance_report(now));
-            self.send_to_master(&collector, report, Purpose::Report);
+            self.send_to_master(&collector, report, CourseRequestPurpose::Report);
         }
     }
 
@@ -36,13 +36,13 @@ impl DialectHandler<'_> {
     }
 
     fn performance_report(&self, now: Time) -> Value {
-        let stored = self.course.book();
+        let stored = self.course.state();
         let config = self.load.config();
         let (completed, failed) = self.queue.finished_counts();
         let here = self.farm.state_counts();
-        let is_open = |it: &&Record| it.state.is_open();
+        let is_open = |it: &&CourseLoanRecord| it.state.is_open();
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
-        let away = in_loans.chain(stored.lent.iter().filter(is_open).map(Record::worker));
+        let away = in_loans.chain(stored.lent.iter().filter(is_open).map(CourseLoanRecord::worker));
         let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
         let lent: SortedSet<ServerId> = away.filter(is_absent).collect();
         let registered = stored.workers.iter().filter(|entry| !entry.is_native).map(|entry| entry.party.server_id());
@@ -50,7 +50,7 @@ impl DialectHandler<'_> {
         let lent = lent.len() as u64;
         // A collector may refuse a report in which the borrower lists an offer, so only the lender does.
         let borrowed = stored.borrowed.iter().filter(|it| it.state != LoanState::Offered);
-        let loans = stored.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {
+        let loans = stored.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|CourseLoanRecord { loan, state, .. }| {
             json!({"loan_id": loan.loan_id, "loan_label": loan.loan_label, "worker": loan.worker, "home_master": loan.home_master,
                 "target_master": loan.target_master, "loan_state": state})
         });
@@ -84,7 +84,7 @@ impl DialectHandler<'_> {
     /// The report's entries for the peers that have a course protocol identity.
     fn neighbours_for_collector(&self, now: Time) -> Vec<Value> {
         let rows = self.registry.rows().filter(|row| !row.is_self).filter_map(|row| {
-            let met = self.course.neighbours.get(&row.address).map(|it| it.party.clone());
+            let met = self.course.peers.get(&row.address).map(|it| it.party.clone());
             let met = met.or_else(|| row.presence.as_ref().map(|it| Party::master(&it.server_id, &it.name)));
             let node = self.course.settings.master_at(&row.address).cloned().or_else(|| Some(met?.at(&row.address)))?;
             let status = match row.status {

@@ -1,7 +1,10 @@
 //! Sessions of course protocol workers: registration, heartbeats and move commands. A worker stays in the farm for the
 //! lifetime of its connection. Registering on a new connection replaces the old session.
 
-use mutirao_loans::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
+use mutirao_loans::course::{
+    CourseLoanRecord, CourseRequester, CourseSession, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, REQUEST_TIMEOUT,
+    WorkerEpoch,
+};
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
@@ -19,14 +22,14 @@ pub(super) fn registered(assignment_epoch: u64, refusal: Option<String>) -> Payl
 
 /// A worker whose registration is valid, but which has not joined the farm yet.
 pub(super) struct AcceptedRegistration {
-    pub(super) requester: Asker,
+    pub(super) requester: CourseRequester,
     pub(super) epoch: u64,
     /// The loan record, if the worker is borrowed.
-    pub(super) record: Option<Record>,
+    pub(super) record: Option<CourseLoanRecord>,
 }
 
 impl AcceptedRegistration {
-    fn is_same_as(&self, session: &Session) -> bool {
+    fn is_same_as(&self, session: &CourseSession) -> bool {
         let loan_id = self.record.as_ref().map(|record| record.loan.loan_id);
         session.party == self.requester.party && session.epoch == self.epoch && session.loan_id == loan_id
     }
@@ -36,7 +39,7 @@ impl DialectHandler<'_> {
     /// Handles `register_worker`. Returns `None` if the registration is refused.
     pub(super) fn register_local(
         &mut self,
-        requester: Asker,
+        requester: CourseRequester,
         home: &Master,
         epoch: u64,
         proof: Option<Uuid>,
@@ -45,7 +48,7 @@ impl DialectHandler<'_> {
         let link = requester.reply.link;
         let party = requester.party.clone();
         let worker = requester.party.server_id();
-        let stored = self.course.book();
+        let stored = self.course.state();
         let refusal = self.home_mismatch(&party, home).or_else(|| self.identity_conflict(&party));
         let known = stored.epoch_of(&party);
         let open = stored.open_loan(&worker).cloned();
@@ -80,9 +83,9 @@ impl DialectHandler<'_> {
             }
             _ => {}
         }
-        let entry = Seat { party, epoch: at_home, is_native: false };
-        if !self.course.book().workers.contains(&entry) {
-            self.course.edit().seat(entry);
+        let entry = WorkerEpoch { party, epoch: at_home, is_native: false };
+        if !self.course.state().workers.contains(&entry) {
+            self.course.edit().set_epoch(entry);
         }
         let own = self.own_master(&home.address());
         self.warn_of_mismatch(home, &own, now);
@@ -102,7 +105,7 @@ impl DialectHandler<'_> {
     /// is free again once its worker is neither connected nor lent.
     pub(super) fn identity_conflict(&self, party: &Party) -> Option<String> {
         let worker = party.server_id();
-        let lent = self.course.book().lent.iter().filter(|it| it.state.is_open());
+        let lent = self.course.state().lent.iter().filter(|it| it.state.is_open());
         let is_native =
             self.farm.is_native(&worker) || self.loans.as_ref().is_some_and(|it| it.has_lent_native(&worker));
         let mut others = self.course.sessions.values().map(|it| &it.party).chain(lent.map(|it| &it.loan.worker));
@@ -160,13 +163,22 @@ impl DialectHandler<'_> {
         let has_joined =
             self.farm.enrol(link, host, (party.server_id(), party.node_label.clone()), owner, Some(sum_range()), now);
         if has_joined {
-            let heard = now;
-            let next_beat = now + BEAT;
-            let rests_until = now;
-            let session =
-                Session { party, epoch, loan_id, heard, next_beat, beats: 0, attempt: None, rests_until, order: None };
+            let last_seen = now;
+            let next_heartbeat = now + HEARTBEAT_INTERVAL;
+            let backoff_until = now;
+            let session = CourseSession {
+                party,
+                epoch,
+                loan_id,
+                last_seen,
+                next_heartbeat,
+                heartbeats: 0,
+                attempt: None,
+                backoff_until,
+                move_command: None,
+            };
             self.course.sessions.insert(link, session);
-            self.course.check_later(now);
+            self.course.schedule_check(now);
         }
         self.course.answer(requester, registered(epoch, (!has_joined).then(|| "the farm is full".to_owned())), now);
         has_joined
@@ -188,23 +200,23 @@ impl DialectHandler<'_> {
         for link in self.course.sessions.keys().copied().collect::<Vec<_>>() {
             let Some(session) = self.course.sessions.get_mut(&link) else { continue };
             // Do not time out a busy worker: it may not read its socket until its task is done.
-            if session.heard + SILENCE <= now && session.attempt.is_none() {
+            if session.last_seen + HEARTBEAT_TIMEOUT <= now && session.attempt.is_none() {
                 self.close_session(link, "it has not answered three heartbeats", now);
             } else if let Some((attempt, _)) = session.attempt.take_if(|(_, due)| *due <= now) {
-                session.heard = now;
+                session.last_seen = now;
                 self.requeue_uncounted(link, &attempt, "it has sent no result in time", now);
-            } else if session.next_beat <= now {
-                session.next_beat = now + BEAT;
-                session.beats += 1;
+            } else if session.next_heartbeat <= now {
+                session.next_heartbeat = now + HEARTBEAT_INTERVAL;
+                session.heartbeats += 1;
                 let to = session.party.clone();
-                let sequence = session.beats;
+                let sequence = session.heartbeats;
                 let assignment_epoch = session.epoch;
                 let beat = self.envelope(to, Payload::Heartbeat { sequence, assignment_epoch });
                 self.course.send(link, beat);
             } else if let Some((order, due)) =
-                session.order.as_mut().filter(|(_, due)| *due <= now && session.attempt.is_none())
+                session.move_command.as_mut().filter(|(_, due)| *due <= now && session.attempt.is_none())
             {
-                *due = now + ANSWER_WITHIN;
+                *due = now + REQUEST_TIMEOUT;
                 let order = order.clone();
                 self.course.send(link, order);
             }

@@ -5,7 +5,7 @@
 //! attempts that fail on a course protocol worker do not count against it. The exception is an attempt that was running
 //! when this master went down, because the job log does not record its worker's protocol.
 
-use mutirao_loans::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
+use mutirao_loans::course::{CourseRequester, PendingCourseRequest, REQUEST_TIMEOUT, TASK_TIMEOUT};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::course::{Assignment, Payload, Range, SUM_RANGE, TaskResult, derived_id};
@@ -52,7 +52,14 @@ impl DialectHandler<'_> {
         serde_json::from_str(key.strip_prefix("task ")?.rsplit_once(' ')?.0).ok()
     }
 
-    pub(super) fn submit_task(&mut self, requester: Asker, task_id: String, kind: &str, parameters: &Value, now: Time) {
+    pub(super) fn submit_task(
+        &mut self,
+        requester: CourseRequester,
+        task_id: String,
+        kind: &str,
+        parameters: &Value,
+        now: Time,
+    ) {
         let prefix = key_prefix(&task_id);
         let checked = Range::of(parameters).and_then(|range| match format!("{prefix}{}-{}", range.start, range.end) {
             _ if kind != SUM_RANGE => Err("expected the task_kind sum_range"),
@@ -66,29 +73,31 @@ impl DialectHandler<'_> {
             }
             (Ok((range, key)), _) => {
                 let job = Submit::new(sum_range(), ServiceName::run(), Json::of(&json!(range)));
-                let job = Submit { key: Some(key), timeout: Some(TASK_TIME), attempts: Some(ATTEMPTS), ..job };
-                let reply = self.defer(requester.reply.link, Pending::Submit(requester, task_id));
+                let job = Submit { key: Some(key), timeout: Some(TASK_TIMEOUT), attempts: Some(ATTEMPTS), ..job };
+                let reply = self.defer(requester.reply.link, PendingCourseRequest::Submit(requester, task_id));
                 return self.outbox.redispatch(reply, Body::Submit(Box::new(job)));
             }
         };
         self.course.answer(requester, refusal, now);
     }
 
-    pub(super) fn request_task(&mut self, requester: Asker, epoch: u64, loan_id: Option<Uuid>, now: Time) {
+    pub(super) fn request_task(&mut self, requester: CourseRequester, epoch: u64, loan_id: Option<Uuid>, now: Time) {
         let link = requester.reply.link;
         let worker = requester.party.server_id();
         let is_here = self.farm.worker_on(link) == Some(&worker);
         let answer = match self.course.sessions.get(&link).filter(|it| it.party.node_id == requester.party.node_id) {
-            Some(session) if session.order.is_some() || self.course.book().open_loan(&worker).is_some() => NO_TASK,
+            Some(session) if session.move_command.is_some() || self.course.state().open_loan(&worker).is_some() => {
+                NO_TASK
+            }
             Some(session) if session.epoch != epoch => {
                 Payload::error("stale_epoch", &format!("expected epoch {}", session.epoch))
             }
             Some(session) if session.loan_id != loan_id => {
                 Payload::error("invalid_state", &format!("expected the loan_id {}", json!(session.loan_id)))
             }
-            Some(session) if session.rests_until > now || self.farm.assignment_on(link).is_some() => NO_TASK,
+            Some(session) if session.backoff_until > now || self.farm.assignment_on(link).is_some() => NO_TASK,
             Some(_) if is_here => {
-                let reply = self.defer(link, Pending::Task(requester));
+                let reply = self.defer(link, PendingCourseRequest::Task(requester));
                 return self.farm.on_enrolled_request(reply, now);
             }
             _ => Payload::error("invalid_state", "this worker has not registered on this connection"),
@@ -107,7 +116,7 @@ impl DialectHandler<'_> {
         let task_id = self.submitted_id(job).unwrap_or_else(|| job.to_string());
         let number = self.queue.number(job)?;
         let session = self.course.sessions.get_mut(&link)?;
-        session.attempt = Some((order.attempt.clone(), now + TASK_TIME));
+        session.attempt = Some((order.attempt.clone(), now + TASK_TIMEOUT));
         Some(Assignment {
             task_id,
             task_label: label(number),
@@ -120,12 +129,18 @@ impl DialectHandler<'_> {
     }
 
     /// Answers `task_result`. If it is accepted, the answer waits until the state of the job is stored.
-    pub(super) fn answer_result(&mut self, requester: Asker, result: TaskResult, verdict: ResultVerdict, now: Time) {
+    pub(super) fn answer_result(
+        &mut self,
+        requester: CourseRequester,
+        result: TaskResult,
+        verdict: ResultVerdict,
+        now: Time,
+    ) {
         let (Ok((reason, _)) | Err(reason)) = verdict;
         let TaskResult { task_id, attempt_id, .. } = result;
         let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
         let Ok((_, job)) = verdict else { return self.course.answer(requester, ack, now) };
-        let reply = self.defer(requester.reply.link, Pending::Ack(requester, Box::new(ack)));
+        let reply = self.defer(requester.reply.link, PendingCourseRequest::Ack(requester, Box::new(ack)));
         let query = ResultQuery { job: JobRef::Id(job), wait: None, output: Watch::No };
         self.outbox.redispatch(reply, Body::Result(Box::new(query)));
     }
@@ -178,7 +193,7 @@ impl DialectHandler<'_> {
         let result = sum.as_ref().ok().map(|sum| Json::of(&json!({ "sum": sum })));
         let status =
             WorkerStatus { worker: None, attempt: None, ok: sum.is_ok(), result, detail: sum.err(), retry: true };
-        let reply = self.defer(link, Pending::Nobody);
+        let reply = self.defer(link, PendingCourseRequest::NoReply);
         self.outbox.redispatch(reply, Body::WorkerStatus(Box::new(status)));
     }
 
@@ -187,38 +202,38 @@ impl DialectHandler<'_> {
     pub(super) fn requeue_uncounted(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
         let is_uncounted = self.submitted_id(&attempt.job_id).is_none();
         if is_uncounted {
-            self.course.sessions.entry(link).and_modify(|session| session.rests_until = now + ANSWER_WITHIN);
+            self.course.sessions.entry(link).and_modify(|session| session.backoff_until = now + REQUEST_TIMEOUT);
             self.farm.revoke_job(link, why);
         }
         is_uncounted
     }
 
     /// Completes a suspended course request with the answer from the farm or the queue.
-    pub(super) fn resume_request(&mut self, pending: Pending, body: Option<Body>, now: Time) {
+    pub(super) fn resume_request(&mut self, pending: PendingCourseRequest, body: Option<Body>, now: Time) {
         let (answer, requester) = match (pending, body) {
-            (Pending::Nobody, _) => return,
-            (Pending::Task(requester), Some(Body::Query { .. } | Body::QueryWith(_))) => {
+            (PendingCourseRequest::NoReply, _) => return,
+            (PendingCourseRequest::Task(requester), Some(Body::Query { .. } | Body::QueryWith(_))) => {
                 (self.assigned_task(requester.reply.link, now).map_or(NO_TASK, Payload::Assignment), requester)
             }
-            (Pending::Task(requester), _) => (NO_TASK, requester),
-            (Pending::Submit(requester, task_id), Some(Body::JobAnswer(answer))) => {
+            (PendingCourseRequest::Task(requester), _) => (NO_TASK, requester),
+            (PendingCourseRequest::Submit(requester, task_id), Some(Body::JobAnswer(answer))) => {
                 (submitted(task_id, self.queue.number(&answer.job.job_id).unwrap_or(JobNumber(0)), None), requester)
             }
-            (Pending::Submit(requester, task_id), Some(Body::Error(error))) => {
+            (PendingCourseRequest::Submit(requester, task_id), Some(Body::Error(error))) => {
                 (submitted(task_id, JobNumber(0), Some(error.detail)), requester)
             }
             // The result could not be persisted. Send no answer, so that the worker resends it.
-            (Pending::Ack(requester, _), Some(Body::Error(error))) if error.retry => {
+            (PendingCourseRequest::Ack(requester, _), Some(Body::Error(error))) if error.retry => {
                 return self.outbox.skip_answer(&requester.reply);
             }
-            (Pending::Ack(requester, ack), _) => (*ack, requester),
-            (Pending::Submit(requester, _), _) => return self.outbox.skip_answer(&requester.reply),
+            (PendingCourseRequest::Ack(requester, ack), _) => (*ack, requester),
+            (PendingCourseRequest::Submit(requester, _), _) => return self.outbox.skip_answer(&requester.reply),
         };
         self.course.answer(requester, answer, now);
     }
 
     /// Suspends a request, and returns a reply handle whose answer is passed to [`DialectHandler::resume_request`].
-    fn defer(&mut self, link: LinkId, pending: Pending) -> Reply {
+    fn defer(&mut self, link: LinkId, pending: PendingCourseRequest) -> Reply {
         let id = RequestId::new(self.course.stamper.id().to_string()).expect("a UUID is a valid id");
         self.outbox.suspend(link, id, pending)
     }

@@ -1,11 +1,11 @@
-//! Adds the time zone and the locale of this master to the commands that run at neighbours. The stored job stays as it is.
+//! Adds this master's time zone and locale to commands sent to neighbours. The stored job is not modified.
 
 use mutirao_wire::command::{has_room_for_files, with_locale};
 use mutirao_wire::{JobOrder, Json, is_shell};
 
-use super::Slots;
+use super::SlotLoans;
 
-impl Slots {
+impl SlotLoans {
     /// See [`crate::slots::SlotConfig::locale`].
     pub fn set_locale(&mut self, locale: Option<Json>) {
         self.borrowing.locale = locale;

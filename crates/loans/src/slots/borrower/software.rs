@@ -1,58 +1,55 @@
-//! What the lenders have told about the software of their workers.
+//! The software that lenders report for their workers.
 
 use mutirao_wire::cause::Cause;
 use mutirao_wire::software::TOO_OLD;
 use mutirao_wire::{ServerId, conda};
 
-use super::Lender;
-use crate::slots::refusals::concerning;
-use crate::slots::{Lane, Slots};
+use super::LenderState;
+use crate::slots::refusals::find_applicable;
+use crate::slots::{ReadyQueueInfo, SlotLoans};
 
-/// The `python3` of a worker that was offered.
+/// The `python3` version of a worker that a lender has offered.
 #[derive(Clone, Copy, Debug)]
 pub struct OfferedPython<'a> {
     pub worker: &'a ServerId,
-    /// Such as `3.11`.
+    /// The version, such as `3.11`.
     pub version: &'a str,
-    /// The name of its master.
+    /// The name of the worker's master.
     pub lender: &'a str,
-    pub is_of_own_lab: bool,
+    pub is_same_lab: bool,
 }
 
-impl Slots {
-    /// The Pythons of the workers that lenders have offered on their current links.
+impl SlotLoans {
+    /// The Python versions of the workers that lenders have offered on their current links.
     pub fn offered_pythons(&self) -> impl Iterator<Item = OfferedPython<'_>> {
-        self.borrowing.lenders.values().flat_map(move |Lender { partner, session, .. }| {
-            let is_of_own_lab = self.is_of_own_lab(partner);
+        self.borrowing.lenders.values().flat_map(move |LenderState { partner, session, .. }| {
+            let is_same_lab = self.is_same_lab(partner);
             let pythons = session.iter().flat_map(|session| session.pythons.iter());
-            pythons.map(move |(worker, version)| OfferedPython {
-                worker,
-                version,
-                lender: &partner.name,
-                is_of_own_lab,
-            })
+            pythons.map(move |(worker, version)| OfferedPython { worker, version, lender: &partner.name, is_same_lab })
         })
     }
 
-    /// A sentence about each lender that lacks the software for the jobs of a lane.
-    pub fn misfits(&self, lane: &Lane) -> Vec<String> {
-        let why = |Lender { partner, session, .. }: &Lender| {
+    /// Returns an explanation for each lender that lacks the software for the jobs of a ready queue.
+    pub fn software_mismatches(&self, ready_queue: &ReadyQueueInfo) -> Vec<String> {
+        let why = |LenderState { partner, session, .. }: &LenderState| {
             let session = session.as_ref()?;
-            if !partner.takes_needs {
+            if !partner.accepts_needs {
                 return Some(format!("has {TOO_OLD}"));
             }
             if !session.refusals.is_empty() {
-                let refusal = session.refusals.iter().find(|refusal| refusal.needs == lane.needs)?;
+                let refusal = session.refusals.iter().find(|refusal| refusal.needs == ready_queue.needs)?;
                 return Some(format!("has {}", refusal.has.as_ref()?));
             }
-            // Only earlier releases send a sentence without its clauses.
-            match concerning(&[], session.refusal.as_ref()?, lane)? {
-                (cause, _) if cause.is_misfit() && lane.needs.has_name(conda::NEED) => Some(format!("has {TOO_OLD}")),
+            // Only earlier releases send the refusal as text without its structured form.
+            match find_applicable(&[], session.refusal.as_ref()?, ready_queue)? {
+                (cause, _) if cause.is_misfit() && ready_queue.needs.has_name(conda::NEED) => {
+                    Some(format!("has {TOO_OLD}"))
+                }
                 (Cause::NoPython, clause) => Some(clause.to_owned()),
                 _ => None,
             }
         };
-        let sentence = |lender: &Lender| Some(format!("{} cannot help: it {}", lender.partner.name, why(lender)?));
-        self.borrowing.lenders.values().filter_map(sentence).collect()
+        let explain = |lender: &LenderState| Some(format!("{} cannot help: it {}", lender.partner.name, why(lender)?));
+        self.borrowing.lenders.values().filter_map(explain).collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Remembers which offered workers have an end, so that their lenders stop offering them for jobs that do not fit.
+//! Caches the remaining lifetime of offered workers, so that lenders stop offering them for jobs that would not finish
+//! in time.
 
 use std::time::Duration;
 
@@ -9,41 +10,41 @@ use mutirao_wire::slots::Offered;
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::{TimeLeft, TimeNeed};
 
-use crate::slots::Slots;
+use crate::slots::SlotLoans;
 
-/// A worker may have been started again with more time, which only another offer shows.
-const KEPT_FOR: Duration = Duration::from_secs(20);
+/// How long the lifetimes are cached. A worker may have been restarted with more time, which only a new offer reveals.
+const CACHE_TTL: Duration = Duration::from_secs(20);
 
-/// How soon the lenders learn that these workers are wanted again.
-const ASKED_AFTER: Duration = Duration::from_millis(10);
+/// The delay between the cache expiring and the workers being requested again.
+const REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct OfferedTimes {
     by_worker: SortedMap<ServerId, TimeLeft>,
-    kept_until: Option<Time>,
+    expires_at: Option<Time>,
 }
 
 impl OfferedTimes {
-    pub(super) fn note(&mut self, offer: &Offered) {
+    pub(super) fn record(&mut self, offer: &Offered) {
         self.by_worker.remove(&offer.worker);
         if self.by_worker.len() < MAX_WORKERS {
             self.by_worker.extend(offer.time.map(|time| (offer.worker.clone(), time)));
         }
     }
 
-    /// Forgets the times when that is due. Returns when the waiting jobs must be looked at again.
-    pub(super) fn review(&mut self, now: Time) -> Option<Time> {
-        if self.kept_until.is_some_and(|until| until <= now) {
+    /// Clears the cache if it has expired. Returns when the waiting jobs must next be checked.
+    pub(super) fn expire(&mut self, now: Time) -> Option<Time> {
+        if self.expires_at.is_some_and(|until| until <= now) {
             *self = OfferedTimes::default();
-            return Some(now + ASKED_AFTER);
+            return Some(now + REQUEST_DELAY);
         }
-        (!self.by_worker.is_empty()).then(|| *self.kept_until.get_or_insert(now + KEPT_FOR))
+        (!self.by_worker.is_empty()).then(|| *self.expires_at.get_or_insert(now + CACHE_TTL))
     }
 }
 
-impl Slots {
-    /// The workers that had too little time for such a job when they were last offered.
-    pub fn short_of(&self, need: TimeNeed) -> impl Iterator<Item = &ServerId> {
+impl SlotLoans {
+    /// The workers whose remaining lifetime, when last offered, was too short for `need`.
+    pub fn workers_without_time(&self, need: TimeNeed) -> impl Iterator<Item = &ServerId> {
         self.borrowing
             .times
             .by_worker

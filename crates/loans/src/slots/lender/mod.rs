@@ -1,15 +1,15 @@
-//! The lender's side: the guests, which are attempts of other masters on workers of this one.
+//! The lender side of slot lending: tracks *guests*, which are other masters' attempts running on local workers.
 //!
-//! Each RUN ends in exactly one ENDED, unless its borrower stops it or is gone. An ENDED is kept until the borrower has
-//! stored it. `offers` decides who gets a free slot, and `endings` what the result of a worker means.
+//! Each RUN ends in exactly one ENDED, unless the borrower stops it or disappears. An ENDED is kept until the borrower
+//! has persisted it. The module `offers` decides who gets a free slot, and `outcomes` classifies workers' results.
 
-mod endings;
+mod fair_share;
 mod offers;
-mod people;
+mod outages;
+mod outcomes;
 mod restart;
-mod shown;
-mod silence;
-mod terms;
+mod views;
+mod worker_policy;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,52 +28,54 @@ use mutirao_wire::slots::{
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::traffic::Traffic;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
-pub use offers::Spare;
-pub use terms::Sender;
+pub use offers::SpareWorker;
+pub use worker_policy::GuestOrigin;
 
-use super::links::Partner;
-use super::{FileRoute, Lane, Notice, Slots};
+use super::links::SlotPartner;
+use super::{FileRoute, ReadyQueueInfo, SlotLoans, SlotNotice};
 use mutirao_state_machine::unread::Unread;
 
-/// How long the result of a guest that was stopped may still arrive.
-const LATE_WITHIN: Duration = Duration::from_secs(30);
+/// How long after a guest is stopped its result may still arrive.
+const LATE_RESULT_WINDOW: Duration = Duration::from_secs(30);
 
-/// A borrower that has not confirmed this many results gets no offers.
+/// A borrower with this many unacknowledged results gets no more offers.
 const MAX_UNCONFIRMED: usize = 4096;
 
-/// A guest is known by its attempt and its worker. With two copies of a job, two masters can use one attempt.
+/// Identifies a guest by attempt and worker. The attempt alone is not unique, because two masters with replicas of a
+/// job can both use it.
 type GuestKey = (Attempt, ServerId);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Guest {
+struct GuestAttempt {
     borrower: ServerId,
     is_command: bool,
-    begun: Time,
+    started_at: Time,
     timeout: Duration,
     needs: Needs,
-    /// The job waits for its files. That time does not count as a favour.
+    /// Whether the job is waiting for its files. That time earns no lending credit.
     is_fetching: bool,
-    /// How long it had run before `begun`, when this master restarted.
-    earlier: Duration,
-    /// When it is given up, while its worker is silent or has not reconnected after that restart.
+    /// How long the guest had already run when this master restarted.
+    prior_runtime: Duration,
+    /// When the guest is abandoned, if its worker is unresponsive or has not reconnected since this master restarted.
     awaited_until: Option<Time>,
-    /// What that would mean, if its worker has fallen silent.
+    /// The kind of loss to report at `awaited_until`, if the worker is unresponsive.
     loss: Option<Loss>,
-    /// What the owner sees, if it is a job of a neighbour. Its duration is that before `begun`.
-    shown: Option<Box<GuestView>>,
+    /// The entry shown to this master's users, for a neighbour's job. Its duration covers only the time before
+    /// `started_at`.
+    view: Option<Box<GuestView>>,
 }
 
-/// The jobs for which one borrower has room on one worker.
+/// One borrower's offers and running jobs on one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Share {
+struct WorkerShare {
     worker_name: String,
     offered: u32,
-    /// The needs of those offers that have any.
+    /// The resource needs of the offers that have any.
     offered_for: Vec<Needs>,
     running: u32,
 }
 
-impl Share {
+impl WorkerShare {
     /// How many offers there are for these needs.
     fn offers(&self, needs: &Needs) -> u32 {
         let count = self.offered_for.iter().filter(|it| needs.is_plain() || *it == needs).count() as u32;
@@ -83,82 +85,83 @@ impl Share {
 
 /// A master that borrows from this one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Borrower {
-    partner: Partner,
+struct BorrowerState {
+    partner: SlotPartner,
     link: Option<LinkId>,
-    /// When its guests are stopped. `Some` while it has no link.
+    /// When the borrower's guests are stopped. `Some` while it is disconnected.
     give_up_at: Option<Time>,
-    patience: Patience,
+    grace_policy: Patience,
     wants: Vec<Want>,
-    shares: SortedMap<ServerId, Share>,
-    /// The sums over `shares`.
+    shares: SortedMap<ServerId, WorkerShare>,
+    /// The total of `offered` over all `shares`. `running` is summed likewise.
     offered: u32,
     running: u32,
-    /// The slots that its offers and guests take beyond one each.
-    further_slots: u32,
-    /// How many slots it has got for each of the needs that it wants, so that they take turns.
-    dealt: SortedMap<Needs, u64>,
-    /// Needs that it wants, but that no worker here could meet.
+    /// The slots that the borrower's offers and guests occupy beyond one each.
+    extra_slots: u32,
+    /// The number of slots offered so far for each requested set of needs, so that the sets take turns.
+    slots_by_needs: SortedMap<Needs, u64>,
+    /// Requested needs that no local worker could meet.
     unmet: Vec<(Needs, (Cause, String), Option<String>)>,
-    /// The version of `python3` that it was told for each worker.
-    told_pythons: SortedMap<ServerId, String>,
-    /// Whether it has commands that workers here could run, but not confine.
-    lacks_confinement: bool,
-    /// What it wants and workers here could run, but the terms of their machines do not allow.
-    barred: Vec<Refusal>,
-    /// When its offers are withdrawn if it says nothing.
-    offers_end: Time,
-    /// It has let offers end, and gets no more until it speaks.
-    is_silent: bool,
-    /// The results that it has not confirmed, each with the name of its worker.
+    /// The `python3` version last sent to the borrower for each worker.
+    sent_pythons: SortedMap<ServerId, String>,
+    /// Whether the borrower has commands that local workers could run but cannot sandbox.
+    lacks_sandbox: bool,
+    /// Requests that local workers could serve, but that their machines' lending policies forbid.
+    policy_refusals: Vec<Refusal>,
+    /// When the offers are withdrawn unless the borrower sends a message.
+    offers_expire_at: Time,
+    /// Whether the borrower has let offers expire. It gets no more until it sends a message.
+    is_unresponsive: bool,
+    /// The results that the borrower has not acknowledged, each with its worker's name.
     results: VecDeque<(Ended, String)>,
-    /// How many of these were sent on this link.
+    /// How many of `results` were sent on the current link.
     sent: usize,
-    /// How many it has confirmed on this link.
+    /// The number of results acknowledged on the current link.
     confirmed: u64,
-    unread: Unread,
-    /// The turn at which it last got a slot.
-    served: u64,
-    /// It has run a guest since it last had no slot.
+    unacked_output: Unread,
+    /// The turn in which the borrower last got a slot.
+    last_turn: u64,
+    /// Whether the borrower has run a guest since it last held no slots.
     has_run: bool,
-    cools_until: Time,
-    /// `WHOLE` and `REFUSAL` as it was told them on this link.
-    told: Option<(bool, Vec<Refusal>)>,
+    cooldown_until: Time,
+    /// The `WHOLE` and `REFUSAL` values last sent on the current link.
+    sent_status: Option<(bool, Vec<Refusal>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Lending {
-    borrowers: SortedMap<ServerId, Borrower>,
-    guests: SortedMap<GuestKey, Guest>,
-    /// Guests that were stopped, each with the time at which it is forgotten.
+pub(super) struct SlotLender {
+    borrowers: SortedMap<ServerId, BorrowerState>,
+    guests: SortedMap<GuestKey, GuestAttempt>,
+    /// Recently stopped guests, each with the expiry time of its entry.
     stopped: SortedMap<GuestKey, Time>,
-    /// When to look at `stopped`.
-    forget_at: Option<Time>,
-    /// The offered slots of each worker, to all borrowers together.
+    /// When to prune `stopped`.
+    prune_at: Option<Time>,
+    /// The number of offered slots on each worker, summed over all borrowers.
     reserved: SortedMap<ServerId, u32>,
-    /// The room that guests leave for large jobs of borrowers, in the order in which these had their turn.
-    holds: Vec<offers::Hold>,
+    /// Capacity held free of guests for borrowers' large jobs, oldest hold first.
+    holds: Vec<offers::CapacityHold>,
     /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
-    /// Workers that an operator has released. Their guests are stopped at this time.
+    /// Workers that an operator has released, each with the time at which its guests are stopped.
     pub(super) released: SortedMap<ServerId, Time>,
-    /// The same workers are not lent until this time. Otherwise a stopped job would begin anew in the same place.
-    pub(super) resting: SortedMap<ServerId, Time>,
-    /// Why no worker takes guests, if the terms of all their machines say so.
-    withheld: Option<String>,
-    /// Whether the owners' programs leave no core free on any worker.
+    /// Released workers, which are not lent until the given time. Otherwise a stopped job would restart on the same
+    /// worker.
+    pub(super) paused: SortedMap<ServerId, Time>,
+    /// The reason why no worker accepts guests, if every machine's lending policy forbids it.
+    unlendable_reason: Option<String>,
+    /// Whether the machine owners' own programs leave no core free on any worker.
     lacks_cores: bool,
-    /// When the next cool-down ends.
-    warms_at: Option<Time>,
+    /// When the next cooldown ends.
+    next_cooldown_end: Option<Time>,
     turns: u64,
     is_lab: bool,
-    departed: SortedMap<GuestKey, silence::Departed>,
-    /// When the next awaited guest is given up.
+    lost_guests: SortedMap<GuestKey, outages::LostGuest>,
+    /// The earliest deadline of a guest whose worker is missing.
     awaited_until: Option<Time>,
 }
 
-/// Counts a job off what is wanted.
-pub(super) fn use_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
+/// Subtracts one job from the matching slot request.
+pub(super) fn decrement_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
     if let Some(at) = wants.iter().position(|want| want.method == *method && want.needs == *needs) {
         wants[at].count = wants[at].count.saturating_sub(1);
         if wants[at].count == 0 {
@@ -167,31 +170,31 @@ pub(super) fn use_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
     }
 }
 
-impl Lending {
+impl SlotLender {
     pub(super) fn link_of(&self, borrower: &ServerId) -> Option<LinkId> {
         self.borrowers.get(borrower)?.link
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {
         let borrowers =
-            self.borrowers.values().flat_map(|it| [it.give_up_at, (it.offered > 0).then_some(it.offers_end)]);
+            self.borrowers.values().flat_map(|it| [it.give_up_at, (it.offered > 0).then_some(it.offers_expire_at)]);
         borrowers
-            .chain([self.forget_at, self.warms_at, self.awaited_until])
+            .chain([self.prune_at, self.next_cooldown_end, self.awaited_until])
             .flatten()
-            .chain(self.released.values().chain(self.resting.values()).copied())
+            .chain(self.released.values().chain(self.paused.values()).copied())
             .min()
     }
 
-    pub(super) fn excuse(&mut self, lost: Duration) {
+    pub(super) fn compensate_for_suspend(&mut self, lost: Duration) {
         for borrower in self.borrowers.values_mut() {
             borrower.give_up_at = borrower.give_up_at.map(|due| due + lost);
-            borrower.offers_end = borrower.offers_end + lost;
+            borrower.offers_expire_at = borrower.offers_expire_at + lost;
         }
     }
 
-    /// `booked`: the number of slots according to the book.
-    pub(super) fn check_invariants(&self, booked: usize) {
-        assert_eq!(self.guests.values().map(|guest| guest.needs.slots() as usize).sum::<usize>(), booked);
+    /// `table_slots` is the number of lent slots according to the loan table.
+    pub(super) fn check_invariants(&self, table_slots: usize) {
+        assert_eq!(self.guests.values().map(|guest| guest.needs.slots() as usize).sum::<usize>(), table_slots);
         assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), self.guests.len());
         assert_eq!(self.borrowers.values().map(|it| it.offered).sum::<u32>(), self.reserved.values().sum::<u32>());
         for borrower in self.borrowers.values() {
@@ -203,71 +206,72 @@ impl Lending {
     }
 }
 
-impl Slots {
-    /// Tells a borrower on a new link what this master has of it.
-    pub(super) fn borrower_linked(&mut self, link: LinkId, partner: Partner, now: Time) {
+impl SlotLoans {
+    /// Registers a borrower's new link, and sends it the attempts and output that this master holds for it.
+    pub(super) fn on_borrower_connected(&mut self, link: LinkId, partner: SlotPartner, now: Time) {
         let id = partner.id.clone();
-        let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| Borrower::new(partner.clone(), now));
+        let borrower =
+            self.lending.borrowers.entry(id.clone()).or_insert_with(|| BorrowerState::new(partner.clone(), now));
         borrower.partner = partner;
         borrower.link = Some(link);
         borrower.give_up_at = None;
-        borrower.patience = self.patience;
+        borrower.grace_policy = self.grace_policy;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
-        // In a lab, a listed attempt takes the place of its replacement, so it must have something to show.
-        let is_listed = |ending| self.patience == Patience::Strict || matches!(ending, Ending::Ok | Ending::Nok);
+        // In a lab, a listed attempt supersedes its replacement, so a finished one is listed only if it has a result.
+        let is_listed = |ending| self.grace_policy == Patience::Strict || matches!(ending, Ending::Ok | Ending::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
         let ended = ended.map(|(ended, name)| (&ended.attempt, &ended.worker, name));
         for (attempt, worker, name) in running.chain(ended) {
             let hold = SlotMessage::Hold { worker: worker.clone(), name: name.clone(), attempt: attempt.clone() };
             self.links.send(link, hold, now);
         }
-        for output in borrower.unread.all() {
+        for output in borrower.unacked_output.all() {
             self.links.send(link, SlotMessage::Output(output), now);
         }
         self.lending.may_lend = true;
     }
 
-    pub(super) fn borrower_unlinked(&mut self, link: LinkId, id: &ServerId, now: Time) {
+    pub(super) fn on_borrower_disconnected(&mut self, link: LinkId, id: &ServerId, now: Time) {
         if self.lending.link_of(id) != Some(link) {
             return;
         }
         self.withdraw_offers(id);
         let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
-        // Its guests are stopped no later than it gives them up. A neighbour, whose token may be revoked, cannot ask
-        // for more time than this master takes itself.
-        let Partner { timeout, grant, .. } = &borrower.partner;
-        let timeout = if grant.is_some() { self.links.own.timeout.min(*timeout) } else { *timeout };
+        // Stop the guests no later than the borrower abandons them. A neighbour, whose token may be revoked, cannot ask
+        // for more than this master's own timeout.
+        let SlotPartner { timeout, grant, .. } = &borrower.partner;
+        let timeout = if grant.is_some() { self.links.hello.timeout.min(*timeout) } else { *timeout };
         let gives_up = now + lost_after(timeout);
         let has_nothing = borrower.running == 0 && borrower.results.is_empty();
-        borrower.give_up_at = Some(if has_nothing { borrower.cools_until.max(now) } else { gives_up });
+        borrower.give_up_at = Some(if has_nothing { borrower.cooldown_until.max(now) } else { gives_up });
         borrower.link = None;
         borrower.wants.clear();
         borrower.sent = 0;
         borrower.confirmed = 0;
-        borrower.told = None;
-        borrower.told_pythons.clear();
-        if has_nothing && borrower.cools_until <= now {
+        borrower.sent_status = None;
+        borrower.sent_pythons.clear();
+        if has_nothing && borrower.cooldown_until <= now {
             self.lending.borrowers.remove(id);
         }
         self.wait_for_borrower(id, now);
     }
 
-    /// Handles a message of a borrower. Returns false if no borrower may send it.
-    pub(super) fn borrower_says(&mut self, id: &ServerId, message: SlotMessage, now: Time) -> bool {
+    /// Handles a message from a borrower. Returns false if the message violates the protocol.
+    pub(super) fn on_borrower_message(&mut self, id: &ServerId, message: SlotMessage, now: Time) -> bool {
         let Some(borrower) = self.lending.borrowers.get_mut(id) else { return false };
-        borrower.is_silent = false;
-        borrower.offers_end = now + offers::OFFERED_FOR;
+        borrower.is_unresponsive = false;
+        borrower.offers_expire_at = now + offers::OFFER_TIMEOUT;
         self.lending.may_lend = true;
         match message {
             SlotMessage::Want { mut wants, unused, received } => {
                 wants.retain(|want| want.count > 0);
                 wants.truncate(MAX_WANTS);
-                // Needs that are new start level with the others, so that they have no turns to catch up on.
-                borrower.dealt.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
-                let least = borrower.dealt.values().copied().min().unwrap_or(0);
+                // New needs start at the lowest existing count, so that they have no turns to catch up on.
+                borrower.slots_by_needs.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
+                let least = borrower.slots_by_needs.values().copied().min().unwrap_or(0);
                 for want in wants.iter() {
-                    _ = borrower.dealt.entry(want.needs.clone()).or_insert(least);
+                    _ = borrower.slots_by_needs.entry(want.needs.clone()).or_insert(least);
                 }
                 borrower.wants = wants;
                 borrower.confirm(received);
@@ -280,27 +284,29 @@ impl Slots {
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
                 }
-                // A neighbour's names mean other people.
-                let person = if borrower.partner.grant.is_none() { user.clone() } else { None };
+                // A neighbour's user names do not refer to this lab's users.
+                let lab_user = if borrower.partner.grant.is_none() { user.clone() } else { None };
                 let named = user.map(|user| ((order.attempt.clone(), worker.clone()), user));
-                self.start(id, worker, (order, person), needs, is_alone, now);
+                self.start_guest(id, worker, (order, lab_user), needs, is_alone, now);
                 if let Some((key, user)) = named {
-                    self.name_user(id, &key, &user);
+                    self.set_guest_user(id, &key, &user);
                 }
             }
             SlotMessage::Stop { worker, attempt, reason } => {
                 let key = (attempt, worker);
                 if self.lending.guests.get(&key).is_some_and(|guest| guest.borrower == *id) {
-                    self.stop(key, reason, now);
+                    self.stop_guest(key, reason, now);
                 }
             }
-            SlotMessage::Taken(taken) => self.pass_taken(id, taken),
+            SlotMessage::Taken(taken) => self.forward_output_ack(id, taken),
             SlotMessage::Raise(limits) => {
                 for worker in borrower.shares.keys() {
                     let guest = self.lending.guests.get_mut(&(limits.attempt.clone(), worker.clone()));
                     if let Some(guest) = guest.filter(|guest| guest.borrower == *id) {
-                        guest.timeout = guest.timeout.max(limits.timeout.saturating_sub(guest.earlier));
-                        self.links.out.notice(Notice::Raise { worker: worker.clone(), limits: limits.clone() });
+                        guest.timeout = guest.timeout.max(limits.timeout.saturating_sub(guest.prior_runtime));
+                        self.links
+                            .out
+                            .notice(SlotNotice::RaiseLimits { worker: worker.clone(), limits: limits.clone() });
                     }
                 }
             }
@@ -309,30 +315,30 @@ impl Slots {
         true
     }
 
-    fn pass_taken(&mut self, id: &ServerId, taken: OutputTaken) {
+    fn forward_output_ack(&mut self, id: &ServerId, taken: OutputTaken) {
         let Some(borrower) = self.lending.borrowers.get_mut(id) else { return };
-        borrower.unread.taken(&taken);
-        let has_it = |worker: &&ServerId| {
+        borrower.unacked_output.taken(&taken);
+        let runs_attempt = |worker: &&ServerId| {
             let guest = self.lending.guests.get(&(taken.attempt.clone(), (*worker).clone()));
             guest.is_some_and(|guest| guest.borrower == *id)
         };
-        if let Some(worker) = borrower.shares.keys().find(has_it).cloned() {
-            self.links.out.notice(Notice::Taken { worker, taken });
+        if let Some(worker) = borrower.shares.keys().find(runs_attempt).cloned() {
+            self.links.out.notice(SlotNotice::OutputAck { worker, taken });
         }
     }
 
-    /// Starts a guest on a slot that is offered to its borrower, or hands it back.
-    fn start(
+    /// Starts a guest on a slot that was offered to its borrower, or returns the job to the borrower.
+    fn start_guest(
         &mut self,
         id: &ServerId,
         worker: ServerId,
-        (mut order, person): (JobOrder, Option<String>),
+        (mut order, lab_user): (JobOrder, Option<String>),
         needs: Needs,
         is_alone: bool,
         now: Time,
     ) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
-        let has_room = FileOrder::change(&mut order, |files| {
+        let params_fit = FileOrder::change(&mut order, |files| {
             files.master = Some(borrower.partner.address.to_string());
             files.scope = Some(id.to_string());
             true
@@ -340,101 +346,107 @@ impl Slots {
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
         let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
         let circle = borrower.partner.circle().map(str::to_owned);
-        if let Some(confining) = borrower.confining(&method) {
+        if let Some(sandboxed_method) = borrower.sandboxed_method(&method) {
             // Only the worker knows for certain whether it trusts a circle.
             order.method =
-                if circle.is_some() { ServiceName::new(CIRCLE).expect("a name of letters") } else { confining };
+                if circle.is_some() { ServiceName::new(CIRCLE).expect("a name of letters") } else { sandboxed_method };
         }
-        use_want(&mut borrower.wants, &method, &needs);
+        decrement_want(&mut borrower.wants, &method, &needs);
         let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
         let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
         let key = (order.attempt.clone(), worker.clone());
-        // The result of an id of this master could be taken for that of its own job.
-        let own_prefix = format!("{}-", self.links.own.server_id.short());
+        // If a guest had one of this master's job ids, its result could be mistaken for that of the local job.
+        let own_prefix = format!("{}-", self.links.hello.server_id.short());
         let refusal = if share.is_none() {
             Some((Ending::Returned, "the slot is not offered any more"))
         } else if self.lending.guests.contains_key(&key) || order.attempt.job_id.as_str().starts_with(&own_prefix) {
             Some((Ending::Unfit, "its owner has a job with the same id"))
-        } else if order.call || !borrower.may_run(&method, &self.links.own) {
+        } else if order.call || !borrower.may_run(&method, &self.links.hello) {
             Some((Ending::Unfit, "its owner does not allow this job"))
         } else {
-            (!has_room).then_some((Ending::Unfit, "PARAMS leaves no room for the address of the files"))
+            (!params_fit).then_some((Ending::Unfit, "PARAMS leaves no room for the address of the files"))
         };
         if let Some((ending, why)) = refusal {
-            borrower.results.push_back((endings::without_result(key, ending, Cause::HandedBack, why), name));
+            borrower.results.push_back((outcomes::without_result(key, ending, Cause::HandedBack, why), name));
             return self.unreserve(id, &worker, 1, &needs);
         }
-        let guest = Guest {
+        let guest = GuestAttempt {
             borrower: id.clone(),
             is_command: method.service.as_str() == "shell",
-            begun: now,
+            started_at: now,
             timeout: order.timeout,
             needs: needs.clone(),
             is_fetching: false,
-            earlier: Duration::ZERO,
+            prior_runtime: Duration::ZERO,
             awaited_until: None,
             loss: None,
-            shown: shown::begun(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
+            view: views::new_guest_view(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
         };
         self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
-        self.links.out.notice(Notice::Start { worker, order, needs, is_alone, sender: Sender { person, circle } });
+        self.links.out.notice(SlotNotice::Start {
+            worker,
+            order,
+            needs,
+            is_alone,
+            sender: GuestOrigin { user: lab_user, circle },
+        });
     }
 
-    fn add_guest(&mut self, key: GuestKey, guest: Guest, worker_name: String, now: Time) {
+    fn add_guest(&mut self, key: GuestKey, guest: GuestAttempt, worker_name: String, now: Time) {
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("only a known borrower has guests");
         let slots = guest.needs.slots();
         let partner = (&guest.borrower, borrower.partner.name.as_str());
-        self.book.begin(Side::Lender, partner, (&key.1, &worker_name), slots, &mut self.links.out, now);
+        self.loan_table.begin(Side::Lender, partner, (&key.1, &worker_name), slots, &mut self.links.out, now);
         let share = borrower.shares.entry(key.1.clone()).or_default();
         share.worker_name = worker_name;
         share.running += 1;
         borrower.running += 1;
         borrower.has_run = true;
-        borrower.further_slots += slots - 1;
+        borrower.extra_slots += slots - 1;
         self.lending.stopped.remove(&key);
         self.lending.guests.insert(key, guest);
     }
 
-    /// The borrowers to which there is a link.
+    /// The file transfer routes to all connected borrowers.
     pub fn routes_to_borrowers(&self) -> impl Iterator<Item = FileRoute<'_>> {
         let borrowers = self.lending.borrowers.values();
         borrowers.filter_map(|it| Some(self.links.file_route(it.link?, &it.partner, it.running as usize)))
     }
 
-    /// Whether an attempt of this borrower runs on any own worker.
+    /// Whether an attempt of this borrower runs on any local worker.
     pub fn is_guest_of(&self, borrower: &ServerId, attempt: &Attempt) -> bool {
-        self.host_of(borrower, attempt).is_some()
+        self.worker_of_guest(borrower, attempt).is_some()
     }
 
-    /// The own worker that runs an attempt of this borrower.
-    pub fn host_of(&self, borrower: &ServerId, attempt: &Attempt) -> Option<&ServerId> {
+    /// The local worker that runs an attempt of this borrower.
+    pub fn worker_of_guest(&self, borrower: &ServerId, attempt: &Attempt) -> Option<&ServerId> {
         let known = self.lending.borrowers.get(borrower)?;
         let guest_on = |worker: &ServerId| self.lending.guests.get(&(attempt.clone(), worker.clone()));
         known.shares.keys().find(|worker| guest_on(worker).is_some_and(|guest| guest.borrower == *borrower))
     }
 
-    /// Whether any result of a worker may belong to a guest.
+    /// Whether any guests are running or were recently stopped, so that a worker's result might belong to one.
     #[inline]
     pub fn has_guests(&self) -> bool {
         !self.lending.guests.is_empty() || !self.lending.stopped.is_empty()
     }
 
-    /// Whether an attempt on an own worker is a guest, or was one a moment ago.
+    /// Whether an attempt on a local worker is a guest, or was one a moment ago.
     pub fn is_guest(&self, worker: &ServerId, attempt: &Attempt) -> bool {
         let key = (attempt.clone(), worker.clone());
         self.lending.guests.contains_key(&key) || self.lending.stopped.contains_key(&key)
     }
 
-    /// The worker of a guest has reported its end.
+    /// Handles a worker's report that a guest has finished.
     pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, now: Time) {
         let key = (attempt, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return };
-        let cannot_have_timed_out = now.since(guest.begun) < guest.timeout;
-        let mut ended = endings::of_outcome(key.clone(), outcome, cause, guest.is_command, cannot_have_timed_out);
-        let is_confined =
-            || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.confined);
-        if ended.ending == Ending::Nok && guest.is_command && is_confined() {
+        let cannot_have_timed_out = now.since(guest.started_at) < guest.timeout;
+        let mut ended = outcomes::from_outcome(key.clone(), outcome, cause, guest.is_command, cannot_have_timed_out);
+        let is_sandboxed =
+            || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.sandboxed);
+        if ended.ending == Ending::Nok && guest.is_command && is_sandboxed() {
             ended.detail.get_or_insert_default().push_str(RAN_CONFINED);
             if !matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::OutOfMemory) {
                 ended.cause = Some(Cause::Confined);
@@ -443,128 +455,129 @@ impl Slots {
         self.end_guest(&key, Some(ended), now);
     }
 
-    /// A guest has no result.
+    /// Handles a guest that ended without a result.
     pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: Loss, now: Time) {
         let key = (attempt, worker.clone());
         let ending = if matches!(loss, Loss::Shared | Loss::Alone) { Ending::Lost } else { Ending::Returned };
-        let mut ended = endings::without_result(key.clone(), ending, Cause::Other, reason);
+        let mut ended = outcomes::without_result(key.clone(), ending, Cause::Other, reason);
         ended.retry = loss == Loss::Shared;
         self.end_guest(&key, Some(ended), now);
     }
 
-    /// An own worker has passed on output. Returns whether it is that of a guest.
-    pub fn guest_printed(&mut self, worker: &ServerId, output: &JobOutput, now: Time) -> bool {
+    /// Forwards a local worker's output to the borrower. Returns whether the output belongs to a guest.
+    pub fn forward_guest_output(&mut self, worker: &ServerId, output: &JobOutput, now: Time) -> bool {
         let key = (Attempt { job_id: output.job_id.clone(), attempt: output.attempt }, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return false };
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
-        borrower.unread.keep(output);
+        borrower.unacked_output.keep(output);
         if let Some(link) = borrower.link {
             self.links.send(link, SlotMessage::Output(output.clone()), now);
         }
         true
     }
 
-    /// An own worker has said what a job has printed so far. Returns whether that job is a guest.
-    pub fn guest_progressed(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
+    /// Forwards a local worker's progress report to the borrower. Returns whether the report was consumed here.
+    pub fn forward_guest_progress(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
         let Some(guest) = self.lending.guests.get_mut(&(progress.attempt.clone(), worker.clone())) else {
             return is_measurement(progress);
         };
-        guest.note_usage(&progress.result);
-        let takes_starved = self.lending.borrowers[&guest.borrower].partner.takes_starved;
+        guest.record_usage(&progress.result);
+        let takes_starved = self.lending.borrowers[&guest.borrower].partner.accepts_starved;
         if is_measurement(progress) && !(takes_starved && is_starvation(progress)) {
             return true;
         }
         let waits = is_fetching(progress) == Some(true);
         if Traffic::in_report(progress).is_none() && std::mem::replace(&mut guest.is_fetching, waits) != waits {
-            self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
+            self.loan_table.set_counted(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
         }
-        let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.takes_progress);
+        let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.accepts_progress);
         if let Some(link) = borrower.and_then(|borrower| borrower.link) {
             self.links.send(link, SlotMessage::Progress(progress.clone()), now);
         }
         true
     }
 
-    /// Stops the youngest guest that keeps a job of this master waiting for longer than the grace time. Call it after
-    /// [`Slots::waiting`]. `blocks`: whether a guest on a worker is in the way of a lane. Returns the worker and the
-    /// lane if a guest is stopped.
-    pub fn make_room(
+    /// Preempts the youngest guest that has kept a local job waiting for longer than the grace period. Call it after
+    /// [`SlotLoans::set_waiting_jobs`]. `blocks` tests whether a guest on a worker blocks a ready queue. Returns the
+    /// worker and the ready queue if a guest was preempted.
+    pub fn preempt_blocking_guest(
         &mut self,
-        blocks: &dyn Fn(&ServerId, &Attempt, &Lane) -> bool,
+        blocks: &dyn Fn(&ServerId, &Attempt, &ReadyQueueInfo) -> bool,
         now: Time,
-    ) -> Option<(ServerId, Lane)> {
-        let in_the_way = self.shortage.overdue(self.policy.grace, now).find_map(|(lane, waited)| {
-            let guests = self.recallable().filter(|((attempt, worker), _)| blocks(worker, attempt, lane));
-            guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), lane.clone(), waited))
+    ) -> Option<(ServerId, ReadyQueueInfo)> {
+        let blocker = self.shortage.overdue(self.policy.grace, now).find_map(|(ready_queue, waited)| {
+            let guests =
+                self.preemptible_guests().filter(|((attempt, worker), _)| blocks(worker, attempt, ready_queue));
+            guests.max_by_key(|(_, guest)| guest.started_at).map(|(key, _)| (key.clone(), ready_queue.clone(), waited))
         });
-        let (key, lane, waited) = in_the_way?;
+        let (key, ready_queue, waited) = blocker?;
         let reason = format!("{RECALLED}, which had waited {} s", Seconds(waited));
         let (attempt, worker) = &key;
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
         let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
         self.links.out.decision(worker, detail.clone());
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
-        self.hand_back(key.clone(), Cause::Recalled, reason, now);
-        // The node assigns the slot, and then shows whether another job is overdue.
+        self.return_guest(key.clone(), Cause::Recalled, reason, now);
+        // The node assigns the freed slot, and then reports whether another job is overdue.
         self.shortage.is_urgent = true;
-        Some((key.1, lane))
+        Some((key.1, ready_queue))
     }
 
-    /// Stops all guests, or those on one worker, and hands them back at once.
-    pub fn dismiss(&mut self, worker: Option<&ServerId>, reason: &str, now: Time) {
+    /// Stops all guests, or those on one worker, and returns them to their borrowers immediately.
+    pub fn evict_guests(&mut self, worker: Option<&ServerId>, reason: &str, now: Time) {
         let guests = self.lending.guests.keys().filter(|(_, it)| worker.is_none_or(|worker| worker == it));
         let guests: Vec<GuestKey> = guests.cloned().collect();
         for key in guests {
-            self.hand_back(key, Cause::HandedBack, reason.to_owned(), now);
+            self.return_guest(key, Cause::HandedBack, reason.to_owned(), now);
         }
-        self.settle_lending(now);
+        self.flush_lending(now);
     }
 
-    fn hand_back(&mut self, key: GuestKey, cause: Cause, reason: String, now: Time) {
-        self.end_guest(&key, Some(endings::without_result(key.clone(), Ending::Returned, cause, &reason)), now);
-        self.stop(key, reason, now);
+    fn return_guest(&mut self, key: GuestKey, cause: Cause, reason: String, now: Time) {
+        self.end_guest(&key, Some(outcomes::without_result(key.clone(), Ending::Returned, cause, &reason)), now);
+        self.stop_guest(key, reason, now);
     }
 
-    fn stop(&mut self, key: GuestKey, reason: String, now: Time) {
+    fn stop_guest(&mut self, key: GuestKey, reason: String, now: Time) {
         self.end_guest(&key, None, now);
-        self.lending.stopped.insert(key.clone(), now + LATE_WITHIN);
-        self.lending.forget_at.get_or_insert(now + LATE_WITHIN);
-        self.links.out.notice(Notice::Stop { attempt: key.0, worker: key.1, reason });
+        self.lending.stopped.insert(key.clone(), now + LATE_RESULT_WINDOW);
+        self.lending.prune_at.get_or_insert(now + LATE_RESULT_WINDOW);
+        self.links.out.notice(SlotNotice::Stop { attempt: key.0, worker: key.1, reason });
     }
 
     fn end_guest(&mut self, key: &GuestKey, ended: Option<Ended>, now: Time) {
         let Some(mut guest) = self.lending.guests.remove(key) else { return };
-        if let Some(notice) = guest.farewell(ended.as_ref(), now) {
+        if let Some(notice) = guest.end_notice(ended.as_ref(), now) {
             self.links.out.notice(notice);
         }
         let (attempt, worker) = key;
         let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
         if guest.is_fetching {
-            self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), true, now);
+            self.loan_table.set_counted(Side::Lender, &guest.borrower, guest.needs.slots(), true, now);
         }
-        self.book.end(Side::Lender, &guest.borrower, worker, guest.needs.slots(), is_ok, now);
+        self.loan_table.end(Side::Lender, &guest.borrower, worker, guest.needs.slots(), is_ok, now);
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
         let share = borrower.shares.get_mut(worker).expect("a guest has its share");
         share.running -= 1;
         borrower.running -= 1;
-        borrower.further_slots -= guest.needs.slots() - 1;
+        borrower.extra_slots -= guest.needs.slots() - 1;
         match ended {
             Some(ended) => borrower.results.push_back((ended, share.worker_name.clone())),
-            None => borrower.unread.forget(attempt),
+            None => borrower.unacked_output.forget(attempt),
         }
         if share.running + share.offered == 0 {
             borrower.shares.remove(worker);
         }
         self.lending.may_lend = true;
-        self.is_unsettled = true;
+        self.needs_flush = true;
     }
 
     pub(super) fn tick_lending(&mut self, now: Time) {
         let is_due = |due: Option<Time>| due.is_some_and(|due| due <= now);
-        let slow = self.lending.borrowers.iter().filter(|(_, it)| it.offered > 0 && it.offers_end <= now);
+        let slow = self.lending.borrowers.iter().filter(|(_, it)| it.offered > 0 && it.offers_expire_at <= now);
         for id in slow.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.withdraw_offers(&id);
-            self.lending.borrowers.entry(id).and_modify(|borrower| borrower.is_silent = true);
+            self.lending.borrowers.entry(id).and_modify(|borrower| borrower.is_unresponsive = true);
         }
         let gone = self.lending.borrowers.iter().filter(|(_, it)| is_due(it.give_up_at));
         for id in gone.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
@@ -574,56 +587,56 @@ impl Slots {
         for worker in released.map(|(worker, _)| worker.clone()).collect::<Vec<_>>() {
             self.lending.released.remove(&worker);
             self.lending.may_lend = true;
-            self.dismiss(Some(&worker), "an operator has released the worker", now);
+            self.evict_guests(Some(&worker), "an operator has released the worker", now);
         }
-        self.lending.may_lend |= self.lending.resting.values().any(|until| *until <= now);
-        self.lending.resting.retain(|_, until| *until > now);
+        self.lending.may_lend |= self.lending.paused.values().any(|until| *until <= now);
+        self.lending.paused.retain(|_, until| *until > now);
         if self.lending.awaited_until.take_if(|until| *until <= now).is_some() {
-            self.stop_awaiting(None, now);
+            self.expire_awaited_guests(None, now);
         }
-        if is_due(self.lending.forget_at) {
+        if is_due(self.lending.prune_at) {
             self.lending.stopped.retain(|_, until| *until > now);
-            self.lending.forget_at = self.lending.stopped.values().max().copied();
+            self.lending.prune_at = self.lending.stopped.values().max().copied();
         }
-        self.lending.may_lend |= self.lending.warms_at.take_if(|due| *due <= now).is_some();
+        self.lending.may_lend |= self.lending.next_cooldown_end.take_if(|due| *due <= now).is_some();
     }
 }
 
-impl Borrower {
-    fn new(partner: Partner, now: Time) -> Borrower {
-        Borrower {
+impl BorrowerState {
+    fn new(partner: SlotPartner, now: Time) -> BorrowerState {
+        BorrowerState {
             partner,
             link: None,
             give_up_at: None,
-            patience: Patience::Strict,
+            grace_policy: Patience::Strict,
             wants: Vec::new(),
             shares: SortedMap::new(),
             offered: 0,
             running: 0,
-            further_slots: 0,
-            dealt: SortedMap::new(),
+            extra_slots: 0,
+            slots_by_needs: SortedMap::new(),
             unmet: Vec::new(),
-            told_pythons: SortedMap::new(),
-            lacks_confinement: false,
-            barred: Vec::new(),
-            offers_end: now,
-            is_silent: false,
+            sent_pythons: SortedMap::new(),
+            lacks_sandbox: false,
+            policy_refusals: Vec::new(),
+            offers_expire_at: now,
+            is_unresponsive: false,
             results: VecDeque::new(),
             sent: 0,
             confirmed: 0,
-            unread: Unread::default(),
-            served: 0,
+            unacked_output: Unread::default(),
+            last_turn: 0,
             has_run: false,
-            cools_until: now,
-            told: None,
+            cooldown_until: now,
+            sent_status: None,
         }
     }
 
-    /// Forgets the results that it has stored. `received` counts from the start of the link.
+    /// Discards the results that the borrower has persisted. `received` counts from the start of the link.
     fn confirm(&mut self, received: u64) {
         while self.confirmed < received && self.sent > 0 {
             if let Some((ended, _)) = self.results.pop_front() {
-                self.unread.forget(&ended.attempt);
+                self.unacked_output.forget(&ended.attempt);
             }
             self.sent -= 1;
             self.confirmed += 1;

@@ -1,5 +1,5 @@
-//! Sends guests home: because they are not needed any more, because their owner wants them back, or because their lease
-//! is over.
+//! Sends borrowed workers home: because they are not needed any more, because their lender wants them back, or because
+//! their lease has expired.
 
 use std::time::Duration;
 
@@ -12,199 +12,202 @@ use mutirao_wire::{
     MoveKind, NativeMove, Release, ReleaseAnswer, ServerId, WorkerMove,
 };
 
-use super::MAX_SILENT;
-use super::guests::{Stage, Visit, WORKS_HERE};
-use crate::whole::agenda::keys_where;
-use crate::whole::context::{span, workers};
-use crate::whole::{Loans, Notice, Party, Token};
+use super::MAX_TIMED_OUT;
+use super::workers::{ACTIVE_REASON, BorrowStage, IncomingLoan};
+use crate::whole::context::{format_seconds, format_workers};
+use crate::whole::deadlines::keys_where;
+use crate::whole::{LoanNotice, LoanParty, LoanRequestToken, WorkerLoans};
 
-/// A `COMMAND_RELEASE` that waits for its answer. Its guests leave when the answer arrives or the deadline passes.
+/// A `COMMAND_RELEASE` in flight. Its workers are sent home when it is answered or times out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct PendingRelease {
+pub(super) struct OutgoingRelease {
     pub(super) workers: SortedSet<ServerId>,
     pub(super) until: Time,
 }
 
-impl Loans {
-    /// Sends home these guests, which are not needed any more.
-    pub(super) fn let_go(&mut self, all: Vec<ServerId>, why: &str, now: Time) {
+impl WorkerLoans {
+    /// Returns borrowed workers that are no longer needed to their lenders.
+    pub(super) fn release_workers(&mut self, all: Vec<ServerId>, why: &str, now: Time) {
         if all.is_empty() {
             return;
         }
-        self.borrower.again = self.borrower.again.max(now + self.ctx.config.cooldown);
-        let mut announced: SortedMap<Party, Vec<ServerId>> = SortedMap::new();
+        self.borrower.next_round_at = self.borrower.next_round_at.max(now + self.ctx.config.cooldown);
+        let mut announced: SortedMap<LoanParty, Vec<ServerId>> = SortedMap::new();
         for worker in all {
-            let visit = &self.borrower.guests[&worker];
-            match visit.asks_back {
-                true => announced.entry(visit.owner.clone()).or_default().push(worker),
+            let borrowed = &self.borrower.workers[&worker];
+            match borrowed.needs_release_command {
+                true => announced.entry(borrowed.owner.clone()).or_default().push(worker),
                 false => self.send_home(&worker, true, None, why, now),
             }
         }
         for (owner, of_owner) in announced {
-            for some in of_owner.chunks(MAX_WORKERS_NEEDED as usize) {
-                self.give_back(&owner, some, why, now);
+            for chunk in of_owner.chunks(MAX_WORKERS_NEEDED as usize) {
+                self.announce_release(&owner, chunk, why, now);
             }
         }
     }
 
-    /// Like [`Loans::call_home`], for a guest. `None`: the worker is not borrowed.
-    pub fn dismiss(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<&'static str> {
-        if self.borrower.guests.get(worker)?.stage != Stage::Active {
+    /// Returns a borrowed worker at an operator's request, as [`WorkerLoans::recall_for_operator`] recalls a lent one.
+    /// `None` if the worker is not borrowed.
+    pub fn return_worker(&mut self, worker: &ServerId, why: &str, now: Time) -> Option<&'static str> {
+        if self.borrower.workers.get(worker)?.stage != BorrowStage::Active {
             return Some("is already on its way home");
         }
-        self.let_go(vec![worker.clone()], why, now);
+        self.release_workers(vec![worker.clone()], why, now);
         Some("is released: it finishes its jobs and goes home")
     }
 
-    /// This master's status has become TIMEOUT.
-    pub(crate) fn owner_timeout(&mut self, peer: &ServerId) {
-        if self.borrower.silent.len() < MAX_SILENT {
-            self.borrower.silent.insert(peer.clone());
+    /// Records that the status of the lender `peer` has become TIMEOUT.
+    pub(crate) fn on_lender_timeout(&mut self, peer: &ServerId) {
+        if self.borrower.timed_out.len() < MAX_TIMED_OUT {
+            self.borrower.timed_out.insert(peer.clone());
         }
-        self.say_of_guests(peer, "its owner does not answer: it works here until its lease is over");
+        self.set_loan_reasons(peer, "its owner does not answer: it works here until its lease is over");
     }
 
-    /// This master was heard.
-    pub(crate) fn owner_alive(&mut self, peer: &ServerId, now: Time) {
-        if self.borrower.silent.remove(peer) {
-            self.say_of_guests(peer, WORKS_HERE);
-            self.let_go_surplus(now);
+    /// Records that the lender `peer` has responded.
+    pub(crate) fn on_lender_alive(&mut self, peer: &ServerId, now: Time) {
+        if self.borrower.timed_out.remove(peer) {
+            self.set_loan_reasons(peer, ACTIVE_REASON);
+            self.release_surplus_workers(now);
         }
     }
 
-    fn say_of_guests(&mut self, owner: &ServerId, why: &str) {
-        let of_owner = |visit: &&mut Visit| visit.stage == Stage::Active && visit.owner.peer == *owner;
-        self.borrower.guests.values_mut().filter(of_owner).for_each(|visit| why.clone_into(&mut visit.reason));
+    fn set_loan_reasons(&mut self, owner: &ServerId, why: &str) {
+        let of_owner =
+            |borrowed: &&mut IncomingLoan| borrowed.stage == BorrowStage::Active && borrowed.owner.peer == *owner;
+        self.borrower.workers.values_mut().filter(of_owner).for_each(|borrowed| why.clone_into(&mut borrowed.reason));
     }
 
-    /// Announces the return of workers to an owner that speaks protocol 2025/2.
-    fn give_back(&mut self, owner: &Party, workers: &[ServerId], why: &str, now: Time) {
-        let token = self.ctx.token();
+    /// Announces the return of workers to a lender that speaks protocol 2025/2.
+    fn announce_release(&mut self, owner: &LoanParty, workers: &[ServerId], why: &str, now: Time) {
+        let token = self.ctx.next_token();
         for worker in workers {
-            if let Some(visit) = self.borrower.guests.get_mut(worker) {
-                visit.stage = Stage::Announced { token };
-                visit.reason = why.to_owned();
-                self.borrower.settle(worker);
+            if let Some(borrowed) = self.borrower.workers.get_mut(worker) {
+                borrowed.stage = BorrowStage::Announced { token };
+                borrowed.reason = why.to_owned();
+                self.borrower.update_deadline(worker);
             }
         }
         let release = Release { master: Some(self.ctx.own.server_id.clone()), workers: workers.to_vec() };
         self.ctx.trace_sent("command_release", None, owner.peer.as_str());
-        self.ctx.out.notice(Notice::GiveBack { token, to: owner.clone(), release });
+        self.ctx.out.notice(LoanNotice::SendRelease { token, to: owner.clone(), release });
         let workers = workers.iter().cloned().collect();
-        self.borrower.releases.insert(token, PendingRelease { workers, until: now + self.ctx.config.answer });
+        self.borrower.releases.insert(token, OutgoingRelease { workers, until: now + self.ctx.config.answer });
     }
 
-    /// The owner has answered, or the wait is over: send the guests home.
-    fn given(&mut self, token: Token, now: Time) -> bool {
-        let Some(PendingRelease { workers, .. }) = self.borrower.releases.remove(&token) else { return false };
+    /// Sends the workers of a `COMMAND_RELEASE` home, once it has been answered, has failed or has timed out.
+    fn finish_release(&mut self, token: LoanRequestToken, now: Time) -> bool {
+        let Some(OutgoingRelease { workers, .. }) = self.borrower.releases.remove(&token) else { return false };
         for worker in workers {
-            let why = self.borrower.guests.get(&worker).map_or(String::new(), |visit| visit.reason.clone());
+            let why = self.borrower.workers.get(&worker).map_or(String::new(), |borrowed| borrowed.reason.clone());
             self.send_home(&worker, true, None, &why, now);
         }
         true
     }
 
-    /// Handles the answer to a [`Notice::GiveBack`]. An unrequested `RELEASE_COMPLETED` comes here, too, with any
-    /// token.
-    pub fn release_answered(&mut self, token: Token, answer: ReleaseAnswer, now: Time) {
+    /// Handles the response to a [`LoanNotice::SendRelease`]. Also called, with an arbitrary token, for an unsolicited
+    /// `RELEASE_COMPLETED`.
+    pub fn on_release_answer(&mut self, token: LoanRequestToken, answer: ReleaseAnswer, now: Time) {
         let from = answer.master.as_ref().map_or("the owner", ServerId::as_str);
         self.ctx.trace_received(if answer.completed { "release_completed" } else { "release_ack" }, None, from);
-        self.given(token, now);
+        self.finish_release(token, now);
     }
 
-    pub(super) fn give_failed(&mut self, token: Token, reason: &str, now: Time) -> bool {
+    pub(super) fn on_release_failed(&mut self, token: LoanRequestToken, reason: &str, now: Time) -> bool {
         if let Some(pending) = self.borrower.releases.get(&token) {
-            let count = workers(pending.workers.len());
+            let count = format_workers(pending.workers.len());
             let text = format!("command_release: {count} sent home without the owner's answer: {reason}");
             self.ctx.out.log(LogLevel::Warn, text);
         }
-        self.given(token, now)
+        self.finish_release(token, now)
     }
 
     pub(super) fn tick_releases(&mut self, now: Time) {
         for token in keys_where(&self.borrower.releases, |pending| pending.until <= now) {
-            self.ctx.out.notice(Notice::Drop { token });
-            self.given(token, now);
+            self.ctx.out.notice(LoanNotice::CancelRequest { token });
+            self.finish_release(token, now);
         }
     }
 
-    /// A guest leaves this stage. Cancels a `COMMAND_RELEASE` that waits for its answer and concerns no other guest.
-    pub(super) fn not_given(&mut self, stage: Stage, worker: &ServerId) {
-        let Stage::Announced { token } = stage else { return };
+    /// Removes a worker from its unanswered `COMMAND_RELEASE`, if it has one, and cancels that request if no other
+    /// worker is left in it.
+    pub(super) fn cancel_unused_release(&mut self, stage: BorrowStage, worker: &ServerId) {
+        let BorrowStage::Announced { token } = stage else { return };
         let Some(pending) = self.borrower.releases.get_mut(&token) else { return };
         pending.workers.remove(worker);
         if pending.workers.is_empty() {
             self.borrower.releases.remove(&token);
-            self.ctx.out.notice(Notice::Drop { token });
+            self.ctx.out.notice(LoanNotice::CancelRequest { token });
         }
     }
 
-    /// Orders a guest to go home. `renews`: its lease is renewed while it finishes its jobs. `grace`: how long it may
-    /// take for them; `None`: until its lease ends.
+    /// Tells a borrowed worker to return home. If `renews` is set, its lease keeps being renewed while it finishes its
+    /// jobs. `grace` limits the time for those jobs; with `None`, they may run until the lease expires.
     pub(super) fn send_home(&mut self, worker: &ServerId, renews: bool, grace: Option<Duration>, why: &str, now: Time) {
-        let Some(visit) = self.borrower.guests.get(worker) else { return };
-        self.not_given(visit.stage, worker);
-        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
-        visit.stage = Stage::Leaving { renews, stop: grace.map(|grace| now + grace) };
-        why.clone_into(&mut visit.reason);
-        self.ctx.record_decision(worker.as_str(), format!("it is sent home to {}: {why}", visit.name));
-        self.borrower.settle(worker);
-        self.say_go(worker, now);
+        let Some(borrowed) = self.borrower.workers.get(worker) else { return };
+        self.cancel_unused_release(borrowed.stage, worker);
+        let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
+        borrowed.stage = BorrowStage::Leaving { renews, stop: grace.map(|grace| now + grace) };
+        why.clone_into(&mut borrowed.reason);
+        self.ctx.record_decision(worker.as_str(), format!("it is sent home to {}: {why}", borrowed.name));
+        self.borrower.update_deadline(worker);
+        self.send_return_command(worker, now);
     }
 
-    /// Gives the order to go home, for the first time or again.
-    pub(super) fn say_go(&mut self, worker: &ServerId, now: Time) {
-        let Some(visit) = self.borrower.guests.get(worker) else { return };
-        let grace = match visit.stage {
-            Stage::Leaving { stop, .. } => stop.map(|stop| stop.since(now)),
-            Stage::Over => Some(Duration::ZERO),
-            Stage::Active | Stage::Announced { .. } => return,
+    /// Sends or resends the command that tells a borrowed worker to return home.
+    pub(super) fn send_return_command(&mut self, worker: &ServerId, now: Time) {
+        let Some(borrowed) = self.borrower.workers.get(worker) else { return };
+        let grace = match borrowed.stage {
+            BorrowStage::Leaving { stop, .. } => stop.map(|stop| stop.since(now)),
+            BorrowStage::Expired => Some(Duration::ZERO),
+            BorrowStage::Active | BorrowStage::Announced { .. } => return,
         };
-        let native = visit.epoch.filter(|_| visit.native).map(|epoch| NativeMove {
-            owner: visit.owner.peer.clone(),
+        let native = borrowed.epoch.filter(|_| borrowed.native).map(|epoch| NativeMove {
+            owner: borrowed.owner.peer.clone(),
             epoch,
-            loan_id: visit.loan_id.clone(),
+            loan_id: borrowed.loan_id.clone(),
             lease: None,
             stay: None,
             grace,
         });
-        // On a new connection a worker has not shown its spelling, so that of its owner counts.
-        let of_owner = self.borrower.request_forms.get(&visit.owner.peer).and_then(|asked| asked.form());
+        // On a new connection the worker's dialect is not known yet, so use its lender's.
+        let of_owner = self.borrower.request_forms.get(&borrowed.owner.peer).and_then(|asked| asked.form());
         let upper = of_owner.filter(|form| *form == LoanForm::UpperEnvelope);
         let order = WorkerMove {
             kind: MoveKind::Return,
-            target: visit.home.clone().or_else(|| visit.owner.address.clone()),
-            target_id: Some(visit.owner.peer.clone()),
+            target: borrowed.home.clone().or_else(|| borrowed.owner.address.clone()),
+            target_id: Some(borrowed.owner.peer.clone()),
             target_name: None,
             native,
-            dialect: visit.asks_back.then_some(LoanForm::Older).or(upper),
+            dialect: borrowed.needs_release_command.then_some(LoanForm::Older).or(upper),
             registers: false,
         };
         self.ctx.trace_sent("command_release", None, worker.as_str());
-        self.ctx.out.notice(Notice::Release { worker: worker.clone(), order });
+        self.ctx.out.notice(LoanNotice::Release { worker: worker.clone(), order });
     }
 
-    /// Stops using a guest.
-    pub(super) fn stop(&mut self, worker: &ServerId, why: &str, now: Time) {
-        let Some(visit) = self.borrower.guests.get(worker) else { return };
-        let told = matches!(visit.stage, Stage::Leaving { .. });
-        self.not_given(visit.stage, worker);
-        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
-        visit.stage = Stage::Over;
+    /// Stops using a borrowed worker.
+    pub(super) fn stop_using(&mut self, worker: &ServerId, why: &str, now: Time) {
+        let Some(borrowed) = self.borrower.workers.get(worker) else { return };
+        let was_ordered_home = matches!(borrowed.stage, BorrowStage::Leaving { .. });
+        self.cancel_unused_release(borrowed.stage, worker);
+        let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
+        borrowed.stage = BorrowStage::Expired;
         let reason = format!("{why}, so it may not be used any more");
-        visit.reason.clone_from(&reason);
-        let peer = visit.owner.peer.clone();
+        borrowed.reason.clone_from(&reason);
+        let peer = borrowed.owner.peer.clone();
         self.ctx.record_decision(worker.as_str(), reason.clone());
         self.ctx.event(EventKind::LoanEnded, Some(worker), Some(&peer), format!("{worker}: {reason}"));
-        self.ctx.out.notice(Notice::Stop { worker: worker.clone(), reason });
-        self.borrower.settle(worker);
-        if !told {
-            self.say_go(worker, now);
+        self.ctx.out.notice(LoanNotice::Stop { worker: worker.clone(), reason });
+        self.borrower.update_deadline(worker);
+        if !was_ordered_home {
+            self.send_return_command(worker, now);
         }
     }
 
     /// Handles `LOANS` `RECALL` from the native master `from`. Any other `action` is answered by an error.
-    pub fn recalled(&mut self, reply: Reply, from: &ServerId, action: LoanAction, now: Time) {
+    pub fn on_recall(&mut self, reply: Reply, from: &ServerId, action: LoanAction, now: Time) {
         self.ctx.trace_received("loans_recall", reply.id.as_ref(), from.as_str());
         let LoanAction::Recall { loan_id, worker, epoch, grace } = action else {
             let error = ErrorAnswer::new("LOANS", ErrorCode::BadField, "`ACTION` is something else; expected RECALL");
@@ -222,18 +225,18 @@ impl Loans {
         if promised.is_some_and(|one| one.owner.peer == *from && one.loan_id() == Some(&loan_id)) {
             self.borrower.promises.remove(&worker);
         }
-        let Some(visit) = self.borrower.guests.get_mut(&worker) else { return };
-        let known = visit.owner.peer == *from && visit.loan_id.as_ref() == Some(&loan_id);
-        if !known || visit.epoch.is_some_and(|seen| seen >= epoch) {
+        let Some(borrowed) = self.borrower.workers.get_mut(&worker) else { return };
+        let known = borrowed.owner.peer == *from && borrowed.loan_id.as_ref() == Some(&loan_id);
+        if !known || borrowed.epoch.is_some_and(|seen| seen >= epoch) {
             return;
         }
-        visit.epoch = Some(epoch);
-        let detail = format!("{worker} is recalled by {}, grace {}", visit.name, span(grace));
+        borrowed.epoch = Some(epoch);
+        let detail = format!("{worker} is recalled by {}, grace {}", borrowed.name, format_seconds(grace));
         self.ctx.event(EventKind::WorkerRecalled, Some(&worker), Some(from), detail);
-        if visit.stage == Stage::Over {
-            return self.say_go(&worker, now);
+        if borrowed.stage == BorrowStage::Expired {
+            return self.send_return_command(&worker, now);
         }
-        let why = format!("{} wants it back", visit.name);
+        let why = format!("{} wants it back", borrowed.name);
         self.send_home(&worker, false, Some(grace), &why, now);
     }
 }

@@ -1,280 +1,292 @@
-//! The borrower's side: the neighbours that it asks, the workers that they promise, and the guests that work here.
+//! The borrower's side: requests to peers, the workers that they promise, and the borrowed workers that are connected.
 //!
 //! ```text
-//!   saturated ── neighbours ──> round: Ask, 5 s, the next ... ──> promises ── 10 s ──> given up
+//!   saturated ── peers ──> round: ask each, waiting up to 5 s ──> promises ── 10 s ──> abandoned
 //!                                                                    │
-//!      Active <── came ──────────────────────────────────────────────┘
+//!      Active <── worker arrives ────────────────────────────────────┘
 //!        │ Renew at a third of the lease
-//!        ├ load below release, or no job needs it ──> Announced (COMMAND_RELEASE, 2025/2) ──> Leaving ──> gone ── Notify
+//!        ├ load below release, or no job needs it ──> Announced (COMMAND_RELEASE, 2025/2) ──> Leaving ──> NotifyReturned
 //!        ├ recalled, not renewed ──> Leaving, with grace ──> Stop
-//!        └ lease over ──> Stop
+//!        └ lease expired ──> Stop
 //! ```
 //!
-//! - A guest whose owner is TIMEOUT is not sent home because of the load. It works here until its lease ends.
-//! - A worker is a guest at most once.
-//! - Every change of a guest must end with [`Borrower::settle`].
+//! - A borrowed worker whose lender has timed out is not returned when the load drops. It stays until its lease
+//!   expires.
+//! - A worker has at most one entry in the table of borrowed workers.
+//! - Every change to a borrowed worker's entry must be followed by [`WorkerBorrower::update_deadline`].
 
-mod ask;
-#[cfg(test)]
-mod force;
-mod guests;
+mod demand;
 mod leave;
-mod need;
-mod stayers;
+#[cfg(test)]
+mod model_hooks;
+mod requests;
 mod surplus;
+mod uninvited;
+mod workers;
 
 use std::time::Duration;
 
-use ask::{Promise, RequestForm, Round, Unnamed};
-use guests::{Renewing, Stage, Visit};
-use leave::PendingRelease;
+use leave::OutgoingRelease;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
-use stayers::Stayer;
+use requests::{PromisedWorker, RequestForm, RequestRound, UnnamedPromises};
+use uninvited::UninvitedWorker;
+use workers::{BorrowStage, IncomingLoan, PendingRenewal};
 
-use super::agenda::{Agenda, keys_where};
-use super::show::History;
-use super::{Loans, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, Token};
+use super::deadlines::{WorkerDeadlines, keys_where};
+use super::views::LoanHistory;
+use super::{LoanRequestToken, MAX_LOANS, MAX_NEEDS, MAX_PROMISED, Saturation, WorkerLoans};
 use crate::whole::WholeLoan;
 
-/// Maximum number of masters that are remembered as TIMEOUT.
-const MAX_SILENT: usize = 1024;
+/// Maximum number of timed-out lenders that are tracked.
+const MAX_TIMED_OUT: usize = 1024;
 
-/// Maximum number of masters that are remembered as speaking protocol 2025/2.
-const MAX_OLDER: usize = 1024;
+/// Maximum number of peers recorded as using protocol 2025/2.
+const MAX_LEGACY_PEERS: usize = 1024;
 
-/// How long after a request a promised worker is taken for a guest. Some workers get their order only when they next
-/// ask for work, long after this master has stopped waiting for them.
-const PROMISE_COUNTS: Duration = Duration::from_secs(120);
+/// How long after a request a promised worker is still recognised as borrowed. Some workers only get their move command
+/// when they next ask for work, long after this master has stopped waiting for them.
+const PROMISE_VALIDITY: Duration = Duration::from_secs(120);
 
-/// The borrower's side.
+/// The borrower-side state of whole-worker loans.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Borrower {
-    /// The load that was reported last.
+pub(super) struct WorkerBorrower {
+    /// The most recently reported load of the queue.
     pub(super) load: Saturation,
-    /// Workers of this master that were recalled from loans and are not home yet.
+    /// The number of this master's workers that were recalled but have not returned yet.
     recalled: u32,
-    round: Option<Round>,
-    promises: SortedMap<ServerId, Promise>,
-    /// Who has promised each worker lately, and when it was asked. At most [`MAX_PROMISED`].
-    lenders: SortedMap<ServerId, (ServerId, Time)>,
-    /// Workers that were promised without their names.
-    unnamed: Unnamed,
+    round: Option<RequestRound>,
+    promises: SortedMap<ServerId, PromisedWorker>,
+    /// For each recently promised worker, the lender and the time of the request. At most [`MAX_PROMISED`] entries.
+    promised_by: SortedMap<ServerId, (ServerId, Time)>,
+    /// Workers that lenders promised without giving their ids.
+    unnamed: UnnamedPromises,
     /// The earliest time of the next round.
-    again: Time,
-    /// How many rounds in a row ended without a promise.
-    fruitless: u32,
-    /// Neighbours that were asked and promised nobody. Used only if there are more neighbours than one round can ask;
-    /// cleared when all were asked.
-    passed: SortedSet<ServerId>,
+    next_round_at: Time,
+    /// The number of consecutive rounds in which no worker was promised.
+    failed_rounds: u32,
+    /// The peers that were asked and promised no workers. Used only if there are more peers than fit in one round, and
+    /// cleared once all have been asked.
+    declined: SortedSet<ServerId>,
     /// The result of the last round, as one sentence.
-    outcome: String,
-    guests: SortedMap<ServerId, Visit>,
-    agenda: Agenda,
-    renewing: SortedMap<Token, Renewing>,
-    releases: SortedMap<Token, PendingRelease>,
-    /// The last number that was given to a guest without a loan id.
-    next_guest: u64,
-    /// Masters whose last offer was in the form of protocol 2025/2, and that expect a `COMMAND_RELEASE`.
-    older: SortedSet<ServerId>,
-    /// The forms in which strangers are asked for workers.
+    last_outcome: String,
+    workers: SortedMap<ServerId, IncomingLoan>,
+    deadlines: WorkerDeadlines,
+    renewing: SortedMap<LoanRequestToken, PendingRenewal>,
+    releases: SortedMap<LoanRequestToken, OutgoingRelease>,
+    /// The counter from which display ids are generated for loans without an id.
+    last_loan_number: u64,
+    /// The masters whose last offer used protocol 2025/2, and which therefore expect a `COMMAND_RELEASE`.
+    legacy_peers: SortedSet<ServerId>,
+    /// The request format to use for each third-party master.
     request_forms: SortedMap<ServerId, RequestForm>,
-    /// Masters that are TIMEOUT. No guest is sent home to them.
-    silent: SortedSet<ServerId>,
-    /// Foreign workers that nobody had promised, and that were sent home. At most [`MAX_LOANS`].
-    stayers: SortedMap<ServerId, Stayer>,
-    pub(super) over: History,
+    /// The lenders whose status is TIMEOUT. No worker is sent back to them.
+    timed_out: SortedSet<ServerId>,
+    /// Third-party workers that arrived without being promised and were sent home. At most [`MAX_LOANS`].
+    uninvited: SortedMap<ServerId, UninvitedWorker>,
+    pub(super) history: LoanHistory,
 }
 
-impl Borrower {
-    pub(super) fn new(now: Time) -> Borrower {
-        Borrower { again: now, outcome: "nobody has been asked yet".to_owned(), ..Borrower::default() }
+impl WorkerBorrower {
+    pub(super) fn new(now: Time) -> WorkerBorrower {
+        WorkerBorrower {
+            next_round_at: now,
+            last_outcome: "nobody has been asked yet".to_owned(),
+            ..WorkerBorrower::default()
+        }
     }
 
-    /// How many workers the queue still needs, beyond this master's own, useful guests and promised workers.
-    pub(super) fn missing(&self) -> u32 {
-        self.load.extra(self.load.pending).saturating_sub(self.coming(Visit::is_useful))
+    /// How many workers the queue needs in addition to this master's own, the useful borrowed ones and the promised
+    /// ones.
+    pub(super) fn missing_workers(&self) -> u32 {
+        self.load.extra_workers(self.load.pending).saturating_sub(self.active_or_promised(IncomingLoan::is_useful))
     }
 
-    /// How many workers were promised, plus the active guests that match.
-    fn coming(&self, fits: impl Fn(&Visit) -> bool) -> u32 {
-        let coming = self.helping().filter(|visit| fits(visit)).count() + self.awaits();
-        u32::try_from(coming).unwrap_or(u32::MAX)
+    /// The number of promised workers plus the active borrowed workers that match `fits`.
+    fn active_or_promised(&self, fits: impl Fn(&IncomingLoan) -> bool) -> u32 {
+        let expected = self.active_workers().filter(|borrowed| fits(borrowed)).count() + self.promised_count();
+        u32::try_from(expected).unwrap_or(u32::MAX)
     }
 
-    /// The guests that take jobs.
-    fn helping(&self) -> impl Iterator<Item = &Visit> {
-        let here = self.guests.iter().filter(|(worker, _)| !self.load.absent.contains(worker));
-        here.map(|(_, visit)| visit).filter(|visit| visit.stage == Stage::Active)
+    /// The borrowed workers that are accepting jobs.
+    fn active_workers(&self) -> impl Iterator<Item = &IncomingLoan> {
+        let here = self.workers.iter().filter(|(worker, _)| !self.load.absent.contains(worker));
+        here.map(|(_, borrowed)| borrowed).filter(|borrowed| borrowed.stage == BorrowStage::Active)
     }
 
-    /// When [`Loans::tick_borrower`] is due, or when [`Loans::wants_neighbours`] may become true.
+    /// When [`WorkerLoans::tick_borrower`] is due, or when [`WorkerLoans::needs_round`] may become true.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let ask = self.round.as_ref().and_then(Round::until);
+        let ask = self.round.as_ref().and_then(RequestRound::until);
         let promise = self.promises.values().map(|promise| promise.until).min();
         let unnamed = (self.unnamed.count() > 0).then_some(self.unnamed.until);
         let pending = self.releases.values().map(|pending| pending.until).min();
-        let waits = self.lacks() && self.round.is_none() && self.awaits() == 0;
-        let round = waits.then_some(self.again);
-        [ask, promise, unnamed, pending, round, self.agenda.first()].into_iter().flatten().min()
+        let waits = self.needs_workers() && self.round.is_none() && self.promised_count() == 0;
+        let round = waits.then_some(self.next_round_at);
+        [ask, promise, unnamed, pending, round, self.deadlines.first()].into_iter().flatten().min()
     }
 
-    /// Borrowed workers that this master uses or expects. It does not lend while there are any.
-    pub(super) fn borrows(&self) -> usize {
-        let here = self.guests.values().filter(|visit| visit.stage == Stage::Active && visit.invited).count();
-        here + self.awaits()
+    /// The number of borrowed workers that this master is using or expecting. It does not lend while there are any.
+    pub(super) fn borrowed_count(&self) -> usize {
+        let here =
+            self.workers.values().filter(|borrowed| borrowed.stage == BorrowStage::Active && borrowed.invited).count();
+        here + self.promised_count()
     }
 
-    /// How many of these are promised but have not arrived.
-    pub(super) fn awaits(&self) -> usize {
+    /// The number of workers that are promised but have not arrived.
+    pub(super) fn promised_count(&self) -> usize {
         self.promises.len() + self.unnamed.count() as usize
     }
 
-    /// The number of guests.
+    /// The number of borrowed workers.
     pub(super) fn count(&self) -> usize {
-        self.guests.len()
+        self.workers.len()
     }
 
-    /// Updates the next deadline of a guest.
-    fn settle(&mut self, worker: &ServerId) {
-        let due = self.guests.get(worker).and_then(Visit::due);
-        self.agenda.set(worker, due);
+    /// Updates the next deadline of a borrowed worker.
+    fn update_deadline(&mut self, worker: &ServerId) {
+        let due = self.workers.get(worker).and_then(IncomingLoan::due);
+        self.deadlines.set(worker, due);
     }
 
-    /// All loans, in any order.
+    /// The views of all borrowed loans, in no particular order.
     pub(super) fn views(&self, now: Time) -> Vec<LoanView> {
-        let guests = self.guests.iter().map(|(worker, visit)| visit.view(worker, now));
+        let borrowed_workers = self.workers.iter().map(|(worker, borrowed)| borrowed.view(worker, now));
         let promised = self.promises.iter().filter_map(|(worker, promise)| promise.view(worker, now));
-        guests.chain(promised).chain(self.over.views().cloned()).collect()
+        borrowed_workers.chain(promised).chain(self.history.views().cloned()).collect()
     }
 
-    /// The guests that may be used. A native one that nobody has lent is an orphan; a foreign one does not say.
-    pub(super) fn whole(&self) -> impl Iterator<Item = WholeLoan<'_>> {
-        let is_lent = |visit: &Visit| visit.stage != Stage::Over && (visit.invited || !visit.native);
-        let lent = self.guests.iter().filter(move |(_, visit)| is_lent(visit));
-        lent.map(|(worker, visit)| WholeLoan {
+    /// The loans of the borrowed workers that may be used. An unpromised native worker is an orphan and is omitted. A
+    /// third-party worker does not reveal whether it was lent.
+    pub(super) fn whole_loans(&self) -> impl Iterator<Item = WholeLoan<'_>> {
+        let is_lent =
+            |borrowed: &IncomingLoan| borrowed.stage != BorrowStage::Expired && (borrowed.invited || !borrowed.native);
+        let lent = self.workers.iter().filter(move |(_, borrowed)| is_lent(borrowed));
+        lent.map(|(worker, borrowed)| WholeLoan {
             side: Side::Borrower,
             worker,
-            partner: (&visit.owner.peer, &visit.name),
+            partner: (&borrowed.owner.peer, &borrowed.name),
         })
     }
 
-    /// Panics if the tables contradict each other.
+    /// Panics if the internal tables are inconsistent.
     pub(super) fn check_invariants(&self) {
-        self.agenda.check_invariants();
-        self.over.check_invariants();
-        assert!(self.guests.len() <= MAX_LOANS && self.promises.len() <= MAX_PROMISED);
-        for (worker, visit) in &self.guests {
-            assert_eq!(self.agenda.of(worker), visit.due(), "{worker}: {visit:?}");
-            let waits = self.promises.get(worker).is_some_and(|one| one.loan_id() == visit.loan_id.as_ref());
-            assert!(!waits || visit.stage != Stage::Active, "a worker that has arrived is still expected");
+        self.deadlines.check_invariants();
+        self.history.check_invariants();
+        assert!(self.workers.len() <= MAX_LOANS && self.promises.len() <= MAX_PROMISED);
+        for (worker, borrowed) in &self.workers {
+            assert_eq!(self.deadlines.get(worker), borrowed.due(), "{worker}: {borrowed:?}");
+            let waits = self.promises.get(worker).is_some_and(|one| one.loan_id() == borrowed.loan_id.as_ref());
+            assert!(!waits || borrowed.stage != BorrowStage::Active, "a worker that has arrived is still expected");
             assert!(
-                visit.lease.is_none() || visit.due().is_some() || visit.stage == Stage::Over,
+                borrowed.lease_end.is_none() || borrowed.due().is_some() || borrowed.stage == BorrowStage::Expired,
                 "the guest would be used forever"
             );
-            if let Stage::Announced { token } = visit.stage {
+            if let BorrowStage::Announced { token } = borrowed.stage {
                 assert!(self.releases[&token].workers.contains(worker), "the guest would never leave");
             }
         }
         assert!(self.releases.values().all(|pending| !pending.workers.is_empty()));
-        assert!(self.silent.len() <= MAX_SILENT && self.older.len() <= MAX_OLDER);
+        assert!(self.timed_out.len() <= MAX_TIMED_OUT && self.legacy_peers.len() <= MAX_LEGACY_PEERS);
         for (token, renewing) in &self.renewing {
             let waits = |(_, worker): &(LoanId, ServerId)| {
-                self.guests.get(worker).is_some_and(|visit| visit.renewing == Some(*token))
+                self.workers.get(worker).is_some_and(|borrowed| borrowed.renewing == Some(*token))
             };
             assert!(renewing.loans.iter().any(waits), "no guest waits for this renewal: {renewing:?}");
         }
         let needs = &self.load.needs;
         assert!(needs.len() <= MAX_NEEDS && needs.is_sorted_by(|a, b| a.service.as_str() < b.service.as_str()));
-        let is_for = |visit: &Visit| self.load.is_for(&visit.services);
+        let is_for = |borrowed: &IncomingLoan| self.load.needs_any_of(&borrowed.services);
         assert!(
-            self.guests.values().all(|visit| visit.is_useful() == is_for(visit)),
+            self.workers.values().all(|borrowed| borrowed.is_useful() == is_for(borrowed)),
             "a guest's `spare` does not match the queue"
         );
     }
 }
 
-impl Loans {
-    /// Reports the load of the queue. The node calls this when the queue becomes saturated or stops being so, and when
-    /// the pending jobs or this master's workers change. It must not call this for every single job, because it may
-    /// look at all loans.
-    pub fn load(&mut self, load: Saturation, now: Time) {
+impl WorkerLoans {
+    /// Updates the queue's load. The node calls this when the saturation state, the pending jobs or the local workers
+    /// change. It may scan all loans, so it must not be called for every job.
+    pub fn set_load(&mut self, load: Saturation, now: Time) {
         if self.borrower.load.saturated && !load.saturated {
-            self.borrower.fruitless = 0;
-            self.borrower.passed.clear();
+            self.borrower.failed_rounds = 0;
+            self.borrower.declined.clear();
         }
-        let others =
+        let services_changed =
             !self.borrower.load.needs.iter().map(|need| &need.service).eq(load.needs.iter().map(|need| &need.service));
         self.borrower.load = load;
-        if others {
+        if services_changed {
             // The set of services with waiting jobs has changed.
-            for worker in keys_where(&self.borrower.guests, |_| true) {
-                self.weigh(&worker, now);
+            for worker in keys_where(&self.borrower.workers, |_| true) {
+                self.update_idle_deadline(&worker, now);
             }
         }
         self.recall_for_load(now);
-        self.borrower.recalled = self.awaited();
-        self.let_go_surplus(now);
+        self.borrower.recalled = self.recalled_count();
+        self.release_surplus_workers(now);
     }
 
     pub(super) fn tick_borrower(&mut self, now: Time) {
         self.tick_round(now);
         self.tick_releases(now);
-        let due = self.borrower.agenda.due(now);
+        let due = self.borrower.deadlines.due(now);
         for worker in &due {
-            self.guest_due(worker, now);
+            self.tick_borrowed_worker(worker, now);
         }
-        self.let_go_spare(due, now);
-        self.let_go_surplus(now);
+        self.release_idle_workers(due, now);
+        self.release_surplus_workers(now);
     }
 
-    /// Moves the deadlines for answers from others after a pause of the process. Leases keep running.
-    pub(super) fn excuse_borrower(&mut self, lost: Duration, now: Time) {
+    /// Extends the response timeouts after the process was suspended. Leases are not extended.
+    pub(super) fn shift_borrower_deadlines(&mut self, lost: Duration, now: Time) {
         if let Some(round) = &mut self.borrower.round {
-            round.excuse(lost);
+            round.compensate_for_suspend(lost);
         }
         self.borrower.promises.values_mut().for_each(|promise| promise.until = promise.until + lost);
         self.borrower.releases.values_mut().for_each(|pending| pending.until = pending.until + lost);
         self.borrower.unnamed.until = self.borrower.unnamed.until + lost;
-        self.excuse_spare(lost);
-        let lapsed = |visit: &Visit| visit.lease.is_some_and(|lease| lease <= now) && visit.stage != Stage::Over;
-        for worker in keys_where(&self.borrower.guests, lapsed) {
-            self.guest_due(&worker, now);
+        self.shift_idle_deadlines(lost);
+        let lapsed = |borrowed: &IncomingLoan| {
+            borrowed.lease_end.is_some_and(|lease| lease <= now) && borrowed.stage != BorrowStage::Expired
+        };
+        for worker in keys_where(&self.borrower.workers, lapsed) {
+            self.tick_borrowed_worker(&worker, now);
         }
     }
 
-    /// What the farm tells a native guest that registers or refreshes: its owner, epoch, loan and remaining lease,
-    /// which is zero if the lease is over. `None`: the worker is not a guest.
+    /// The terms sent to a borrowed native worker that registers or refreshes: its lender, epoch, loan and remaining
+    /// lease (zero once expired). `None` if the worker is not borrowed.
     pub fn terms(&self, worker: &ServerId, now: Time) -> Option<Terms> {
-        let visit = self.borrower.guests.get(worker)?;
+        let borrowed = self.borrower.workers.get(worker)?;
         Some(Terms {
-            owner: visit.owner.peer.clone(),
-            owner_address: visit.home.clone(),
-            epoch: visit.epoch.unwrap_or_default(),
-            loan_id: visit.loan_id.clone(),
-            lease: visit.lease.map(|lease| lease.since(now)),
+            owner: borrowed.owner.peer.clone(),
+            owner_address: borrowed.home.clone(),
+            epoch: borrowed.epoch.unwrap_or_default(),
+            loan_id: borrowed.loan_id.clone(),
+            lease: borrowed.lease_end.map(|lease| lease.since(now)),
         })
     }
 
-    /// The master that has promised this foreign worker. `own_since`: since when this master takes it for its own. One
-    /// that was here before the request only has the same id.
+    /// The master that has promised this third-party worker. `own_since` is when this master started treating the
+    /// worker as its own. If that was before the request, it is a different worker with the same id.
     pub fn lender_of(&self, worker: &ServerId, own_since: Option<Time>, now: Time) -> Option<&ServerId> {
-        if let Some(visit) = self.borrower.guests.get(worker).filter(|visit| visit.invited && !visit.native) {
-            return Some(&visit.owner.peer);
+        if let Some(borrowed) =
+            self.borrower.workers.get(worker).filter(|borrowed| borrowed.invited && !borrowed.native)
+        {
+            return Some(&borrowed.owner.peer);
         }
-        let (lender, asked) = self.borrower.lenders.get(worker).filter(|_| !self.has_lent(worker))?;
-        (now < *asked + PROMISE_COUNTS && own_since.is_none_or(|since| since >= *asked)).then_some(lender)
+        let (lender, asked) = self.borrower.promised_by.get(worker).filter(|_| !self.has_lent(worker))?;
+        (now < *asked + PROMISE_VALIDITY && own_since.is_none_or(|since| since >= *asked)).then_some(lender)
     }
 
-    /// Whether this worker is here as a guest.
-    pub fn is_guest(&self, worker: &ServerId) -> bool {
-        self.borrower.guests.contains_key(worker)
+    /// Whether this worker is borrowed from another master.
+    pub fn is_borrowed(&self, worker: &ServerId) -> bool {
+        self.borrower.workers.contains_key(worker)
     }
 
-    /// The guests, each with its owner.
-    pub fn guests(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        self.borrower.guests.iter().map(|(worker, visit)| (worker, &visit.owner.peer))
+    /// The borrowed workers, each with its lender.
+    pub fn borrowed_workers(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
+        self.borrower.workers.iter().map(|(worker, borrowed)| (worker, &borrowed.owner.peer))
     }
 }

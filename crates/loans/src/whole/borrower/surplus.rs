@@ -1,5 +1,5 @@
-//! Decides which guests are still needed. A guest must be able to run some waiting job. When fewer jobs than `release`
-//! are pending, only guests stay that run what this master's own workers cannot.
+//! Decides which borrowed workers are still needed. Each must be able to run some waiting job. With fewer than
+//! `release` jobs pending, only those are kept that can run jobs which this master's own workers cannot.
 
 use std::time::Duration;
 
@@ -8,106 +8,113 @@ use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};
 
-use super::Borrower;
-use super::guests::{Stage, Visit};
-use crate::whole::Loans;
-use crate::whole::context::span;
+use super::WorkerBorrower;
+use super::workers::{BorrowStage, IncomingLoan};
+use crate::whole::WorkerLoans;
+use crate::whole::context::format_seconds;
 
-impl Borrower {
-    /// Whether a guest must stay, whatever the load. If its owner is TIMEOUT, it stays until its lease ends: at home it
-    /// would find nobody, and return as an orphan. A guest that nobody asked for gets some work first.
-    fn has_to_stay(&self, visit: &Visit, now: Time) -> bool {
-        let nowhere_to_go = visit.lease.is_some() && self.silent.contains(&visit.owner.peer);
-        nowhere_to_go || visit.stays.is_some_and(|stays| stays > now)
+impl WorkerBorrower {
+    /// Whether a borrowed worker must be kept regardless of the load. If its lender has timed out, it stays until its
+    /// lease expires, because it would find no master at home and come back as an orphan. An unrequested worker also
+    /// stays briefly, so that it gets some work.
+    fn must_keep(&self, borrowed: &IncomingLoan, now: Time) -> bool {
+        let nowhere_to_go = borrowed.lease_end.is_some() && self.timed_out.contains(&borrowed.owner.peer);
+        nowhere_to_go || borrowed.keep_until.is_some_and(|stays| stays > now)
     }
 }
 
-impl Loans {
-    /// How long a guest stays although no waiting job needs it. So it is not sent home between two jobs of a burst, or
-    /// before the hold time of the load is over.
-    fn patience(&self) -> Duration {
+impl WorkerLoans {
+    /// How long a borrowed worker is kept while no waiting job needs it. This avoids returning it between two jobs of a
+    /// burst, or before the load's hold time has elapsed.
+    fn idle_timeout(&self) -> Duration {
         self.ctx.config.match_timeout.max(self.borrower.load.hold)
     }
 
-    /// Notes whether any waiting job needs this guest.
-    pub(super) fn weigh(&mut self, worker: &ServerId, now: Time) {
-        let until = now + self.patience();
-        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
-        visit.spare = match self.borrower.load.is_for(&visit.services) {
+    /// Starts a borrowed worker's idle timeout if no waiting job needs it, and clears the timeout otherwise.
+    pub(super) fn update_idle_deadline(&mut self, worker: &ServerId, now: Time) {
+        let until = now + self.idle_timeout();
+        let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
+        borrowed.idle_deadline = match self.borrower.load.needs_any_of(&borrowed.services) {
             true => None,
-            false => visit.spare.or(Some(until)),
+            false => borrowed.idle_deadline.or(Some(until)),
         };
-        self.borrower.settle(worker);
+        self.borrower.update_deadline(worker);
     }
 
-    /// Reports that a guest has finished a job.
-    pub fn done(&mut self, worker: &ServerId, now: Time) {
-        let until = now + self.patience();
-        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
-        visit.done += 1;
-        // Its jobs may never wait long enough to be seen, perhaps because this guest is here to run them.
-        if visit.spare.is_some() {
-            visit.spare = Some(until);
-            self.borrower.settle(worker);
+    /// Reports that a borrowed worker has finished a job.
+    pub fn on_job_done(&mut self, worker: &ServerId, now: Time) {
+        let until = now + self.idle_timeout();
+        let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
+        borrowed.done += 1;
+        // Restart the idle timeout: the worker may be running its jobs so promptly that none is ever seen waiting.
+        if borrowed.idle_deadline.is_some() {
+            borrowed.idle_deadline = Some(until);
+            self.borrower.update_deadline(worker);
         }
     }
 
-    /// Reports the services of a registered worker. Only matters if the worker is a guest and its services have
+    /// Reports the services of a registered worker. Only matters if the worker is borrowed and its services have
     /// changed.
-    pub fn offers<'a>(
+    pub fn set_worker_services<'a>(
         &mut self,
         worker: &ServerId,
         services: impl Iterator<Item = &'a ServiceName> + Clone,
         now: Time,
     ) {
-        let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
-        if !visit.services.iter().eq(services.clone()) {
-            visit.services = services.cloned().collect();
-            self.weigh(worker, now);
+        let Some(borrowed) = self.borrower.workers.get_mut(worker) else { return };
+        if !borrowed.services.iter().eq(services.clone()) {
+            borrowed.services = services.cloned().collect();
+            self.update_idle_deadline(worker, now);
         }
     }
 
-    /// Moves the deadlines of unneeded guests after a pause of the process, because no jobs could arrive meanwhile.
-    pub(super) fn excuse_spare(&mut self, lost: Duration) {
-        for (worker, visit) in &mut self.borrower.guests {
-            visit.spare = visit.spare.map(|spare| spare + lost);
-            self.borrower.agenda.set(worker, visit.due());
+    /// Extends the idle timeouts after the process was suspended, because no jobs could arrive meanwhile.
+    pub(super) fn shift_idle_deadlines(&mut self, lost: Duration) {
+        for (worker, borrowed) in &mut self.borrower.workers {
+            borrowed.idle_deadline = borrowed.idle_deadline.map(|deadline| deadline + lost);
+            self.borrower.deadlines.set(worker, borrowed.due());
         }
     }
 
-    /// Sends home those of the `due` guests that no waiting job has needed for long.
-    pub(super) fn let_go_spare(&mut self, due: Vec<ServerId>, now: Time) {
-        let patience = self.patience();
-        let mut going = Vec::new();
+    /// Returns the workers in `due` whose idle timeout has expired to their lenders.
+    pub(super) fn release_idle_workers(&mut self, due: Vec<ServerId>, now: Time) {
+        let idle_timeout = self.idle_timeout();
+        let mut to_release = Vec::new();
         for worker in due {
-            let Some(visit) = self.borrower.guests.get(&worker) else { continue };
-            if visit.stage != Stage::Active || visit.spare.is_none_or(|spare| spare > now) {
+            let Some(borrowed) = self.borrower.workers.get(&worker) else { continue };
+            if borrowed.stage != BorrowStage::Active || borrowed.idle_deadline.is_none_or(|deadline| deadline > now) {
                 continue;
             }
-            if !self.borrower.has_to_stay(visit, now) {
-                going.push(worker);
-            } else if let Some(visit) = self.borrower.guests.get_mut(&worker) {
-                visit.spare = Some(now + patience);
-                self.borrower.settle(&worker);
+            if !self.borrower.must_keep(borrowed, now) {
+                to_release.push(worker);
+            } else if let Some(borrowed) = self.borrower.workers.get_mut(&worker) {
+                borrowed.idle_deadline = Some(now + idle_timeout);
+                self.borrower.update_deadline(&worker);
             }
         }
         let pending = self.borrower.load.pending;
-        let why = format!("no job has needed this worker for {}: {} waiting", span(patience), counted(pending, "job"));
-        self.let_go(going, &why, now);
+        let why = format!(
+            "no job has needed this worker for {}: {} waiting",
+            format_seconds(idle_timeout),
+            counted(pending, "job")
+        );
+        self.release_workers(to_release, &why, now);
     }
 
-    /// When the load is below `release`, sends home the guests that are not needed any more, the oldest first.
-    pub(super) fn let_go_surplus(&mut self, now: Time) {
+    /// When the load is below `release`, sends home the borrowed workers that are not needed any more, the oldest
+    /// first.
+    pub(super) fn release_surplus_workers(&mut self, now: Time) {
         if !self.borrower.load.released {
             return;
         }
-        let free = |visit: &Visit| visit.stage == Stage::Active && !self.borrower.has_to_stay(visit, now);
-        let mut all: Vec<_> = self.borrower.guests.iter().filter(|(_, visit)| free(visit)).collect();
-        all.order_by_key(|(worker, visit)| std::cmp::Reverse((visit.since, *worker)));
-        // For each job that none of this master's workers can run, keep one guest that can, the newest first.
-        let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.stranded().collect();
-        let mut kept = |visit: &Visit| {
-            let service = visit.services.iter().find(|service| stranded.contains_key(service))?;
+        let free =
+            |borrowed: &IncomingLoan| borrowed.stage == BorrowStage::Active && !self.borrower.must_keep(borrowed, now);
+        let mut all: Vec<_> = self.borrower.workers.iter().filter(|(_, borrowed)| free(borrowed)).collect();
+        all.order_by_key(|(worker, borrowed)| std::cmp::Reverse((borrowed.since, *worker)));
+        // For each job that none of this master's workers can run, keep one borrowed worker that can, the newest first.
+        let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.unserved().collect();
+        let mut kept = |borrowed: &IncomingLoan| {
+            let service = borrowed.services.iter().find(|service| stranded.contains_key(service))?;
             let left = stranded.get_mut(service)?;
             *left -= 1;
             if *left == 0 {
@@ -115,13 +122,13 @@ impl Loans {
             }
             Some(())
         };
-        all.retain(|(_, visit)| kept(visit).is_none());
-        let going = all.into_iter().rev().map(|(worker, _)| worker.clone()).collect();
+        all.retain(|(_, borrowed)| kept(borrowed).is_none());
+        let to_release = all.into_iter().rev().map(|(worker, _)| worker.clone()).collect();
         let why = format!(
             "{} waiting, below release={}",
             counted(self.borrower.load.pending, "job"),
             self.borrower.load.release
         );
-        self.let_go(going, &why, now);
+        self.release_workers(to_release, &why, now);
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_loans::course::{BEAT, Book, Settings};
+use mutirao_loans::course::{CourseSettings, CourseState, HEARTBEAT_INTERVAL};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
@@ -55,13 +55,13 @@ impl<'a> ReplayHost<'a> {
         let first = run.lines_of(participant).next().unwrap();
         let own = Party::deserialize(&first.json["source"]).unwrap();
         let identity = Identity { server_id: ServerId::new("ours").unwrap(), name: own.node_label.clone() };
-        let mut settings = Settings { masters: run.masters(), ..Settings::default() };
+        let mut settings = CourseSettings { masters: run.masters(), ..CourseSettings::default() };
         let load = LoadConfig { capacity: 10, release: 4, hold: HOLD, ..LoadConfig::default() };
         let mut config = Config { load, ..Config::default() };
         let mut now = Time::ZERO;
         config.queue.retry_pause = Duration::ZERO;
         if let Some(home) = settings.masters.iter().find(|it| own.node_label.starts_with(&format!("{}_", it.party))) {
-            config.worker = Some(WorkerConfig { masters: vec![home.address()], slots: 1, grace: BEAT });
+            config.worker = Some(WorkerConfig { masters: vec![home.address()], slots: 1, grace: HEARTBEAT_INTERVAL });
             config.role = Role::Worker;
             now = first.at();
             settings.workers.push(own);
@@ -74,14 +74,14 @@ impl<'a> ReplayHost<'a> {
         if let Some(report) = run.lines_of(participant).find(|it| kind(&it.json) == "performance_report") {
             settings.collector = Some(Party::collector().at(&report.dst.parse().unwrap()));
             // The first report comes 250 ms after the start, so each one is due when the recorded one was sent.
-            now = Time::from_micros(report.at().as_micros() % micros(BEAT) - 250_000);
+            now = Time::from_micros(report.at().as_micros() % micros(HEARTBEAT_INTERVAL) - 250_000);
         }
         let mut node = Node::new(config, identity, 1, now).unwrap();
         if node.worker.is_none() {
             node.lend(LoanConfig::default(), 1, 2, now).unwrap();
         }
         let wall = Duration::from_millis(first.json["timestamp_ms"].as_u64().unwrap());
-        node.start_course(settings, Some(Book::default()), 3, wall, now);
+        node.start_course(settings, Some(CourseState::default()), 3, wall, now);
         let (sent, refused, links, lines) = Default::default();
         let mut host = ReplayHost {
             run,
@@ -204,7 +204,7 @@ impl<'a> ReplayHost<'a> {
             let json: Value = serde_json::from_str(line).unwrap();
             if let Some(id) = json["message_id"].as_str() {
                 assert_eq!(self.lines.entry(id.to_owned()).or_insert(line.to_owned()), line, "one id, one line");
-                let Settings { masters, collector, .. } = &self.node.course.settings;
+                let CourseSettings { masters, collector, .. } = &self.node.course.settings;
                 let to = masters.iter().chain(collector).find(|it| json!(it.party) == json["destination"]);
                 assert!(address.is_none() || *address == to.map(Master::address), "sent to {address:?}: {line}");
             }

@@ -1,0 +1,107 @@
+//! Explains to users why waiting jobs get no borrowed slots, and what this master is borrowing.
+
+use mutirao_wire::cause::Cause;
+use mutirao_wire::text::counted;
+use mutirao_wire::{Attempt, ServerId, ServiceName, quote};
+
+use super::LenderState;
+use crate::slots::refusals::{MAX_LENGTH, find_applicable};
+use crate::slots::{ReadyQueueInfo, SlotLoans};
+
+/// Maximum number of masters named in one message.
+const MAX_NAMED: usize = 3;
+
+impl SlotLoans {
+    /// The reasons why the jobs of a ready queue get no borrowed slot. Empty if no lender is known.
+    pub fn why_no_slot(&self, ready_queue: &ReadyQueueInfo) -> Vec<(Cause, String)> {
+        let mut clauses = Vec::new();
+        let mut asked = Vec::new();
+        for (id, lender) in &self.borrowing.lenders {
+            let Some(session) = &lender.session else { continue };
+            let name = &lender.partner.name;
+            let refusal =
+                session.refusal.as_ref().and_then(|sentence| find_applicable(&session.refusals, sentence, ready_queue));
+            if !ready_queue.needs.is_plain() && !lender.partner.accepts_needs {
+                clauses.push((Cause::TooOld, format!("{name} is too old for the options of this job")));
+            } else if !self.may_run_at(id, ready_queue) {
+                clauses
+                    .push((Cause::Other, format!("the neighbour {name} may not get jobs of `{}`", ready_queue.method)));
+            } else if let Some((cause, clause)) = refusal {
+                clauses.push((cause, format!("{name} {}", quote(clause, MAX_LENGTH))));
+            } else if self.borrowing.released.keys().any(|worker| session.workers.contains(worker)) {
+                clauses.push((Cause::Other, format!("an operator has released a worker of {name}")));
+            } else if session
+                .sent_wants
+                .iter()
+                .any(|want| want.method == ready_queue.method && want.needs == ready_queue.needs)
+            {
+                asked.push(name.as_str());
+            }
+        }
+        for (at, why) in self.links.unreachable_neighbours() {
+            clauses.push((Cause::LenderAway, format!("the neighbour {at} is not connected: {why}")));
+        }
+        clauses.truncate(MAX_NAMED);
+        if !asked.is_empty() {
+            let verb = if asked.len() == 1 { "is asked, and has" } else { "are asked, and have" };
+            clauses.push((Cause::Busy, format!("{} {verb} no free slot for it", join_names(&asked))));
+        }
+        clauses
+    }
+
+    /// Describes what this master borrows and requests, as text to follow the master's name.
+    pub fn describe_borrowing(&self) -> String {
+        let lenders = || self.borrowing.lenders.values();
+        let using: Vec<&str> = lenders().filter(|it| it.running > 0).map(|it| it.partner.name.as_str()).collect();
+        let is_asked =
+            |lender: &&LenderState| lender.session.as_ref().is_some_and(|session| !session.sent_wants.is_empty());
+        let asked: Vec<&str> = lenders().filter(is_asked).map(|it| it.partner.name.as_str()).collect();
+        let jobs: u64 = self.shortage.demand().map(|(_, count)| count).sum();
+        let asks = match (jobs, asked.is_empty()) {
+            (0, _) => "asks nobody: no job waits that could run elsewhere".to_owned(),
+            (_, true) => "asks nobody: no other master that lends slots is reached".to_owned(),
+            (_, false) => format!("asks {} for slots, to run {} more", join_names(&asked), counted(jobs, "job")),
+        };
+        match self.borrowing.running.len() {
+            0 => asks,
+            slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64, "job"), join_names(&using)),
+        }
+    }
+
+    /// The worker of an attempt that runs on a borrowed slot.
+    pub fn borrowed_worker(&self, attempt: &Attempt) -> Option<&ServerId> {
+        Some(&self.borrowing.running.get(attempt)?.worker)
+    }
+
+    /// The number of jobs running at a lender, and the lender's refusal message, if any.
+    pub(in crate::slots) fn borrowed_from(&self, id: &ServerId) -> (u32, Option<&str>) {
+        let Some(lender) = self.borrowing.lenders.get(id) else { return (0, None) };
+        (lender.running as u32, lender.session.as_ref().and_then(|session| session.refusal.as_deref()))
+    }
+
+    /// Whether a lender runs this service or might do so. Any neighbour might, because no heartbeat lists its services.
+    pub fn may_have_service(&self, service: &ServiceName) -> bool {
+        let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());
+        has_neighbour || self.borrowing.running.values().any(|it| it.ready_queue.method.service == *service)
+    }
+
+    /// Whether this master has any lenders, either neighbours or masters of its own cluster.
+    pub fn has_lenders(&self) -> bool {
+        !self.borrowing.lenders.is_empty()
+    }
+
+    /// Whether this master borrows slots from `peer`, or has no evidence yet that it cannot.
+    pub fn may_borrow_from(&self, peer: &ServerId) -> bool {
+        self.borrowing.link_of(peer).is_some() || !self.links.has_failed_lender_link()
+    }
+}
+
+/// Formats a list of names as `alpha`, `alpha and beta`, or `alpha, beta, gamma and 2 more`.
+fn join_names(names: &[&str]) -> String {
+    match names {
+        [] => "nobody".to_owned(),
+        [only] => (*only).to_owned(),
+        [first @ .., last] if names.len() <= MAX_NAMED => format!("{} and {last}", first.join(", ")),
+        _ => format!("{} and {} more", names[..MAX_NAMED].join(", "), names.len() - MAX_NAMED),
+    }
+}

@@ -1,0 +1,90 @@
+//! Fair sharing across a lab: its masters divide their workers among users as a single master would.
+//!
+//! A free slot goes to another master if the user waiting there has fewer slots than the user who is next here. The
+//! lab's jobs are not preempted, because a single master would not stop them for a waiting job either.
+
+use mutirao_wire::slots::{Standing, Want};
+use mutirao_wire::time::Time;
+
+use super::{BorrowerState, GuestAttempt, GuestKey, SpareWorker};
+use crate::slots::SlotLoans;
+use crate::slots::links::SlotPartner;
+
+impl BorrowerState {
+    /// Whether this borrower is a master of this lab that can currently get slots for its users.
+    fn competes_in_lab(&self) -> bool {
+        let is_allowed =
+            self.sent_status.as_ref().is_some_and(|(_, sent)| sent.iter().all(|refusal| refusal.method.is_some()));
+        self.partner.grant.is_none() && is_allowed && self.accepts_offers()
+    }
+
+    /// The share of the user behind a request, adjusted for the slots granted or freed here since the borrower counted
+    /// them.
+    fn user_share(&self, want: &Want) -> Option<Standing> {
+        let mut user = want.person.clone()?;
+        let [before, now] =
+            [want.running, self.running + self.offered].map(|jobs| jobs.saturating_mul(want.needs.slots()));
+        user.slots = user.slots.saturating_add(now).saturating_sub(before);
+        Some(user)
+    }
+}
+
+impl SlotLoans {
+    /// Marks this master as part of a lab, so that slots are shared fairly among users.
+    pub fn enable_fair_share(&mut self) {
+        self.lending.is_lab = true;
+    }
+
+    pub(in crate::slots) fn is_same_lab(&self, partner: &SlotPartner) -> bool {
+        self.lending.is_lab && partner.grant.is_none()
+    }
+
+    /// The guests that may be preempted for one of this master's jobs.
+    pub(super) fn preemptible_guests(&self) -> impl Iterator<Item = (&GuestKey, &GuestAttempt)> {
+        let guests = self.lending.guests.iter();
+        // After a restart, a neighbour has no grant until it reconnects. Its jobs can still be recognised, because only
+        // they have a view.
+        guests.filter(|(_, guest)| {
+            guest.view.is_some() || !self.is_same_lab(&self.lending.borrowers[&guest.borrower].partner)
+        })
+    }
+
+    /// Whether users' jobs are waiting at other masters of this lab.
+    #[inline]
+    pub fn has_competing_masters(&self) -> bool {
+        self.lending.is_lab && self.lending.borrowers.values().any(BorrowerState::competes_in_lab)
+    }
+
+    /// Offers capacity for one job to another master whose user has priority over `next`. Returns whether it did; the
+    /// node must then reserve what [`SlotLoans::reserved_on`] returns. `healthy` is as for [`SlotLoans::lend`].
+    pub fn offer_for_fair_share(
+        &mut self,
+        spare: &SpareWorker<'_>,
+        next: &Standing,
+        healthy: usize,
+        now: Time,
+    ) -> bool {
+        if self.is_kept(spare.worker, healthy) || self.lending.paused.contains_key(spare.worker) {
+            return false;
+        }
+        let competitors = self
+            .lending
+            .borrowers
+            .values()
+            .filter(|borrower| borrower.competes_in_lab() && self.is_within_cap(borrower, spare.worker));
+        let wants = competitors.flat_map(|borrower| borrower.wants.iter().map(move |want| (borrower, want)));
+        let earlier = wants.filter_map(|(borrower, want)| {
+            let user = borrower.user_share(want).filter(|user| user.user != next.user && user.load() < next.load())?;
+            let fits = spare.free.fits(&want.needs)
+                && borrower.wants_more(spare, &want.needs, &self.links.hello)
+                && borrower.servable_requests(spare, &want.needs, &self.links.hello).any(|usable| usable == want);
+            fits.then_some((user.load(), borrower.link?, borrower.partner.id.clone(), want.needs.clone()))
+        });
+        let Some((_, link, id, needs)) = earlier.min() else { return false };
+        let mut offers = Vec::new();
+        self.offer(spare, &id, needs, &mut offers, now);
+        self.lending.borrowers.get_mut(&id).expect("it has an offer").flush(link, offers, &mut self.links, now);
+        self.needs_flush = true;
+        true
+    }
+}

@@ -1,0 +1,136 @@
+//! In a lab, keeps guests running while their worker or their borrower is unreachable.
+//!
+//! A guest on an unresponsive worker is *awaited*, and its borrower notices nothing. If that takes too long, the guest
+//! is reported as lost. Should it reappear later, the borrower decides whether it continues.
+
+use std::time::Duration;
+
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_wire::cause::Cause;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, ServerId};
+
+use super::{BorrowerState, GuestAttempt, GuestKey};
+use crate::slots::SlotLoans;
+use crate::slots::links::SlotPartner;
+
+/// How long results are kept for an unreachable borrower. Without them it would wait for attempts that have already
+/// ended.
+const RESULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A guest that was reported as lost, but may still run.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct LostGuest {
+    guest: GuestAttempt,
+    borrower: SlotPartner,
+    worker_name: String,
+    since: Time,
+}
+
+impl GuestAttempt {
+    pub(super) fn age(&self, now: Time) -> Duration {
+        self.prior_runtime.saturating_add(now.since(self.started_at))
+    }
+}
+
+impl SlotLoans {
+    /// Reports that an attempt's worker has been unresponsive for `silence`. Returns whether the attempt is a guest
+    /// that is now awaited. `loss` is reported if the worker does not return with it.
+    pub fn await_guest(
+        &mut self,
+        worker: &ServerId,
+        attempt: &Attempt,
+        loss: Loss,
+        silence: Duration,
+        now: Time,
+    ) -> bool {
+        let Some(guest) = self.lending.guests.get_mut(&(attempt.clone(), worker.clone())) else { return false };
+        if self.grace_policy == Patience::Strict || guest.is_fetching {
+            return false;
+        }
+        let wait = self.grace_policy.before_repeating(guest.age(now).saturating_sub(silence));
+        guest.awaited_until = Some(now + wait.saturating_sub(silence));
+        guest.loss = Some(loss);
+        self.expire_awaited_guests(None, now);
+        self.needs_flush = true;
+        true
+    }
+
+    /// Reports an awaited guest as lost.
+    pub(super) fn report_lost(&mut self, key: GuestKey, loss: Loss, now: Time) {
+        let guest = self.lending.guests[&key].clone();
+        let borrower = &self.lending.borrowers[&guest.borrower];
+        let worker_name = borrower.shares[&key.1].worker_name.clone();
+        let lost = LostGuest { guest, borrower: borrower.partner.clone(), worker_name, since: now };
+        self.lending.lost_guests.retain(|_, other| now < other.since + LONGEST);
+        self.lending.lost_guests.insert(key.clone(), lost);
+        self.guest_lost(&key.1, key.0, "it fell silent, and has not come back with the job", loss, now);
+    }
+
+    /// Makes a guest that was reported as lost an awaited guest again.
+    pub(super) fn readmit(&mut self, key: &GuestKey, now: Time) {
+        let Some(LostGuest { guest, borrower, worker_name, .. }) = self.lending.lost_guests.remove(key) else { return };
+        if self.lending.guests.contains_key(key) {
+            return;
+        }
+        let id = borrower.id.clone();
+        if let Some(link) = self.lending.link_of(&id) {
+            self.disconnect(link, "a lost job is back, and only a new connection lists it", now);
+        }
+        let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| BorrowerState::new(borrower, now));
+        borrower.results.retain(|(ended, _)| ended.attempt != key.0 || ended.worker != key.1);
+        borrower.grace_policy = self.grace_policy;
+        borrower.give_up_at = Some(now);
+        self.add_guest(key.clone(), guest, worker_name, now);
+        self.wait_for_borrower(&id, now);
+        self.needs_flush = true;
+    }
+
+    /// Extends a disconnected borrower's grace period according to the age of its oldest guest.
+    pub(super) fn wait_for_borrower(&mut self, id: &ServerId, now: Time) {
+        let guests = self.lending.guests.values().filter(|guest| guest.borrower == *id);
+        let oldest = guests.map(|guest| guest.age(now)).max();
+        if let Some((borrower, age)) = self.lending.borrowers.get_mut(id).zip(oldest) {
+            borrower.give_up_at = borrower.give_up_at.max(Some(now + borrower.grace_policy.before_stopping(age)));
+        }
+    }
+
+    /// Stops the guests of a borrower whose grace period has expired.
+    pub(super) fn give_up_borrower(&mut self, id: &ServerId, now: Time) {
+        let keeps_results = self.lending.borrowers[id].grace_policy == Patience::Growing;
+        let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == *id);
+        for key in guests.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            let reason = "the master of the job cannot be reached".to_owned();
+            if keeps_results {
+                self.return_guest(key, Cause::HandedBack, reason, now)
+            } else {
+                self.stop_guest(key, reason, now)
+            }
+        }
+        match self.lending.borrowers.get_mut(id) {
+            Some(borrower) if keeps_results && !borrower.results.is_empty() => {
+                borrower.grace_policy = Patience::Strict;
+                borrower.give_up_at = Some(now + RESULT_RETENTION);
+            }
+            _ => _ = self.lending.borrowers.remove(id),
+        }
+    }
+
+    /// Ends the extended grace period of the matching partners, which were rejected rather than unreachable. Without a
+    /// link, their work ends after the normal timeout.
+    pub(in crate::slots) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, now: Time) {
+        if self.grace_policy == Patience::Strict {
+            return;
+        }
+        let until = now + lost_after(self.links.hello.timeout);
+        for borrower in self.lending.borrowers.values_mut().filter(|borrower| matches(&borrower.partner.id)) {
+            borrower.grace_policy = Patience::Strict;
+            borrower.give_up_at = borrower.give_up_at.min(Some(until));
+        }
+        self.lending.lost_guests.retain(|_, lost| !matches(&lost.borrower.id));
+        self.borrowing.shorten_grace_period(matches, until);
+        self.needs_flush = true;
+    }
+}

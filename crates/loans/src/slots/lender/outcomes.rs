@@ -1,0 +1,57 @@
+//! Classifies a guest's result for its borrower: did the job fail, or was only this worker unable to run it?
+
+use mutirao_state_machine::Outcome;
+use mutirao_state_machine::refusals::last_error;
+use mutirao_wire::Json;
+use mutirao_wire::cause::Cause;
+use mutirao_wire::slots::{Ended, Ending};
+
+use super::GuestKey;
+
+/// The shell's exit codes for "not executable" and "command not found".
+const EXEC_FAILURE_CODES: [u64; 2] = [126, 127];
+
+pub(super) fn without_result((attempt, worker): GuestKey, ending: Ending, cause: Cause, detail: &str) -> Ended {
+    let detail = Some(detail.to_owned());
+    Ended {
+        worker,
+        attempt,
+        ending,
+        cause: Some(cause),
+        detail,
+        retry: false,
+        methods: Vec::new(),
+        is_isolated: false,
+        result: None,
+    }
+}
+
+/// Converts a worker's outcome into an ENDED message. `is_early` is true if the job's time limit has not expired.
+pub(super) fn from_outcome(key: GuestKey, outcome: Outcome, cause: Cause, is_command: bool, is_early: bool) -> Ended {
+    let (detail, result, retry) = match outcome {
+        Outcome::Ok(result) => {
+            return Ended {
+                result: Some(result),
+                cause: None,
+                detail: None,
+                ..without_result(key, Ending::Ok, cause, "")
+            };
+        }
+        Outcome::Failed { detail, result, retry } => (detail, result, retry),
+    };
+    // A command that ran has a result. If there is none, this worker lacks the command's directory, its program or a
+    // permission.
+    let cannot_run = is_command && result.as_ref().map_or(is_early, is_exec_failure);
+    if cause.is_refusal() {
+        without_result(key, Ending::Returned, cause, &detail)
+    } else if cannot_run || matches!(cause, Cause::FilesOutOfReach | Cause::DiskFull) {
+        without_result(key, Ending::Unfit, cause, &last_error(&detail, result.as_ref()))
+    } else {
+        Ended { result, retry, ..without_result(key, Ending::Nok, cause, &detail) }
+    }
+}
+
+fn is_exec_failure(result: &Json) -> bool {
+    let exit = serde_json::from_str::<serde_json::Value>(result.as_str()).ok().and_then(|it| it.get("EXIT")?.as_u64());
+    exit.is_some_and(|exit| EXEC_FAILURE_CODES.contains(&exit))
+}
