@@ -342,8 +342,8 @@ fn one_host_that_invents_ids_cannot_fill_the_registry() {
     for id in 0..300 {
         learn(0, id, "192.0.2.1");
     }
-    assert_eq!(learn(0, 300, "192.0.2.1"), mutirao_peers::registry::MAX_LEARNT_PER_HOST);
-    assert_eq!(learn(2, 301, "192.0.2.2"), mutirao_peers::registry::MAX_LEARNT_PER_HOST + 1);
+    assert_eq!(learn(0, 300, "192.0.2.1"), mutirao_peers::registry::MAX_DISCOVERED_PER_HOST);
+    assert_eq!(learn(2, 301, "192.0.2.2"), mutirao_peers::registry::MAX_DISCOVERED_PER_HOST + 1);
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! The state machines by which masters know of each other: the `registry` with its heartbeats, `gossip`, and shared
-//! `values`.
+//! The state machines through which masters track each other: the peer `registry` with its heartbeats, `gossip`, and
+//! the shared key-value store (`values`).
 //!
-//! It uses `state-machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+//! This crate depends on `state-machine` and `wire`. It uses no sockets, clocks, threads or sources of randomness.
 
 pub mod gossip;
 mod heartbeat;

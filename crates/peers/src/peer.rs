@@ -1,4 +1,4 @@
-//! One peer: what is known about it, and whether it is alive.
+//! The registry's entry for one peer: what is known about it, and whether it is alive.
 //!
 //! ```text
 //!                 answer                     silent for the timeout
@@ -16,79 +16,79 @@ use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Permille, Presence, Score, ServerId, Status};
 
-use super::heartbeat::Heartbeat;
-use super::registry::{LoadError, Probes};
+use super::heartbeat::HeartbeatSender;
+use super::registry::{CapabilityProbes, LoadError};
 
-/// A new round-trip time has a weight of one part in this many (RFC 6298, section 2).
+/// The inverse weight of a new sample in the smoothed round-trip time (RFC 6298, section 2).
 const RTT_WEIGHT: u64 = 8;
 
-/// The assumed CPU use of a peer that does not report it, in thousandths: like a peer that is half busy.
+/// The CPU usage assumed for a peer that does not report it, in thousandths.
 const UNKNOWN_CPU: u64 = 500;
 
-/// What gossip says about a peer in a large cluster.
+/// A peer's liveness and load according to gossip, in a large cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Hearsay {
+pub struct GossipStatus {
     pub is_live: bool,
     pub load: LoadReport,
 }
 
 /// A peer in the registry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Peer {
-    /// The address at which this node calls it.
+pub struct RegistryPeer {
+    /// The address at which this node connects to the peer.
     pub address: Address,
     pub(crate) learnt: Learnt,
     /// Whether the operator has named the address, with `--peer` or `node member join`.
     pub is_named: bool,
-    /// The master that belongs at the address. `None`: whoever answers is accepted.
+    /// The master expected at this address. `None` accepts any responder.
     pub occupant: Option<Occupant>,
     /// Whether the heartbeats on the current connection hide that this node is a master.
     pub is_masked: bool,
-    /// The master of another cluster that answers at the address, and the reason for people.
+    /// The id of a master from another cluster that answers at this address, and the explanation for users.
     pub(crate) refusal: Option<(ServerId, String)>,
-    /// The id in its last answer.
+    /// The id in the peer's last answer.
     pub server_id: Option<ServerId>,
-    /// What a native peer says about itself.
+    /// A native peer's description of itself.
     pub presence: Option<Box<Presence>>,
     pub status: Status,
-    /// Whether this peer is this node itself. If so, it is neither called nor shown.
+    /// Whether this peer is this node itself. If so, it is neither contacted nor shown.
     pub is_self: bool,
     /// Whether the last connection led to this node's port number at an address of this machine.
     pub(crate) is_own_port: bool,
-    /// The time of its last answer.
-    pub seen: Option<Time>,
-    /// The start of its silence, for the timeout: the last answer, or later if this process was suspended.
-    pub(crate) silent: Time,
-    /// Since when it is not ALIVE.
-    pub(crate) gone: Time,
+    /// The time of the peer's last answer.
+    pub last_seen: Option<Time>,
+    /// The start of the peer's silence, for the timeout: its last answer, or later if this process was suspended.
+    pub(crate) silent_since: Time,
+    /// When the peer stopped being ALIVE.
+    pub(crate) gone_since: Time,
     /// The smoothed round-trip time in microseconds.
     pub(crate) rtt_us: Option<u64>,
-    /// The last problem with this peer, until it answers.
-    pub trouble: Option<String>,
-    /// Whether it accepted the last connection but did not answer the heartbeat.
-    pub(crate) mute: bool,
-    /// Whether it has closed a connection instead of answering the heartbeat.
-    pub(crate) has_hung_up: bool,
-    /// Whether it has answered a heartbeat with ALIVE, and not only with some line.
-    pub(crate) has_said_alive: bool,
-    /// Whether it sends tasks or other lines unasked.
+    /// The last error with this peer. Cleared when it answers.
+    pub last_error: Option<String>,
+    /// Whether the peer accepted the last connection but did not answer the heartbeat.
+    pub(crate) left_unanswered: bool,
+    /// Whether the peer has closed a connection instead of answering the heartbeat.
+    pub(crate) has_disconnected: bool,
+    /// Whether the peer has ever answered a heartbeat with a proper ALIVE, rather than with an arbitrary line.
+    pub(crate) has_answered_alive: bool,
+    /// Whether the peer sends unsolicited tasks or other messages.
     pub(crate) pushes: bool,
-    /// What it has done that shows that it works, such as "gives this worker tasks".
-    pub(crate) deed: Option<&'static str>,
-    /// The name that a peer without a presence has given, and its id at that time. It is only shown.
+    /// Observed activity that shows that the peer works, such as "gives this worker tasks".
+    pub(crate) activity: Option<&'static str>,
+    /// The name given by a peer without a `presence`, and its id at that time. It is only for display.
     pub(crate) label: Option<(ServerId, String)>,
-    /// Why loans with such a master will fail, although it answers.
+    /// Why loans with this third-party master will fail, although it answers.
     pub remark: Option<String>,
-    pub(crate) beat: Heartbeat,
-    pub(crate) hearsay: Option<Hearsay>,
-    pub(crate) probes: Probes,
-    /// When the registry checks it next. Always equal to its time in the registry's agenda.
-    pub(crate) armed: Time,
+    pub(crate) heartbeat: HeartbeatSender,
+    pub(crate) gossip_status: Option<GossipStatus>,
+    pub(crate) probes: CapabilityProbes,
+    /// When the registry checks the peer next. Always equal to its entry in the registry's deadline queue.
+    pub(crate) due_at: Time,
 }
 
-impl Peer {
-    pub(crate) fn new(address: Address, learnt: Learnt, beat: Heartbeat, now: Time) -> Peer {
-        Peer {
+impl RegistryPeer {
+    pub(crate) fn new(address: Address, learnt: Learnt, heartbeat: HeartbeatSender, now: Time) -> RegistryPeer {
+        RegistryPeer {
             address,
             learnt,
             is_named: false,
@@ -100,81 +100,82 @@ impl Peer {
             status: Status::Unknown,
             is_self: false,
             is_own_port: false,
-            seen: None,
-            silent: now,
-            gone: now,
+            last_seen: None,
+            silent_since: now,
+            gone_since: now,
             rtt_us: None,
-            trouble: None,
-            mute: false,
-            has_hung_up: false,
-            has_said_alive: false,
+            last_error: None,
+            left_unanswered: false,
+            has_disconnected: false,
+            has_answered_alive: false,
             pushes: false,
-            deed: None,
+            activity: None,
             label: None,
             remark: None,
-            beat,
-            hearsay: None,
-            probes: Probes::default(),
-            armed: Time::FAR,
+            heartbeat,
+            gossip_status: None,
+            probes: CapabilityProbes::default(),
+            due_at: Time::FAR,
         }
     }
 
-    /// Whether the node says that it listens on the loopback of another machine. Unless it also answers as a native
-    /// node, this row reaches only its port for heartbeats, where no client or worker may be sent.
+    /// Whether the node reports that it listens on another machine's loopback address. Unless it also answers as a
+    /// native node, this row then reaches only its heartbeat port, to which no client or worker may be sent.
     pub(crate) fn cannot_reach(&self, node: &Presence) -> bool {
         node.address.is_loopback() && !self.address.is_loopback()
     }
 
-    /// Records an answer that came `rtt` after its request. Returns whether the peer was not ALIVE before.
-    pub(crate) fn answered(&mut self, rtt: Duration, now: Time) -> bool {
+    /// Records an answer with round-trip time `rtt`. Returns whether the peer has just become ALIVE.
+    pub(crate) fn on_answer(&mut self, rtt: Duration, now: Time) -> bool {
         let sample = micros(rtt);
-        // The last sample of a spared peer may be minutes old.
-        self.rtt_us = Some(match self.rtt_us.filter(|_| !self.beat.is_spared()) {
+        // While heartbeats are suppressed, the last sample may be minutes old.
+        self.rtt_us = Some(match self.rtt_us.filter(|_| !self.heartbeat.is_suppressed()) {
             None => sample,
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });
-        if self.is_stranger() {
-            self.beat.leave_room(now);
+        if self.has_no_presence() {
+            self.heartbeat.delay_next(now);
         }
-        self.seen = Some(now);
-        self.silent = now;
-        self.trouble = None;
-        self.mute = false;
+        self.last_seen = Some(now);
+        self.silent_since = now;
+        self.last_error = None;
+        self.left_unanswered = false;
         self.remark = None;
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 
-    /// Spares it the heartbeats if gossip agrees with its status. The load is then that of gossip, because one from a
-    /// rare heartbeat would stay long after it has changed.
-    pub(crate) fn follow_hearsay(&mut self) {
-        let agreed = self.hearsay.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
-        self.beat.spare(agreed.map(|it| it.is_live));
-        if let (Some(hearsay), Some(presence)) = (agreed, &mut self.presence) {
-            presence.load = hearsay.load;
+    /// Suppresses heartbeats if gossip agrees with the peer's status. The load then comes from gossip, because a value
+    /// from a rare heartbeat would go stale.
+    pub(crate) fn apply_gossip_status(&mut self) {
+        let agreed = self.gossip_status.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
+        self.heartbeat.suppress(agreed.map(|it| it.is_live));
+        if let (Some(gossip_status), Some(presence)) = (agreed, &mut self.presence) {
+            presence.load = gossip_status.load;
         }
     }
 
     /// The open connection, unless it may lead to a master of another cluster.
     pub(crate) fn link(&self) -> Option<LinkId> {
-        self.beat.open_link().filter(|_| !self.is_masked)
+        self.heartbeat.open_link().filter(|_| !self.is_masked)
     }
 
-    /// Whether it has not identified itself as a native node.
-    pub fn is_stranger(&self) -> bool {
+    /// Whether the peer has not identified itself as a native node.
+    pub fn has_no_presence(&self) -> bool {
         self.presence.is_none()
     }
 
-    /// Whether it does not describe itself, or has shown that it only copies the form of native heartbeats.
+    /// Whether the peer does not describe itself, or has shown that it only copies the form of native heartbeats.
     pub fn is_third_party(&self) -> bool {
-        self.is_stranger() || self.probes.implementation == Implementation::ThirdParty
+        self.has_no_presence() || self.probes.implementation == Implementation::ThirdParty
     }
 
-    /// Whether it has answered `HELLO` as a native node.
+    /// Whether the peer has answered `HELLO` as a native node.
     pub fn is_native(&self) -> bool {
         self.probes.implementation == Implementation::Native
     }
 
-    /// Whether it may serve calls and the other tasks of native masters. A third-party program must offer a service.
+    /// Whether the peer may serve calls and the other tasks of native masters. A third-party program must offer a
+    /// service.
     pub(crate) fn serves_native_tasks(&self) -> bool {
         let Some(presence) = &self.presence else { return false };
         let says_no_group = Participation::of(&presence.server_id, &presence.group_presence) == Participation::None;
@@ -182,12 +183,12 @@ impl Peer {
         !(self.is_third_party() || is_doubtful) || !presence.services.is_empty()
     }
 
-    /// Whether it is a native master of which this node reaches only the port for heartbeats.
+    /// Whether the peer is a native master, but only its heartbeat port is reachable.
     pub fn serves_only_heartbeats(&self) -> bool {
         self.probes.load == Some(Err(LoadError::Forbidden))
     }
 
-    /// Its load, from its last answer to `LOAD` or else from its heartbeats.
+    /// The peer's load, from its last answer to `LOAD` or else from its heartbeats.
     pub(crate) fn load(&self) -> Option<PeerLoad> {
         let in_heartbeat = self.presence.as_ref().map(|presence| presence.load);
         match &self.probes.load {
@@ -199,60 +200,64 @@ impl Peer {
         }
     }
 
-    /// Its score as seen from this node.
+    /// The peer's score as seen from this node.
     pub(crate) fn score(&self) -> Score {
         let cpu = self.load().and_then(|load| load.cpu).unwrap_or(Permille::new(UNKNOWN_CPU));
         Score::of(cpu, Duration::from_micros(self.rtt_us.unwrap_or_default()))
     }
 
-    /// Whether it is a configured peer that accepts connections but has never answered a heartbeat. It may still
+    /// Whether the peer is a configured peer that accepts connections but has never answered a heartbeat. It may still
     /// understand other messages.
     pub(crate) fn answers_no_heartbeat(&self) -> bool {
-        self.mute && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
+        self.left_unanswered && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
     }
 
     /// Whether a worker may put its id and port into its heartbeats to this peer. Some masters need them there. But a
-    /// master that neither answers nor hangs up may take that connection for a second worker, and push tasks into it.
-    pub fn may_hear_worker(&self) -> bool {
-        self.is_stranger() && (self.seen.is_some() || self.has_hung_up)
+    /// master that neither answers nor disconnects may mistake that connection for a second worker, and push tasks into
+    /// it.
+    pub fn may_send_worker_id(&self) -> bool {
+        self.has_no_presence() && (self.last_seen.is_some() || self.has_disconnected)
     }
 
-    /// Whether such a heartbeat must omit `SERVER_UUID`. A port that knows no heartbeats would take it for the owner of a
-    /// borrowed worker. A master that needs the key keeps hanging up, and then gets it.
+    /// Whether a worker's heartbeat must omit `SERVER_UUID`, which a master without heartbeat support would mistake for
+    /// a borrowed worker's owner. A master that requires the field keeps disconnecting, and is eventually sent it.
     pub fn may_mistake_sender(&self) -> bool {
-        self.seen.is_none() && self.beat.has_untried_forms()
+        self.last_seen.is_none() && self.heartbeat.has_untried_forms()
     }
 
     /// Records that the peer is gone, with this status.
-    pub(crate) fn lost(&mut self, status: Status, now: Time) {
+    pub(crate) fn mark_lost(&mut self, status: Status, now: Time) {
         debug_assert_ne!(status, Status::Alive);
-        self.gone = now;
+        self.gone_since = now;
         self.status = status;
     }
 
-    /// When its silence makes it TIMEOUT.
+    /// When the peer becomes TIMEOUT if it stays silent.
     pub(crate) fn timeout_due(&self, timeout: Duration) -> Time {
-        let is_asked = !self.beat.is_quiet() && !self.beat.is_spared();
-        if self.status == Status::Alive && is_asked { self.silent + timeout } else { Time::FAR }
+        let is_asked = !self.heartbeat.is_paused() && !self.heartbeat.is_suppressed();
+        if self.status == Status::Alive && is_asked { self.silent_since + timeout } else { Time::FAR }
     }
 
-    /// When to forget it. Only discovered peers that are not ALIVE are forgotten.
+    /// When to forget the peer. Only discovered peers that are not ALIVE are forgotten.
     pub(crate) fn forget_due(&self, forget: Duration) -> Time {
-        let may = self.learnt != Learnt::Configured && self.status != Status::Alive;
-        if may { self.gone + forget } else { Time::FAR }
+        let is_forgettable = self.learnt != Learnt::Configured && self.status != Status::Alive;
+        if is_forgettable { self.gone_since + forget } else { Time::FAR }
     }
 
-    /// When the registry must check it next.
+    /// When the registry must check the peer next.
     pub(crate) fn due(&self, timeout: Duration, forget: Duration) -> Time {
-        self.timeout_due(timeout).min(self.forget_due(forget)).min(self.beat.deadline()).min(self.probes.deadline())
+        self.timeout_due(timeout)
+            .min(self.forget_due(forget))
+            .min(self.heartbeat.deadline())
+            .min(self.probes.deadline())
     }
 
-    /// Its key in the registry: its id, or its address if the id is unknown.
+    /// The peer's key in the registry: its id, or its address if the id is unknown.
     pub(crate) fn key(&self) -> String {
         self.server_id.as_ref().map_or_else(|| self.address.to_string(), |id| id.as_str().to_owned())
     }
 
-    /// Its name, if the node that now answers has given one.
+    /// The peer's name, if the node that now answers has given one.
     pub fn name(&self) -> Option<&str> {
         let label = self.label.as_ref().filter(|(id, _)| self.server_id.as_ref() == Some(id));
         self.presence.as_ref().map(|presence| &*presence.name).or(label.map(|(_, name)| &**name))
@@ -273,8 +278,8 @@ impl Peer {
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
             leads: self.status == Status::Alive
                 && presence.is_some_and(|it| it.group_presence.leader.as_ref() == Some(&it.server_id)),
-            status: if self.deed_without_answer().is_some() { Status::Alive } else { self.status },
-            last_seen: self.seen.map(|seen| now.since(seen)),
+            status: if self.activity_without_answer().is_some() { Status::Alive } else { self.status },
+            last_seen: self.last_seen.map(|seen| now.since(seen)),
             rtt,
             load,
             score: load.and(rtt).map(|_| self.score()),
@@ -283,32 +288,32 @@ impl Peer {
         }
     }
 
-    /// What shows that it is alive, if it has never answered a heartbeat.
-    fn deed_without_answer(&self) -> Option<&'static str> {
-        self.deed.filter(|_| self.status == Status::Unknown && self.is_stranger())
+    /// The activity that shows that the peer is alive, if it has never answered a heartbeat.
+    fn activity_without_answer(&self) -> Option<&'static str> {
+        self.activity.filter(|_| self.status == Status::Unknown && self.has_no_presence())
     }
 
-    /// Explains its status in one sentence.
+    /// Explains the peer's status in one sentence.
     fn reason(&self, timeout: Duration, now: Time) -> String {
         if let Some((_, reason)) = &self.refusal {
             return reason.clone();
         }
-        if let Some(deed) = self.deed_without_answer() {
-            return format!("it has answered no heartbeat, but it {deed}");
+        if let Some(activity) = self.activity_without_answer() {
+            return format!("it has answered no heartbeat, but it {activity}");
         }
-        let since = self.seen.map(|seen| Seconds(now.since(seen)));
-        let trouble = match (&self.trouble, self.beat.link()) {
-            (Some(trouble), _) => trouble.as_str(),
+        let since = self.last_seen.map(|seen| Seconds(now.since(seen)));
+        let last_error = match (&self.last_error, self.heartbeat.link()) {
+            (Some(last_error), _) => last_error.as_str(),
             (None, Some(_)) => "connecting",
             (None, None) => "not called yet",
         };
         match (self.status, since) {
-            (Status::Alive, Some(_)) if self.beat.is_quiet() => {
+            (Status::Alive, Some(_)) if self.heartbeat.is_paused() => {
                 "connected; it gets no heartbeats, because it answers them with tasks".to_owned()
             }
-            // Any answer shows that a foreign program is alive. Users see what is wrong with it.
-            (Status::Alive, Some(since)) if self.is_stranger() && self.trouble.is_some() => {
-                format!("answered {since} s ago; {trouble}")
+            // Any answer shows that a third-party program is alive, but users should also see what was wrong with it.
+            (Status::Alive, Some(since)) if self.has_no_presence() && self.last_error.is_some() => {
+                format!("answered {since} s ago; {last_error}")
             }
             (Status::Alive, Some(since)) => match (&self.remark, &self.probes.load) {
                 (Some(remark), _) => format!("answered {since} s ago; {remark}"),
@@ -321,10 +326,10 @@ impl Peer {
                 (None, _) => format!("answered {since} s ago"),
             },
             (Status::Timeout, Some(since)) => {
-                format!("no answer for {since} s, the timeout is {} s; {trouble}", Seconds(timeout))
+                format!("no answer for {since} s, the timeout is {} s; {last_error}", Seconds(timeout))
             }
-            (Status::Left, _) => format!("said goodbye {} s ago", Seconds(now.since(self.gone))),
-            _ => format!("has never answered; {trouble}"),
+            (Status::Left, _) => format!("said goodbye {} s ago", Seconds(now.since(self.gone_since))),
+            _ => format!("has never answered; {last_error}"),
         }
     }
 }
@@ -337,37 +342,37 @@ mod tests {
         Time::ZERO + Duration::from_secs(n)
     }
 
-    fn peer() -> Peer {
+    fn peer() -> RegistryPeer {
         let timeout = Duration::from_secs(6);
-        let beat = Heartbeat::new(Duration::from_secs(2), timeout, Time::ZERO);
-        Peer::new("127.0.0.1:9102".parse().unwrap(), Learnt::Configured, beat, Time::ZERO)
+        let heartbeat = HeartbeatSender::new(Duration::from_secs(2), timeout, Time::ZERO);
+        RegistryPeer::new("127.0.0.1:9102".parse().unwrap(), Learnt::Configured, heartbeat, Time::ZERO)
     }
 
     #[test]
     fn the_round_trip_is_smoothed_by_an_eighth() {
         let mut peer = peer();
-        assert!(peer.answered(Duration::from_millis(80), second(1)));
+        assert!(peer.on_answer(Duration::from_millis(80), second(1)));
         assert_eq!(peer.rtt_us, Some(80_000), "the first sample stands alone");
-        assert!(!peer.answered(Duration::from_millis(160), second(2)));
+        assert!(!peer.on_answer(Duration::from_millis(160), second(2)));
         assert_eq!(peer.rtt_us, Some(90_000));
-        peer.answered(Duration::from_millis(10), second(3));
+        peer.on_answer(Duration::from_millis(10), second(3));
         assert_eq!(peer.rtt_us, Some(80_000));
     }
 
     #[test]
-    fn each_status_has_its_own_true_reason() {
+    fn each_status_has_an_accurate_explanation() {
         let timeout = Duration::from_secs(6);
         let mut peer = peer();
         assert_eq!(peer.reason(timeout, second(0)), "has never answered; not called yet");
-        peer.trouble = Some("connection refused".to_owned());
+        peer.last_error = Some("connection refused".to_owned());
         assert_eq!(peer.reason(timeout, second(0)), "has never answered; connection refused");
-        peer.answered(Duration::ZERO, second(1));
+        peer.on_answer(Duration::ZERO, second(1));
         assert_eq!(peer.reason(timeout, second(3)), "answered 2.0 s ago");
-        peer.lost(Status::Timeout, second(7));
-        peer.trouble = Some("connection refused".to_owned());
+        peer.mark_lost(Status::Timeout, second(7));
+        peer.last_error = Some("connection refused".to_owned());
         let expected = "no answer for 7.0 s, the timeout is 6.0 s; connection refused";
         assert_eq!(peer.reason(timeout, second(8)), expected);
-        peer.lost(Status::Left, second(9));
+        peer.mark_lost(Status::Left, second(9));
         assert_eq!(peer.reason(timeout, second(12)), "said goodbye 3.0 s ago");
     }
 
@@ -385,24 +390,24 @@ mod tests {
             load: LoadReport::default(),
             services: Vec::new(),
         }));
-        peer.answered(Duration::ZERO, second(1));
+        peer.on_answer(Duration::ZERO, second(1));
         assert!(peer.view(Duration::ZERO, second(1)).leads);
         for status in [Status::Timeout, Status::Left] {
-            peer.lost(status, second(7));
+            peer.mark_lost(status, second(7));
             assert!(!peer.view(Duration::ZERO, second(7)).leads);
         }
     }
 
     #[test]
-    fn only_who_was_learnt_and_is_gone_is_forgotten_counted_from_when_it_went() {
+    fn only_a_discovered_peer_is_forgotten_counting_from_its_loss() {
         let forget = Duration::from_secs(600);
         let mut peer = peer();
         assert_eq!(peer.forget_due(forget), Time::FAR, "configured");
         peer.learnt = Learnt::Heartbeat;
         assert_eq!(peer.forget_due(forget), second(600));
-        peer.answered(Duration::ZERO, second(1));
+        peer.on_answer(Duration::ZERO, second(1));
         assert_eq!(peer.forget_due(forget), Time::FAR, "ALIVE");
-        peer.lost(Status::Timeout, second(7));
+        peer.mark_lost(Status::Timeout, second(7));
         assert_eq!(peer.forget_due(forget), second(607));
     }
 }

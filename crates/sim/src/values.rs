@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use mutirao_peers::values::Table;
+use mutirao_peers::values::ValueTable;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::PIECE_BYTES;
 use serde_json::{Value, json};
@@ -68,7 +68,7 @@ impl ValuesOracle {
     }
 
     /// Describes the acknowledged writes, expiries and watcher updates that are still outstanding at one master.
-    fn unconverged(&self, host: HostId, cluster: &[HostId], table: &Table, world: &WorldView<'_>) -> Vec<String> {
+    fn unconverged(&self, host: HostId, cluster: &[HostId], table: &ValueTable, world: &WorldView<'_>) -> Vec<String> {
         let mut missing = Vec::new();
         let all: VersionsByKey = table.all().map(|it| (it.key.to_string(), it.version.to_string())).collect();
         let has_lost_disks = world.machines.iter().any(|machine| machine.disk.was_lost);

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use mutirao_peers::values::Batch;
+use mutirao_peers::values::ValueBatch;
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 
@@ -54,15 +54,15 @@ impl LogFormat for ValuesFormat {
 
 /// A batch for the writing thread.
 pub struct ValuesWrite {
-    pub batch: Batch,
+    pub batch: ValueBatch,
     /// A snapshot of the table before this batch. Required if `wants_table` was true.
-    pub table: Option<Batch>,
+    pub table: Option<ValueBatch>,
     pub now: Time,
     pub wall: Duration,
 }
 
 impl ValuesWrite {
-    fn body(&self, header: &str, records: &Batch) -> Vec<u8> {
+    fn body(&self, header: &str, records: &ValueBatch) -> Vec<u8> {
         let mut body = header.as_bytes().to_vec();
         let wall = format!("{} ", self.wall.as_millis());
         for record in records {
@@ -213,19 +213,19 @@ impl<T: Fn(Result<(), String>, bool)> LogBackend<(), ValuesWrite> for (ValueStor
 
 #[cfg(test)]
 mod tests {
-    use mutirao_peers::values::Record;
+    use mutirao_peers::values::ValueRecord;
     use mutirao_wire::shared::Version;
 
     use super::*;
     use crate::log::sim_disk::{DiskFault, SimLogDisk, SurvivingWrites};
 
     /// Tries twelve writes, and returns those that were acknowledged.
-    fn fill(mut log: ValuesLog<SimLogDisk>) -> Batch {
-        let mut table = Batch::new();
+    fn fill(mut log: ValuesLog<SimLogDisk>) -> ValueBatch {
+        let mut table = ValueBatch::new();
         for key in 0..12 {
             let version = Version::parse("0000000000000001-a").unwrap();
             let value = Some([key * 20, b'\n'].into());
-            let batch = vec![Record { key: key.to_string().into(), version, value, expires: None }.into()];
+            let batch = vec![ValueRecord { key: key.to_string().into(), version, value, expires: None }.into()];
             let write = ValuesWrite {
                 batch,
                 table: log.wants_table().then(|| table.clone()),

@@ -119,7 +119,7 @@ impl Arrivals<'_> {
     fn is_lent_by_third_party(&self, worker: &ServerId, lender: Option<&LoanParty>, now: Time) -> bool {
         let Some(loans) = self.loans.as_ref() else { return false };
         let is_alive = |lender: &LoanParty| {
-            self.registry.neighbours().iter().any(|it| it.peer == lender.peer && it.alive && !it.native)
+            self.registry.loan_peers().iter().any(|it| it.peer == lender.peer && it.alive && !it.native)
         };
         loans.is_borrowed(worker) || loans.lender_of(worker, None, now).is_some() || lender.is_some_and(is_alive)
     }

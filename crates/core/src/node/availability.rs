@@ -1,7 +1,7 @@
 //! Determines which masters accept work: whether this one is retiring (drained or stopping), and which others can
 //! replace it.
 
-use mutirao_peers::registry::Neighbour;
+use mutirao_peers::registry::ConnectedMaster;
 use mutirao_wire::{Address, Redirect};
 
 use super::subjects::Availability;
@@ -23,12 +23,12 @@ impl<'a> Availability<'a> {
     }
 
     /// The other native masters that are alive and not drained, best score first.
-    pub(super) fn masters_in_service(self) -> impl Iterator<Item = Neighbour<'a>> {
+    pub(super) fn masters_in_service(self) -> impl Iterator<Item = ConnectedMaster<'a>> {
         self.registry.masters().into_iter().filter(move |other| !self.drains.has_master(&other.presence.server_id))
     }
 
     /// The masters to which this master may send its workers.
-    pub(super) fn handover_targets(self) -> impl Iterator<Item = Neighbour<'a>> {
+    pub(super) fn handover_targets(self) -> impl Iterator<Item = ConnectedMaster<'a>> {
         self.masters_in_service().filter(move |other| self.directory().is_fellow_member(&other.presence.server_id))
     }
 
@@ -38,8 +38,8 @@ impl<'a> Availability<'a> {
         self,
         load: &LoadMonitor,
         can_reach: impl Fn(&Address) -> bool,
-    ) -> Option<Neighbour<'a>> {
-        let mut others = self.masters_in_service().filter(|other| other.takes_clients() && can_reach(other.address));
+    ) -> Option<ConnectedMaster<'a>> {
+        let mut others = self.masters_in_service().filter(|other| other.accepts_clients() && can_reach(other.address));
         if self.is_retiring() {
             return others
                 .next()
@@ -48,7 +48,7 @@ impl<'a> Availability<'a> {
         others.find(|other| load.should_redirect_to(other.score))
     }
 
-    pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {
+    pub(super) fn redirect_to(&self, other: &ConnectedMaster<'_>, task: &str, hops: u32) -> Redirect {
         let reason = format!("this master is {}", self.state_name());
         Redirect { task: task.to_owned(), target: other.address.clone(), hops: hops + 1, reason }
     }

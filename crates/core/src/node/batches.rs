@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_peers::values::{Table, Values};
+use mutirao_peers::values::{SharedValues, ValueTable};
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::Ticket;
 use mutirao_state_machine::links::Reply;
@@ -94,7 +94,7 @@ impl BatchHandler<'_> {
     /// Passes changed batch marks from the shared key-value store to the queue.
     #[inline]
     pub(super) fn read_marks(&mut self) {
-        let Some(table) = self.values.as_deref().map(Values::table) else { return };
+        let Some(table) = self.values.as_deref().map(SharedValues::table) else { return };
         let work = &mut *self.batch_sync;
         if work.last_read < table.latest {
             work.unread.extend(table.after(work.last_read).filter_map(|(_, record)| marked_batch(&record.key)));
@@ -137,7 +137,7 @@ impl BatchHandler<'_> {
 }
 
 /// The keys of all shared values that describe a batch.
-fn mark_keys(table: &Table, name: &BatchName) -> Vec<String> {
+fn mark_keys(table: &ValueTable, name: &BatchName) -> Vec<String> {
     let open = format!("{OPEN_PREFIX}{name}");
     let mut keys = keys_below(table, &open);
     keys.extend(keys_below(table, &format!("{PART_PREFIX}{name}")));

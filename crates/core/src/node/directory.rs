@@ -42,7 +42,7 @@ impl MasterDirectory<'_> {
     /// A master's status, the time since its last message, and its address. `None` if this node does not send it
     /// heartbeats.
     pub(super) fn peer_status(&self, master: &ServerId) -> Option<(Status, Duration, Address)> {
-        self.registry.standing_of(master, self.own.now)
+        self.registry.status_of(master, self.own.now)
     }
 
     /// This node's address for other nodes, independent of any particular link: the advertised address, or else the
@@ -84,7 +84,7 @@ impl MasterDirectory<'_> {
 
     /// The known masters, native and third-party.
     pub(super) fn neighbours(&self) -> Vec<Neighbour> {
-        let mut known = self.registry.neighbours();
+        let mut known = self.registry.loan_peers();
         for neighbour in &mut known {
             neighbour.asks_back = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow_member(&neighbour.peer);
@@ -130,7 +130,7 @@ impl MasterDirectory<'_> {
 
     /// A master's address, provided that it is on the host `from`.
     pub(super) fn address_if_on_host(&self, master: &ServerId, from: IpAddr) -> Option<Address> {
-        let known = self.registry.neighbours().into_iter().find(|neighbour| neighbour.peer == *master)?;
+        let known = self.registry.loan_peers().into_iter().find(|neighbour| neighbour.peer == *master)?;
         self.is_on_host(&known, from).then_some(known.address)
     }
 
@@ -182,7 +182,7 @@ impl MasterDirectory<'_> {
             Host::Name(_) => false,
         };
         let hint = hints.get(&called).copied().or_else(|| {
-            let peers = self.registry.neighbours();
+            let peers = self.registry.loan_peers();
             hints.get(&peers.iter().find(same)?.address).copied()
         });
         Address { port: hint.and_then(|hint| hint.workers).unwrap_or(called.port), ..called }
@@ -194,7 +194,7 @@ impl MasterDirectory<'_> {
         if claimed == self.own.identity.server_id.as_str() {
             return true;
         }
-        let others = || self.registry.neighbours().into_iter();
+        let others = || self.registry.loan_peers().into_iter();
         if claimed == self.own.identity.name {
             return !others().any(|other| other.peer.as_str() == claimed || other.name == claimed);
         }
@@ -223,7 +223,7 @@ impl MasterDirectory<'_> {
 
     /// Resolves an id, name or address to a peer. `None` unless exactly one peer matches.
     pub(super) fn resolve_peer(&self, claimed: &str) -> Option<LoanParty> {
-        let all = self.registry.neighbours();
+        let all = self.registry.loan_peers();
         let address = claimed.parse::<Address>().ok();
         let host = claimed.parse::<IpAddr>().ok().map(|ip| Host::Ip(ip.to_canonical()));
         let party = |one: &Neighbour| LoanParty { peer: one.peer.clone(), address: Some(one.address.clone()) };

@@ -14,7 +14,7 @@ use super::subjects::Peers;
 /// Identifies the state machine that is waiting for the answer to a request, and the master that was asked.
 #[derive(Debug)]
 pub(super) enum RequestPurpose {
-    Gossip(Address, gossip::Purpose),
+    Gossip(Address, gossip::GossipPurpose),
     Values(Address),
     Exercise(Address),
     Replication(mutirao_wire::ServerId),
@@ -49,7 +49,7 @@ impl Peers<'_> {
             let detail = "this node takes no part in gossip; ask a master";
             return self.outbox.reply_error(reply, ErrorAnswer::new("GOSSIP", ErrorCode::WrongState, detail));
         };
-        let answer = gossip.asked(request, |claimed| self.registry.callable(claimed, link.remote), now);
+        let answer = gossip.on_request(request, |claimed| self.registry.connect_address(claimed, link.remote), now);
         self.outbox.reply(reply, answer);
     }
 
@@ -69,7 +69,7 @@ impl Peers<'_> {
             profile.load = load;
         };
         if let Some(gossip) = &mut self.gossip {
-            gossip.describe(change, now);
+            gossip.update_profile(change, now);
         }
     }
 }

@@ -18,7 +18,7 @@ impl GroupHandler<'_> {
         if self.own.stopped || !self.group.as_ref().is_some_and(|group| group.is_poll_due(now)) {
             return;
         }
-        let mut view = self.registry.masters_seen();
+        let mut view = self.registry.group_view();
         let address = self.directory().own_address();
         let load = self.load.report();
         view.own_load = (load.pending, load.workers);

@@ -31,7 +31,7 @@ impl Peers<'_> {
             {
                 group.poll_soon(now);
             }
-            self.registry.heard(&presence, remote, now);
+            self.registry.on_presence(&presence, remote, now);
             if presence.role == Role::Worker {
                 self.farm.mark_alive(&presence.server_id, now);
                 if let Some(order) = self.loans.as_ref().and_then(|loans| loans.return_command(&presence.server_id)) {
@@ -66,9 +66,9 @@ impl Peers<'_> {
         }
         let peer = answer.server_id.clone();
         self.registry.set_course_form(link, details.is_course);
-        self.registry.answered(link, id.map(RequestId::as_str), answer, now);
+        self.registry.on_answer(link, id.map(RequestId::as_str), answer, now);
         if let Some(name) = details.name {
-            self.registry.describe(link, name, None);
+            self.registry.set_description(link, name, None);
         }
         self.sync_gossip_status(&peer, now);
     }
@@ -79,9 +79,9 @@ impl Peers<'_> {
         if sender == Some(server_id) || is_farm_worker || self.registry.peer_of(link) == Some(server_id) {
             self.farm.on_leave(server_id, now);
             if let Some(gossip) = self.gossip.as_mut() {
-                gossip.left(server_id, now);
+                gossip.on_member_left(server_id, now);
             }
-            return self.registry.left(server_id, now);
+            return self.registry.on_peer_left(server_id, now);
         }
         let detail = "LEAVE is accepted only on a link on which SERVER_ID has sent native heartbeats";
         let error = ErrorAnswer::new("LEAVE", ErrorCode::NotNative, detail);
@@ -93,7 +93,7 @@ impl Peers<'_> {
         if self.registry.row_on(link).is_some_and(|row| row.is_masked) {
             presence.role = Role::Worker;
         }
-        let is_named = self.worker.is_some() && self.registry.row_on(link).is_some_and(|row| row.may_hear_worker());
+        let is_named = self.worker.is_some() && self.registry.row_on(link).is_some_and(|row| row.may_send_worker_id());
         let listens = (is_named && presence.address.port != 0)
             .then(|| Box::new((presence.server_id.clone(), presence.address.clone().into())));
         let presence = Some(Box::new(presence));

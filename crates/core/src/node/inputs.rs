@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_group::apps::{ProcessCommand, ProcessEvent};
 use mutirao_loans::course::CourseState;
 use mutirao_peers::gossip::Gossip;
-use mutirao_peers::values::Batch;
+use mutirao_peers::values::ValueBatch;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Message, SetName};
@@ -21,7 +21,7 @@ impl Node {
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall_clock = (unix, now);
         if let Some(values) = &mut self.values {
-            values.wall_clock(unix, now);
+            values.set_wall_clock(unix, now);
         }
         if let Some(group) = &mut self.group {
             group.set_wall_clock(unix, now);
@@ -30,7 +30,7 @@ impl Node {
 
     /// Like [`Node::handle`], for a gossip datagram. Returns whether it was accepted.
     pub(super) fn handle_packet(&mut self, packet: Packet, now: Time) -> bool {
-        self.with_gossip(now, |gossip, now| gossip.datagram(packet, now)).unwrap_or(false)
+        self.with_gossip(now, |gossip, now| gossip.on_datagram(packet, now)).unwrap_or(false)
     }
 
     /// Like [`Node::handle`]: adds a peer at this address, as if it had been configured.
@@ -54,7 +54,7 @@ impl Node {
 
     /// Like [`Node::handle`]: tells the cluster which healthy web servers have registered here.
     pub(super) fn announce_servers(&mut self, servers: Vec<WebServer>, now: Time) {
-        self.with_gossip(now, |gossip, now| gossip.describe(|profile| profile.servers = servers, now));
+        self.with_gossip(now, |gossip, now| gossip.update_profile(|profile| profile.servers = servers, now));
     }
 
     fn with_gossip<T>(&mut self, now: Time, act: impl FnOnce(&mut Gossip, Time) -> T) -> Option<T> {
@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// The next batch of shared values to persist. Report the result to [`Node::on_values_stored`].
-    pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
+    pub(super) fn poll_values_batch(&mut self) -> Option<ValueBatch> {
         self.values.as_mut()?.poll_batch()
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mutirao_group::apps::{ProcessCommand, ProcessEvent};
 use mutirao_loans::course::CourseState;
 use mutirao_loans::slots::NeighbourGrant;
-use mutirao_peers::values::Batch;
+use mutirao_peers::values::ValueBatch;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::{Input, LinkId, Output};
 use mutirao_wire::cause::Cause;
@@ -115,7 +115,7 @@ pub enum CoreOutput {
     /// Send this gossip datagram, on a best-effort basis. Emitted only if UDP is enabled.
     Packet(SocketAddr, Box<Packet>),
     /// Persist these shared values atomically, then pass [`CoreInput::ValuesStored`].
-    StoreValues(Batch),
+    StoreValues(ValueBatch),
     /// The client watching shared values on this link has fallen too far behind, and has been sent an error. Close the
     /// link, then pass [`Input::LinkClosed`].
     DropWatcher(LinkId),

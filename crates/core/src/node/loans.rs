@@ -46,7 +46,7 @@ pub(super) fn why_no_third_party(registry: &Registry, load: &LoadMonitor) -> Opt
     if report.saturated || report.pending == 0 {
         return None;
     }
-    let third_party = registry.neighbours().into_iter().find(|it| it.alive && !it.native)?;
+    let third_party = registry.loan_peers().into_iter().find(|it| it.alive && !it.native)?;
     let capacity = load.config().capacity;
     let rule = match report.pending > capacity {
         true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
@@ -84,7 +84,7 @@ impl Lending<'_> {
             Body::LoanRequest(request) => {
                 let (known, trusted) = self.directory().identify_borrower(&request, from, sender);
                 if let Some(known) = &known {
-                    self.registry.saw(&known.address, "asks for workers");
+                    self.registry.record_activity(&known.address, "asks for workers");
                 }
                 let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
                 let mut incoming = IncomingLoanRequest { reply, from, request: *request, known, trusted, candidates };
@@ -155,7 +155,7 @@ impl Lending<'_> {
         let Some(loans) = self.loans.as_mut().filter(|loans| loans.deadline().is_some_and(|due| due <= now)) else {
             return;
         };
-        for neighbour in self.registry.neighbours().iter().filter(|it| it.alive && !it.native) {
+        for neighbour in self.registry.loan_peers().iter().filter(|it| it.alive && !it.native) {
             loans.peer_alive(&neighbour.peer, now);
         }
     }

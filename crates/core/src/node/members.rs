@@ -4,8 +4,8 @@
 //! With up to [`FEW_MASTERS`], heartbeats determine a peer's status, and gossip only adds the masters that get none. In
 //! larger clusters gossip determines it, and members get no regular heartbeats.
 
-use mutirao_peers::gossip::Member;
-use mutirao_peers::peer::Hearsay;
+use mutirao_peers::gossip::GossipMember;
+use mutirao_peers::peer::GossipStatus;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::{FEW_MASTERS, LinkId};
 use mutirao_wire::gossip::{State, WebServer};
@@ -35,7 +35,7 @@ const EVENTS: [(Status, EventKind); 3] = [
     (Status::Left, EventKind::PeerLeft),
 ];
 
-fn status_of(member: &Member) -> Status {
+fn status_of(member: &GossipMember) -> Status {
     match member.state {
         State::Alive | State::Suspect | State::Refused => Status::Alive,
         State::Timeout => Status::Timeout,
@@ -51,7 +51,7 @@ impl<'a> ClusterMembers<'a> {
         for entry in entries.iter_mut().filter(|_| self.cluster.is_large) {
             let member = entry.server_id.as_ref().and_then(|id| self.member(id));
             if let Some(member) = member.filter(|member| status_of(member) == entry.status) {
-                let since_contact = gossip.contact(&member.server_id).map(|contact| now.since(contact.heard));
+                let since_contact = gossip.contact(&member.server_id).map(|contact| now.since(contact.last_seen));
                 entry.last_seen = entry.last_seen.into_iter().chain(since_contact).min();
                 entry.reason = self.reason_for(member, now);
             }
@@ -65,16 +65,17 @@ impl<'a> ClusterMembers<'a> {
         let rows = || {
             self.registry
                 .rows()
-                .filter(|row| row.status != Status::Unknown || (row.trouble.is_some() && !is_gone(&row.address)))
+                .filter(|row| row.status != Status::Unknown || (row.last_error.is_some() && !is_gone(&row.address)))
         };
         let monitored: SortedSet<&ServerId> = rows().flat_map(|row| &row.server_id).collect();
         let mut taken: SortedSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
-        let mut added: Vec<&Member> = self.other_members().filter(|it| !monitored.contains(&it.server_id)).collect();
+        let mut added: Vec<&GossipMember> =
+            self.other_members().filter(|it| !monitored.contains(&it.server_id)).collect();
         added.order_by_key(|member| (!member.state.is_live(), now.since(member.since)));
         added.retain(|member| taken.insert(&member.profile.address));
         entries.retain(|row| {
-            let is_match = |it: &&Member| it.profile.address == row.address || it.server_id.as_str() == row.key;
+            let is_match = |it: &&GossipMember| it.profile.address == row.address || it.server_id.as_str() == row.key;
             row.status != Status::Unknown || !added.iter().any(is_match)
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
@@ -110,7 +111,7 @@ impl<'a> ClusterMembers<'a> {
 
     /// Whether a native master may be down, because gossip suspects it or the connection to it was lost.
     pub(super) fn is_suspect(&self, master: &ServerId) -> bool {
-        let was_connected = self.registry.rows_of(master).any(|row| row.seen.is_some());
+        let was_connected = self.registry.rows_of(master).any(|row| row.last_seen.is_some());
         let is_suspected = self.member(master).is_some_and(|member| member.state != State::Alive);
         (was_connected && self.registry.native_link_to(master).is_none())
             || (is_suspected && (self.cluster.is_large || !was_connected))
@@ -119,10 +120,12 @@ impl<'a> ClusterMembers<'a> {
     /// The healthy web servers registered with other live masters, except those bound to another machine's loopback.
     pub(super) fn remote_servers(self) -> impl Iterator<Item = &'a WebServer> {
         let own = self.gossip.as_ref().map(|gossip| &gossip.own().profile.address.host);
-        self.other_members().filter(|member| member.state.is_live()).flat_map(move |Member { profile, .. }| {
-            let is_here = profile.address.is_loopback() || Some(&profile.address.host) == own;
-            profile.servers.iter().filter(move |server| is_here || !server.address.is_loopback())
-        })
+        self.other_members().filter(|member| member.state.is_live()).flat_map(
+            move |GossipMember { profile, .. }| {
+                let is_here = profile.address.is_loopback() || Some(&profile.address.host) == own;
+                profile.servers.iter().filter(move |server| is_here || !server.address.is_loopback())
+            },
+        )
     }
 
     /// Whether a native node or one of its workers offers this service.
@@ -134,17 +137,17 @@ impl<'a> ClusterMembers<'a> {
         offered.is_some_and(|offered| offered || service.as_str() == "system")
     }
 
-    pub(super) fn member(self, id: &ServerId) -> Option<&'a Member> {
+    pub(super) fn member(self, id: &ServerId) -> Option<&'a GossipMember> {
         self.gossip.as_ref()?.members().get(id).map(|member| &**member)
     }
 
-    pub(super) fn other_members(self) -> impl Iterator<Item = &'a Member> {
+    pub(super) fn other_members(self) -> impl Iterator<Item = &'a GossipMember> {
         let all = self.gossip.iter().flat_map(|gossip| gossip.members().iter());
         all.map(|member| &**member).filter(move |member| member.server_id != self.own.identity.server_id)
     }
 
-    fn entry_of(&self, member: &Member, now: Time) -> NodeEntry {
-        let Member { server_id, profile, .. } = member;
+    fn entry_of(&self, member: &GossipMember, now: Time) -> NodeEntry {
+        let GossipMember { server_id, profile, .. } = member;
         let contact = self.gossip.as_ref().and_then(|gossip| gossip.contact(server_id));
         NodeEntry {
             key: server_id.to_string(),
@@ -156,7 +159,7 @@ impl<'a> ClusterMembers<'a> {
             group_id: None,
             leads: false,
             status: status_of(member),
-            last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.heard))),
+            last_seen: Some(now.since(contact.map_or(member.since, |contact| contact.last_seen))),
             rtt: contact.and_then(|contact| contact.rtt),
             load: Some(profile.load),
             // Clients are redirected only to masters that this node sends heartbeats to.
@@ -166,7 +169,7 @@ impl<'a> ClusterMembers<'a> {
         }
     }
 
-    fn reason_for(&self, member: &Member, now: Time) -> String {
+    fn reason_for(&self, member: &GossipMember, now: Time) -> String {
         let rest = match member.state {
             State::Alive => return "alive according to gossip".to_owned(),
             State::Left => return format!("said goodbye {} s ago", Seconds(now.since(member.since))),
@@ -177,7 +180,7 @@ impl<'a> ClusterMembers<'a> {
         format!("suspected by {} {} s ago; {rest}", self.accuser_of(member), Seconds(now.since(when)))
     }
 
-    fn accuser_of(&self, member: &Member) -> String {
+    fn accuser_of(&self, member: &GossipMember) -> String {
         let Some((by, _)) = &member.suspicion else { return "another master".to_owned() };
         self.member(by)
             .map_or_else(|| by.tag().to_owned(), |it| format!("{} at {}", it.profile.name, it.profile.address))
@@ -185,7 +188,7 @@ impl<'a> ClusterMembers<'a> {
 }
 
 impl Peers<'_> {
-    pub(super) fn on_member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+    pub(super) fn on_member_changed(&mut self, before: Option<&GossipMember>, member: &GossipMember, now: Time) {
         let id = &member.server_id;
         let status = status_of(member);
         if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
@@ -209,8 +212,8 @@ impl Peers<'_> {
         if self.cluster.is_large {
             match status {
                 Status::Timeout => self.registry.time_out(id, &reason, now),
-                Status::Left => self.registry.left(id, now),
-                _ => self.registry.call(id, Some(address), now),
+                Status::Left => self.registry.on_peer_left(id, now),
+                _ => self.registry.heartbeat_now(id, Some(address), now),
             }
             if let Some(group) = self.group.as_mut() {
                 group.poll_soon(now);
@@ -225,7 +228,7 @@ impl Peers<'_> {
         }
     }
 
-    pub(super) fn on_member_forgotten(&mut self, Member { server_id, profile, .. }: &Member) {
+    pub(super) fn on_member_forgotten(&mut self, GossipMember { server_id, profile, .. }: &GossipMember) {
         let has_row =
             self.registry.rows().any(|row| row.server_id.as_ref() == Some(server_id) || row.address == profile.address);
         if self.cluster.published.remove(server_id).is_some() && !has_row {
@@ -246,8 +249,8 @@ impl Peers<'_> {
     /// Copies a peer's gossip status to the registry.
     pub(super) fn sync_gossip_status(&mut self, peer: &ServerId, now: Time) {
         let member = self.members().member(peer).filter(|_| self.cluster.is_large);
-        let status = member.map(|member| Hearsay { is_live: member.state.is_live(), load: member.profile.load });
-        self.registry.set_hearsay(peer, status, now);
+        let status = member.map(|member| GossipStatus { is_live: member.state.is_live(), load: member.profile.load });
+        self.registry.set_gossip_status(peer, status, now);
     }
 
     /// Handles a link closed by the other side. If it led to a member that only gossip monitors, that member is probed
@@ -255,7 +258,7 @@ impl Peers<'_> {
     pub(super) fn probe_peer_on(&mut self, link: LinkId, now: Time) {
         let peer = self.registry.peer_of(link).filter(|_| self.cluster.is_large && !self.own.stopped);
         if let (Some(peer), Some(gossip)) = (peer, &mut self.gossip) {
-            gossip.doubt(peer, now);
+            gossip.probe_now(peer, now);
         }
     }
 
@@ -271,21 +274,21 @@ impl Peers<'_> {
         );
         if self.cluster.announced != current {
             self.cluster.announced = current;
-            self.registry.hurry(now);
+            self.registry.send_heartbeats_now(now);
         }
         if self.cluster.next_heartbeat <= now {
             self.cluster.next_heartbeat = now + self.own.config.interval;
-            self.registry.call_next(now);
+            self.registry.send_keepalive(now);
             // Heartbeats renew the loans between groups.
             let partners = self.loans.iter().flat_map(|loans| loans.lent().chain(loans.borrowed_workers()));
             for partner in partners.map(|(_, master)| master).collect::<SortedSet<_>>() {
-                self.registry.call(partner, None, now);
+                self.registry.heartbeat_now(partner, None, now);
             }
         }
     }
 
     /// Records the stages of a suspicion for `WHY`, because the member's record drops a suspicion once it is refuted.
-    fn record_suspicion(&mut self, before: Option<&Member>, member: &Member, now: Time) {
+    fn record_suspicion(&mut self, before: Option<&GossipMember>, member: &GossipMember, now: Time) {
         let name = &member.profile.name;
         let by = self.members().accuser_of(member);
         let text = match (member.state, before) {

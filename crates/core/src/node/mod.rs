@@ -98,7 +98,7 @@ use mutirao_loans::slots::SlotLoans;
 use mutirao_loans::whole::WorkerLoans;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;
-use mutirao_peers::values::Values;
+use mutirao_peers::values::SharedValues;
 use mutirao_queue::history::History;
 use mutirao_queue::history::search::HistorySearches;
 use mutirao_queue::queue::Queue;
@@ -157,7 +157,7 @@ machines::node! {
         /// `None` on a worker.
         gossip: Option<Box<Gossip>> = None => on_gossip,
         /// `None` on a worker.
-        values: Option<Box<Values>> = None => on_values,
+        values: Option<Box<SharedValues>> = None => on_values,
         course: CourseProtocol = CourseProtocol::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
         /// `None` until a worker of version 1.0 registers.
         version1: Option<Box<small_dialects::Version1Workers>> = None => on_offline in dialects,
@@ -371,7 +371,7 @@ impl Node {
                         worker.on_opened(link, now);
                     }
                     _ if outgoing => self.lending().on_outgoing_opened(link, now),
-                    _ if link.is_outbound() => self.registry.opened(link, local, remote, now),
+                    _ if link.is_outbound() => self.registry.on_opened(link, local, remote, now),
                     _ => {}
                 }
             }
@@ -380,7 +380,7 @@ impl Node {
             }
             Input::LinkRefused { link, reason } => match &mut self.worker {
                 Some(worker) if worker.is_session(link) => worker.on_connect_failed(link, &reason, now),
-                _ => self.registry.refused(link, reason, now),
+                _ => self.registry.on_connect_failed(link, reason, now),
             },
             Input::LinkClosed { link, reason } => {
                 self.on_link_closed(link, &reason, now);
@@ -388,7 +388,7 @@ impl Node {
                 self.dialects().on_peer_disconnected(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => worker.on_closed(link, &reason, now),
-                    _ => self.registry.closed(link, reason, now),
+                    _ => self.registry.on_closed(link, reason, now),
                 }
             }
             Input::Message { link, message } => self.route_message(link, message, now),
@@ -402,7 +402,7 @@ impl Node {
             }
             Input::Stray { link, line, .. } => match &mut self.worker {
                 Some(worker) if worker.is_session(link) => worker.on_unknown_line(now),
-                _ => self.registry.stray(link, &line, now),
+                _ => self.registry.on_stray_line(link, &line, now),
             },
             Input::Ignored { link, turn, why, line, refusal } => {
                 self.outbox.links.asked(link, turn);
@@ -564,7 +564,7 @@ impl Node {
         if self.own.stopped
             && !self.own.ended
             && !self.queue.is_writing()
-            && !self.values.as_deref().is_some_and(Values::is_writing)
+            && !self.values.as_deref().is_some_and(SharedValues::is_writing)
         {
             self.own.ended = true;
             self.outbox.outputs.push_back(Output::Stopped);
@@ -626,7 +626,7 @@ impl Node {
         }
         if let Some(worker) = &mut self.worker {
             worker.stop_calls(link);
-            self.registry.go_on(link, now);
+            self.registry.resume(link, now);
         }
         if let Some(slots) = &mut self.slots {
             slots.on_closed(link, reason, now);

@@ -60,7 +60,7 @@ impl Peers<'_> {
             expected_group: expected.group.clone(),
             is_configured: row.is_named,
         };
-        if self.registry.hold_back(link, now) {
+        if self.registry.defer_answer(link, now) {
             self.ask_newcomer(Box::new(newcomer), Body::Nodes(Box::default()), now);
         }
         true

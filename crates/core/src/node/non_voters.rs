@@ -1,6 +1,6 @@
 //! Extends the answer to `ELECT` with the live peers that are not members of the consensus group, and the reasons.
 
-use mutirao_peers::peer::Peer;
+use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_state_machine::masters::Participation;
@@ -39,7 +39,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
 }
 
 /// Explains why a peer does not vote. `None` for a master that is founding or joining the group together with this one.
-fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, String)> {
+fn why_not_voting(peer: &RegistryPeer, own: &ElectAnswer) -> Option<(NonVoterCause, String)> {
     let third_party = |reason: &str| Some((NonVoterCause::ThirdParty, reason.to_owned()));
     let Some(presence) = &peer.presence else {
         if peer.serves_only_heartbeats() {
@@ -47,7 +47,7 @@ fn why_not_voting(peer: &Peer, own: &ElectAnswer) -> Option<(NonVoterCause, Stri
                           --insecure or a secret";
             return Some((NonVoterCause::HeartbeatsOnly, reason.to_owned()));
         }
-        return match &peer.trouble {
+        return match &peer.last_error {
             Some(error) => third_party(error),
             None => third_party("its heartbeats name no group"),
         };

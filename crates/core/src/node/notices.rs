@@ -25,18 +25,19 @@ use super::outgoing::AnswerRecipient;
 use super::ownership::ADOPTION_REQUEST;
 
 impl Node {
-    pub(super) fn on_registry(&mut self, notice: registry::Notice, now: Time) {
-        use registry::Notice;
+    pub(super) fn on_registry(&mut self, notice: registry::RegistryNotice, now: Time) {
+        use registry::RegistryNotice;
         match notice {
-            Notice::Ask { link, sequence } if self.dialects().send_course_heartbeat(link, sequence, now) => {}
-            Notice::Ask { link, sequence } => self.peers().send_heartbeat(link, sequence),
-            Notice::AskPlainly { link } if self.dialects().is_course_peer(link) => {}
-            Notice::AskPlainly { link } => self.peers().send_plain_heartbeat(link),
-            Notice::AskHello { link } => self.peers().send_hello(link),
-            Notice::AskLoad { address } => {
+            RegistryNotice::SendHeartbeat { link, sequence }
+                if self.dialects().send_course_heartbeat(link, sequence, now) => {}
+            RegistryNotice::SendHeartbeat { link, sequence } => self.peers().send_heartbeat(link, sequence),
+            RegistryNotice::SendPlainHeartbeat { link } if self.dialects().is_course_peer(link) => {}
+            RegistryNotice::SendPlainHeartbeat { link } => self.peers().send_plain_heartbeat(link),
+            RegistryNotice::SendHello { link } => self.peers().send_hello(link),
+            RegistryNotice::SendLoad { address } => {
                 self.load_polls.send(address.clone(), Request::new(Message::plain(Body::Load), address), now)
             }
-            Notice::Changed { kind, server_id, address, detail } => {
+            RegistryNotice::Changed { kind, server_id, address, detail } => {
                 self.worker_side().on_master_status(kind, server_id.as_ref(), &address, now);
                 if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =
                     (kind, &server_id, &mut self.loans)
@@ -168,7 +169,7 @@ impl Node {
             WorkerNotice::Start(run) => self.worker_side().run_for_master(run, now),
             WorkerNotice::Watch(address) => self.registry.watch(&address, now),
             WorkerNotice::Unwatch(address) => self.registry.unwatch(&address),
-            WorkerNotice::AcceptedBy(address) => self.registry.saw(&address, "serves this worker"),
+            WorkerNotice::AcceptedBy(address) => self.registry.record_activity(&address, "serves this worker"),
             WorkerNotice::MasterPushes(address) => self.registry.keep_connection_to(&address),
             WorkerNotice::StoreCourseState(state) => self.course.edit().worker_state = state,
             WorkerNotice::SendCourse(link, envelope) => self.course.send(link, *envelope),
@@ -177,7 +178,7 @@ impl Node {
             }
             WorkerNotice::LifetimeEnded => self.worker_side().stop_worker(now),
             WorkerNotice::Drained => self.stop_now(),
-            WorkerNotice::TaskReported(link) => self.registry.go_on(link, now),
+            WorkerNotice::TaskReported(link) => self.registry.resume(link, now),
         }
     }
 
@@ -196,9 +197,9 @@ impl Node {
                 self.requests.ask(address.clone(), question, RequestPurpose::Exercise(address), now);
             }
             GroupNotice::Archive => self.must_archive_group = true,
-            GroupNotice::SelfLink(link) => self.registry.is_self(link, now),
+            GroupNotice::SelfLink(link) => self.registry.confirm_self(link, now),
             GroupNotice::CaughtUp => self.has_caught_up = true,
-            GroupNotice::SendHeartbeat => self.registry.hurry(now),
+            GroupNotice::SendHeartbeat => self.registry.send_heartbeats_now(now),
             GroupNotice::Setting { name, value } => self.group_handler().apply_setting(name, value),
             GroupNotice::Adopted(adoptions) => self.ownership().on_adopted(adoptions, now),
             GroupNotice::Answered { tag: ADOPTION_REQUEST, body } => self.ownership().on_adoption_answer(&body, now),
@@ -291,15 +292,15 @@ impl Node {
         }
     }
 
-    pub(super) fn on_gossip(&mut self, notice: gossip::Notice, now: Time) {
-        use gossip::Notice;
+    pub(super) fn on_gossip(&mut self, notice: gossip::GossipNotice, now: Time) {
+        use gossip::GossipNotice;
         match notice {
-            Notice::Send { to, packet } => {
+            GossipNotice::Send { to, packet } => {
                 if let Some(packets) = &mut self.packets {
                     packets.push_back((to, packet));
                 }
             }
-            Notice::Ask { to, request, purpose } => {
+            GossipNotice::SendRequest { to, request, purpose } => {
                 self.requests.ask(
                     to.clone(),
                     Body::Gossip(Box::new(request)),
@@ -307,46 +308,48 @@ impl Node {
                     now,
                 );
             }
-            Notice::Stranger { at, stranger, member } if self.registry.rows().all(|row| row.address != at) => {
+            GossipNotice::UnknownNode { at, node, member } if self.registry.rows().all(|row| row.address != at) => {
                 let text = format!(
                     "refused {} at {at}: the member {member} had that address, but this node is not of this cluster. It joins \
                      only through a --peer",
-                    stranger.tag()
+                    node.tag()
                 );
                 self.outbox.log(LogLevel::Warn, text);
             }
             // The registry itself checks the addresses that it connects to.
-            Notice::Stranger { .. } => {}
-            Notice::Describe => {
+            GossipNotice::UnknownNode { .. } => {}
+            GossipNotice::RefreshProfile => {
                 self.peers().update_profile(None, now);
                 self.peers().send_remaining_heartbeats(now);
             }
-            Notice::Changed { before, after } => self.peers().on_member_changed(before.as_deref(), &after, now),
-            Notice::Forgotten(member) => self.peers().on_member_forgotten(&member),
-            Notice::Values { at, notes } => self.values.iter_mut().for_each(|it| it.announced(at.clone(), &notes, now)),
-            Notice::ValuesDigest { at, digest } => {
-                self.values.iter_mut().for_each(|it| it.compare(at.clone(), digest, now))
+            GossipNotice::Changed { before, after } => self.peers().on_member_changed(before.as_deref(), &after, now),
+            GossipNotice::Forgotten(member) => self.peers().on_member_forgotten(&member),
+            GossipNotice::Values { at, notes } => {
+                self.values.iter_mut().for_each(|it| it.on_announcement(at.clone(), &notes, now))
+            }
+            GossipNotice::ValuesDigest { at, digest } => {
+                self.values.iter_mut().for_each(|it| it.compare_digest(at.clone(), digest, now))
             }
         }
     }
 
-    pub(super) fn on_values(&mut self, notice: values::Notice, now: Time) {
-        use values::Notice;
+    pub(super) fn on_values(&mut self, notice: values::ValuesNotice, now: Time) {
+        use values::ValuesNotice;
         let (Some(values), Some(gossip), false) = (&self.values, &mut self.gossip, self.own.stopped) else { return };
         match notice {
-            Notice::Changed(note) => {
+            ValuesNotice::Changed(note) => {
                 gossip.set_values_digest(values.table().digest);
                 if let Some(note) = note {
                     let is_part = note.key.starts_with(mutirao_wire::batch::PART_PREFIX);
                     if is_part && note.key.ends_with(self.own.identity.server_id.short()) {
-                        gossip.tell_value_at_once(&note);
+                        gossip.spread_value_now(&note);
                     }
                     gossip.spread_value(note, now);
                 }
                 self.jobs().read_shares();
                 self.control_handler().read_marks(now);
             }
-            Notice::Ask { to, request } => {
+            ValuesNotice::SendRequest { to, request } => {
                 self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), RequestPurpose::Values(to), now)
             }
         }
@@ -374,12 +377,12 @@ impl Node {
             RequestPurpose::Values(to) => {
                 let answer = answer.ok().filter(|_| !self.registry.is_refused(&to));
                 if let Some(values) = &mut self.values {
-                    values.answered(to, answer, now);
+                    values.on_answer(to, answer, now);
                 }
             }
             RequestPurpose::Gossip(to, purpose) => {
                 if let Some(gossip) = &mut self.gossip {
-                    gossip.answered(&to, purpose, answer.map_err(|(why, _)| why), now);
+                    gossip.on_answer(&to, purpose, answer.map_err(|(why, _)| why), now);
                 }
             }
         }

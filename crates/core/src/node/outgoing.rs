@@ -38,7 +38,7 @@ impl Lending<'_> {
         // programs give each message a new one.
         let ignores_id = matches!(body, Body::LoanAnswer(_)) && self.outgoing.is_dialled(link);
         if let Some(remote) = self.outbox.links.get(link).map(|link| link.remote).filter(|_| ignores_id) {
-            self.registry.saw(&Address::of(remote), "answers requests for workers");
+            self.registry.record_activity(&Address::of(remote), "answers requests for workers");
         }
         let answer = Message { id: id.filter(|_| !ignores_id).cloned(), body: body.clone() };
         let was_awaited = self.outgoing.answered(link, answer, now);

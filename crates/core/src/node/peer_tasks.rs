@@ -26,7 +26,7 @@ pub(super) struct PeerTaskCounter {
 
 impl WorkerSide<'_> {
     pub(super) fn run_peer_task(&mut self, link: LinkId, user: &Json, form: ResultFormat) {
-        let is_named = self.registry.row_on(link).is_some_and(|row| row.is_named && row.is_stranger());
+        let is_named = self.registry.row_on(link).is_some_and(|row| row.is_named && row.has_no_presence());
         if !is_named || self.own.protected || self.peer_tasks.done >= MAX_PEER_TASKS {
             return;
         }

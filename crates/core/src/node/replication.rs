@@ -73,7 +73,7 @@ impl ReplicationHandler<'_> {
         }
         let Some(link) = self.outbox.links.get(reply.link) else { return self.outbox.skip_answer(&reply) };
         let known = self.directory().address_of(&request.master).filter(|it| it.port == request.address.port);
-        request.address = known.unwrap_or_else(|| self.registry.callable(&request.address, link.remote));
+        request.address = known.unwrap_or_else(|| self.registry.connect_address(&request.address, link.remote));
         self.refresh_backups(now);
         if let Some(replicator) = &mut self.replicator {
             replicator.on_request(reply, request, self.queue, now);

@@ -59,7 +59,7 @@ impl Node {
             Body::Error(error) if self.slots.as_deref().is_some_and(|slots| slots.has_link(link)) => {
                 self.sharing().on_slots_error(link, &error, now)
             }
-            Body::Error(error) if self.registry.peer_of_link(link) => {
+            Body::Error(error) if self.registry.owns_link(link) => {
                 if id.as_ref().is_some_and(|id| mutirao_farm::calls::CallKey::from_request_id(id.as_str()).is_some()) {
                     return self.call_handler().on_call_answer(id.as_ref(), Body::Error(error), now);
                 }
@@ -67,7 +67,7 @@ impl Node {
                 let code = quote(error.code.as_str(), 40);
                 let detail = quote(&error.detail, MAX_QUOTE);
                 let reason = format!("it answered the heartbeat with {code}: {detail}");
-                self.registry.rejected(link, reason, !is_native_refusal(&error.code), now);
+                self.registry.on_rejected(link, reason, !is_native_refusal(&error.code), now);
             }
             Body::CallAnswer(_) | Body::BroadcastAnswer(_) | Body::Redirect(_) if link.is_outbound() => {
                 self.call_handler().on_call_answer(id.as_ref(), body, now);
@@ -129,7 +129,8 @@ impl Node {
             // Only a third-party peer of an unprotected node may send its own requests on this node's heartbeat link.
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_)
                 if link.is_outbound()
-                    && (self.own.protected || !self.registry.row_on(link).is_some_and(|row| row.is_stranger())) => {}
+                    && (self.own.protected || !self.registry.row_on(link).is_some_and(|row| row.has_no_presence())) => {
+            }
             Body::KeepAlive if link.is_outbound() => self.worker_side().on_heartbeat_link_keepalive(link, id),
             Body::Query { user } if link.is_outbound() => self.worker_side().on_heartbeat_link_task(link, &user, now),
             Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_)

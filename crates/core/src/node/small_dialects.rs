@@ -58,7 +58,7 @@ impl DialectHandler<'_> {
         if link.is_outbound() {
             self.on_anonymous_peer_answer(link, now);
             let remark = "it speaks version 1.0, which has no loans".to_owned();
-            return self.registry.describe(link, sender.label, Some(remark));
+            return self.registry.set_description(link, sender.label, Some(remark));
         }
         let answer = match message {
             Ok(Said::Register { worker, label }) => self.register_version1(link, worker, label, now),
@@ -167,7 +167,7 @@ impl DialectHandler<'_> {
                 self.on_anonymous_peer_answer(link, now);
                 // This peer answers heartbeats with tasks, so further heartbeats could take work meant for its real
                 // workers.
-                self.registry.gives_tasks(link);
+                self.registry.on_unexpected_task(link);
             }
             _ => self.outbox.skip_answer(&reply),
         }
@@ -177,7 +177,7 @@ impl DialectHandler<'_> {
     fn on_anonymous_peer_answer(&mut self, link: LinkId, now: Time) {
         if let Some(server_id) = self.registry.row_on(link).and_then(|row| ServerId::new(row.address.to_string())) {
             self.registry.set_course_form(link, true);
-            self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+            self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         }
     }
 }

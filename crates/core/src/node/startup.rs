@@ -11,7 +11,7 @@ use mutirao_loans::course::{CourseProtocol, CourseSettings, CourseState};
 use mutirao_loans::slots::{CreditAccount, SlotConfig, SlotLoans};
 use mutirao_loans::whole::{LoanConfig, WorkerLoans};
 use mutirao_peers::gossip::Gossip;
-use mutirao_peers::values::Values;
+use mutirao_peers::values::SharedValues;
 use mutirao_queue::history::History;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::patience::Patience;
@@ -332,7 +332,7 @@ impl Node {
         group.set_peer_count(self.own.config.peers.len());
         self.group = Some(Box::new(group));
         self.ledger_check.due = Some(now);
-        self.registry.ask_doubles();
+        self.registry.enable_duplicate_check();
         self.run_to_quiescence(now);
         Ok(())
     }
@@ -414,7 +414,7 @@ impl Node {
 
     /// Starts the shared key-value store. Call it once, after [`Node::start_gossip`]. See [`SharedValues::new`].
     fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
-        let values = Values::new(self.own.identity.server_id.clone(), stored, wall, now);
+        let values = SharedValues::new(self.own.identity.server_id.clone(), stored, wall, now);
         if let Some(gossip) = &mut self.gossip {
             gossip.set_values_digest(values.table().digest);
         }

@@ -54,7 +54,7 @@ impl Peers<'_> {
             Body::Error(error) if is_ours(&error.task) => Implementation::ThirdParty,
             _ => return false,
         };
-        self.registry.hello_answered(link, implementation)
+        self.registry.on_hello_answer(link, implementation)
     }
 
     pub(super) fn on_load_polled(&mut self, Outcome { request, answer }: Outcome<Address>, now: Time) {
@@ -63,6 +63,6 @@ impl Peers<'_> {
             Ok(Body::Error(error)) if error.code == ErrorCode::Forbidden => Err(LoadError::Forbidden),
             _ => Err(LoadError::Unanswered),
         };
-        self.registry.load_answered(&request.purpose, outcome, now);
+        self.registry.on_load_answer(&request.purpose, outcome, now);
     }
 }

@@ -73,7 +73,7 @@ impl<'a> CoreView<'a> {
 
     /// Whether this value would exceed the user's quota: their values already use as much space as remains free.
     pub fn is_at_value_quota(self, key: &str, size: usize, is_own: impl Fn(&str) -> bool) -> bool {
-        self.node().values.as_ref().is_some_and(|values| values.is_share_used(key, size, is_own))
+        self.node().values.as_ref().is_some_and(|values| values.exceeds_user_share(key, size, is_own))
     }
 
     /// Whether this lease would exceed the user's quota: their leases already use as much capacity as remains free.

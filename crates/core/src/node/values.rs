@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::time::Duration;
 
-use mutirao_peers::values::{Refusal, Table, Values};
+use mutirao_peers::values::{SharedValues, ValueRefusal, ValueTable};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
@@ -82,7 +82,7 @@ impl ValueRequests<'_> {
         let wanted = (!tag.is_empty()).then_some(tag.as_bytes());
         if present != wanted && is_valid_key(&key) && (present.is_some() || live.len() < INTERNAL_WRITE_LIMIT) {
             // If the write is refused because the disk is lagging, the member has no tag until it restarts.
-            let _: Result<(), Refusal> =
+            let _: Result<(), ValueRefusal> =
                 self.value_clients.write_internal(values, &key, wanted.map(Vec::from), ttl, now);
         }
     }
@@ -139,7 +139,7 @@ impl ValueRequests<'_> {
 
     /// Answers the clients that waited for the last batch of writes, and serves their queued requests.
     pub(super) fn answer_writers(&mut self, result: &Result<(), String>, now: Time) {
-        for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
+        for record in self.values.as_mut().map(|values| values.on_stored(result.is_ok(), now)).unwrap_or_default() {
             let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
             let Some(reply) = reply else {
                 self.value_clients.internal_writes.remove(&*record.key);
@@ -168,7 +168,7 @@ impl ValueRequests<'_> {
 
 impl ValueClients {
     /// The links of the watchers for which [`ValueRequests::poll_change`] may have a pending change.
-    pub(super) fn watchers_behind(&self, values: Option<&Values>) -> Vec<LinkId> {
+    pub(super) fn watchers_behind(&self, values: Option<&SharedValues>) -> Vec<LinkId> {
         let latest = values.map_or(0, |values| values.table().latest);
         let behind = self.watchers.iter().filter(|(_, it)| it.sent < latest || !it.is_current);
         behind.map(|(link, _)| *link).collect()
@@ -177,12 +177,12 @@ impl ValueClients {
     /// Serves a request about shared values. `None` means that the answer comes later.
     fn serve(
         &mut self,
-        values: &mut Values,
+        values: &mut SharedValues,
         is_lease: &dyn Fn(&str) -> bool,
         reply: &Reply,
         request: Body,
         now: Time,
-    ) -> Result<Option<Body>, Refusal> {
+    ) -> Result<Option<Body>, ValueRefusal> {
         if let Some((_, held)) = self.writing.get_mut(&reply.link)
             && !(held.is_empty() && matches!(request, Body::Publish(_)))
         {
@@ -223,19 +223,19 @@ impl ValueClients {
                 );
                 Body::WatchAnswer
             }
-            Body::Replicate(request) => values.asked(reply.link, &request, now)?,
+            Body::Replicate(request) => values.on_request(reply.link, &request, now)?,
             _ => unreachable!("only requests about values are routed here"),
         }))
     }
 
     fn publish(
         &mut self,
-        values: &mut Values,
+        values: &mut SharedValues,
         is_lease: &dyn Fn(&str) -> bool,
         reply: &Reply,
         publish: Publish,
         now: Time,
-    ) -> Result<Option<Body>, Refusal> {
+    ) -> Result<Option<Body>, ValueRefusal> {
         let Publish { key, mut value, ttl, offset, more } = publish;
         let upload = self.uploads.remove(&reply.link).filter(|(begun, ..)| offset > 0 && *begun == key);
         let mut bytes = upload.map(|(_, bytes, _)| bytes).unwrap_or_default();
@@ -270,7 +270,7 @@ impl ValueClients {
                 self.write_internal(values, &mark, None, None, now)?;
             }
         }
-        values.publish_among(is_lease, &key, value, ttl, now)?;
+        values.publish_with_leases(is_lease, &key, value, ttl, now)?;
         self.await_write(reply, None);
         Ok(None)
     }
@@ -278,12 +278,12 @@ impl ValueClients {
     /// Sets or deletes a value on this node's own behalf, with no client to answer.
     pub(super) fn write_internal(
         &mut self,
-        values: &mut Values,
+        values: &mut SharedValues,
         key: &str,
         value: Option<Vec<u8>>,
         ttl: Option<Duration>,
         now: Time,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ValueRefusal> {
         values.publish(key, value.map(Into::into), ttl, now)?;
         self.writers.push_back((None, None));
         self.internal_writes.insert(key.to_owned());
@@ -308,19 +308,24 @@ impl ValueClients {
     }
 }
 
-fn check_limit(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
+fn check_limit(count: usize, limit: usize, what: &str) -> Result<(), ValueRefusal> {
     if count < limit { Ok(()) } else { Err((ErrorCode::Busy, format!("{limit} {what}; try again later"))) }
 }
 
 /// The keys that start with `key` followed by a colon.
-pub(super) fn keys_below(table: &Table, key: &str) -> Vec<String> {
+pub(super) fn keys_below(table: &ValueTable, key: &str) -> Vec<String> {
     let prefix = format!("{key}:");
     let rest = table.live().range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
     rest.map(|(key, _)| key.to_string()).take_while(|key| key.starts_with(&prefix)).collect()
 }
 
 /// A page of the keys that match the query and are `wanted`.
-pub(super) fn page(table: &Table, Keys { prefix, after }: &Keys, wanted: &dyn Fn(&str) -> bool, now: Time) -> KeyPage {
+pub(super) fn page(
+    table: &ValueTable,
+    Keys { prefix, after }: &Keys,
+    wanted: &dyn Fn(&str) -> bool,
+    now: Time,
+) -> KeyPage {
     let after = after.as_deref().filter(|after| *after >= prefix.as_str());
     let rest = table
         .live()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_group::{GroupStanding, GroupView};
-use mutirao_peers::values::Table;
+use mutirao_peers::values::ValueTable;
 use mutirao_queue::history::History;
 use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
@@ -227,7 +227,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The shared values, without the writes that are not durable yet. `None` on a worker.
-    pub fn values(self) -> Option<&'a Table> {
+    pub fn values(self) -> Option<&'a ValueTable> {
         self.node().values.as_ref().map(|values| values.table())
     }
 

@@ -17,16 +17,16 @@ impl WorkerSide<'_> {
     /// reports the result on the same link; heartbeats pause until then. A master runs it itself (see `peer_tasks`).
     pub(super) fn on_heartbeat_link_task(&mut self, link: LinkId, user: &Json, now: Time) {
         let Some(worker) = &mut self.worker else {
-            if !self.registry.gives_tasks(link) {
-                self.registry.stray(link, r#"{"TASK":"QUERY"}"#, now);
+            if !self.registry.on_unexpected_task(link) {
+                self.registry.on_stray_line(link, r#"{"TASK":"QUERY"}"#, now);
                 // The task was sent in place of the heartbeat's answer.
-                self.registry.gives_tasks(link);
+                self.registry.on_unexpected_task(link);
             }
             return self.run_peer_task(link, user, ResultFormat::Status);
         };
         let Some(address) = self.registry.pause(link) else { return };
         if !worker.on_out_of_band_task(link, &address, user, now) {
-            self.registry.go_on(link, now);
+            self.registry.resume(link, now);
         }
     }
 
@@ -34,12 +34,12 @@ impl WorkerSide<'_> {
     /// this link.
     pub(super) fn on_heartbeat_link_keepalive(&mut self, link: LinkId, id: Option<RequestId>) {
         let Some(row) = self.registry.row_on(link) else { return };
-        if self.worker.is_some() && row.may_hear_worker() {
+        if self.worker.is_some() && row.may_send_worker_id() {
             let body = Body::Pong { worker: Some(self.own.identity.server_id.clone()) };
             self.outbox.send(link, Message { id, body });
         }
         let address = row.address.clone();
-        self.registry.saw(&address, "sends KEEPALIVE");
+        self.registry.record_activity(&address, "sends KEEPALIVE");
         self.registry.keep_connection_to(&address);
     }
 

@@ -1,4 +1,4 @@
-//! The table of members, ordered by id, with a digest by which two nodes see whether they agree.
+//! The gossip membership table, ordered by id, with a digest that lets two nodes check whether their tables agree.
 //!
 //! Rows are shared and never changed in place. That lets the simulator hold 10,000 tables of 10,000 members.
 
@@ -11,24 +11,24 @@ use mutirao_wire::time::Time;
 
 /// A master, as this node knows it.
 #[derive(Clone, Debug)]
-pub struct Member {
+pub struct GossipMember {
     pub server_id: ServerId,
     pub(crate) incarnation: u64,
     pub state: State,
-    /// Since when it has this state here.
+    /// When the member entered this state on this node.
     pub since: Time,
-    /// Who has suspected it in this incarnation, and when this node learnt of that.
+    /// The node that suspected the member in this incarnation, and when this node learnt of it.
     pub suspicion: Option<(ServerId, Time)>,
     pub profile: Arc<Profile>,
-    /// Its time in the agenda, unless it is `ALIVE`.
+    /// The deadline of the member's next timer, unless it is `ALIVE`.
     pub(super) due: Time,
     pub(super) id_hash: u64,
 }
 
-impl Member {
-    pub fn new(server_id: ServerId, profile: Arc<Profile>, now: Time) -> Member {
+impl GossipMember {
+    pub fn new(server_id: ServerId, profile: Arc<Profile>, now: Time) -> GossipMember {
         let id_hash = server_id.as_str().bytes().map(u64::from).fold(0, mix);
-        Member {
+        GossipMember {
             server_id,
             incarnation: 0,
             state: State::Alive,
@@ -50,13 +50,14 @@ impl Member {
         }
     }
 
-    /// Members that are gone do not count, because nodes forget them at different times.
+    /// The member's contribution to the table's digest. Members that are gone do not count, because nodes forget them
+    /// at different times.
     fn digest(&self) -> u64 {
         let parts = [self.incarnation, self.profile.version, self.profile.run.0];
         if self.state.is_live() { parts.into_iter().fold(self.id_hash, mix) } else { 0 }
     }
 
-    /// Its bucket among `count`, which is at least 1.
+    /// The member's bucket among `count` buckets. `count` is at least 1.
     pub(super) fn bucket(&self, count: usize) -> usize {
         (self.id_hash % count as u64) as usize
     }
@@ -67,22 +68,22 @@ fn mix(hash: u64, part: u64) -> u64 {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Members {
-    rows: Vec<Arc<Member>>,
+pub struct MemberTable {
+    rows: Vec<Arc<GossipMember>>,
     live: usize,
     digest: u64,
 }
 
-impl Members {
-    pub fn get(&self, id: &ServerId) -> Option<&Arc<Member>> {
+impl MemberTable {
+    pub fn get(&self, id: &ServerId) -> Option<&Arc<GossipMember>> {
         self.find(id).ok().map(|at| &self.rows[at])
     }
 
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Member>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<GossipMember>> {
         self.rows.iter()
     }
 
-    /// How many are live.
+    /// The number of live members.
     pub fn live(&self) -> usize {
         self.live
     }
@@ -92,7 +93,7 @@ impl Members {
     }
 
     /// Adds or replaces a row.
-    pub fn put(&mut self, member: Arc<Member>) {
+    pub fn put(&mut self, member: Arc<GossipMember>) {
         self.digest ^= member.digest();
         self.live += usize::from(member.state.is_live());
         match self.find(&member.server_id) {
@@ -115,26 +116,33 @@ impl Members {
         }
     }
 
-    /// The members with a greater id, or all.
-    pub(super) fn after(&self, id: Option<&ServerId>) -> &[Arc<Member>] {
+    /// The members whose id is greater than `id`, or all members for `None`.
+    pub(super) fn after(&self, id: Option<&ServerId>) -> &[Arc<GossipMember>] {
         &self.rows[self.rows.partition_point(|row| Some(&row.server_id) <= id)..]
     }
 
-    /// The next `ALIVE` member after `id`, with the ids as a ring.
-    pub(super) fn successor(&self, id: &ServerId) -> Option<Arc<Member>> {
+    /// The next `ALIVE` member after `id`, wrapping around at the end.
+    pub(super) fn successor(&self, id: &ServerId) -> Option<Arc<GossipMember>> {
         let mut ring = self.after(Some(id)).iter().chain(&self.rows);
         ring.find(|row| row.state == State::Alive && row.server_id != *id).cloned()
     }
 
-    /// Up to `count` different members that fit, at random.
-    pub(super) fn sample(&self, count: usize, rng: &mut Rng, fits: impl Fn(&Member) -> bool) -> Vec<Arc<Member>> {
-        let mut chosen: Vec<Arc<Member>> = Vec::new();
+    /// Picks up to `count` distinct matching members at random.
+    pub(super) fn sample(
+        &self,
+        count: usize,
+        rng: &mut Rng,
+        matches: impl Fn(&GossipMember) -> bool,
+    ) -> Vec<Arc<GossipMember>> {
+        let mut chosen: Vec<Arc<GossipMember>> = Vec::new();
         while chosen.len() < count {
             let mut draw = || rng.below(self.rows.len() as u64) as usize;
-            // A few draws usually succeed. The search finds the rest, but would favour members that follow a gap.
+            // Try a few random picks first. The linear scan is only a fallback, because it favours members that follow
+            // non-matching ones.
             let (front, back) = self.rows.split_at(draw());
             let mut candidates = (0..8).map(|_| &self.rows[draw()]).chain(back).chain(front);
-            let Some(next) = candidates.find(|row| fits(row) && !chosen.iter().any(|it| Arc::ptr_eq(it, row))) else {
+            let Some(next) = candidates.find(|row| matches(row) && !chosen.iter().any(|it| Arc::ptr_eq(it, row)))
+            else {
                 break;
             };
             chosen.push(Arc::clone(next));

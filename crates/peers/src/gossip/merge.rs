@@ -1,4 +1,4 @@
-//! Changes the table of members: by rumors, by the timers of suspicions, and by what this node says about itself.
+//! Updates the membership table from rumors, suspicion timers, and changes to this node's own profile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,37 +6,38 @@ use std::time::Duration;
 use mutirao_wire::gossip::{Profile, Rumor, State};
 use mutirao_wire::{LoadReport, MAX_LINE_BYTES, MAX_NAME_BYTES};
 
-use super::{Gossip, Member, Notice};
+use super::{Gossip, GossipMember, GossipNotice};
 
-/// The most members in the table.
+/// Maximum number of members in the table.
 pub(super) const MAX_MEMBERS: usize = 20_000;
 
-/// The most forgotten members that are still called.
+/// Maximum number of forgotten members that are still probed.
 const MAX_LOST: usize = 32;
 
-/// Contacts outlast their members, so that old packets stay refused if a member returns. At most this many do.
+/// Maximum number of contact records kept for forgotten members, so that old packets are still rejected if a member
+/// returns.
 const MAX_FORMER_CONTACTS: usize = 1024;
 
-/// The longest rumor with its profile. It must fit on a page.
+/// Maximum size of a rumor including its profile. It must fit in one page of a pull.
 const MAX_RUMOR_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// Each member adds this to the time between two announcements of a load, so a cluster of any size has at most 20 a
-/// second.
-const LOAD_PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
+/// The minimum interval between load announcements grows by this much per member, which limits a cluster of any size to
+/// 20 a second.
+const LOAD_DELAY_PER_MEMBER: Duration = Duration::from_millis(50);
 
-/// What is due for a member that is not `ALIVE`.
+/// The next timer action for a member that is not `ALIVE`.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Step {
-    /// Half of the suspicion is over. Ask the member itself, in case its refutation was lost.
-    Ask,
+pub(super) enum MemberTimer {
+    /// Half of the suspicion timeout has passed. Probe the member directly, in case its refutation was lost.
+    Probe,
     TimeOut,
     Forget,
 }
 
 impl Gossip {
-    /// Takes what is new in a rumor. `spreads`: whether to tell others.
+    /// Merges the new information in a rumor. If `spreads` is set, it is passed on to other members.
     pub(super) fn merge(&mut self, rumor: Rumor, spreads: bool) {
-        // The size of packets relies on short ids.
+        // The packet size limits assume short ids.
         if rumor.by.iter().chain([&rumor.server_id]).any(|id| id.as_str().len() > MAX_NAME_BYTES) {
             return;
         }
@@ -47,10 +48,10 @@ impl Gossip {
         let is_newer = |profile: &Arc<Profile>| before.as_ref().is_none_or(|it| profile.version > it.profile.version);
         let profile = rumor.profile.clone().filter(|it| is_newer(it) && rumor.bytes() <= MAX_RUMOR_BYTES);
         let mut member = match (&before, &profile) {
-            (Some(known), _) => Member::clone(known),
+            (Some(known), _) => GossipMember::clone(known),
             (None, Some(profile)) if rumor.state.is_live() && self.members.iter().len() < MAX_MEMBERS => {
                 self.lost.retain(|lost| lost.server_id != rumor.server_id);
-                Member::new(rumor.server_id.clone(), Arc::clone(profile), self.now())
+                GossipMember::new(rumor.server_id.clone(), Arc::clone(profile), self.now())
             }
             (None, _) => return,
         };
@@ -62,7 +63,7 @@ impl Gossip {
             let earlier = member.suspicion.take().filter(|_| rumor.incarnation == member.incarnation);
             member.suspicion = earlier.or(rumor.by.map(|by| (by, self.now())));
             member.incarnation = rumor.incarnation;
-            self.enter(&mut member, rumor.state);
+            self.set_state(&mut member, rumor.state);
         }
         let has_profile = profile.is_some();
         if has_state || has_profile {
@@ -74,55 +75,55 @@ impl Gossip {
         }
     }
 
-    /// Gives a member its state, and starts the timer of that state.
-    fn enter(&mut self, member: &mut Member, state: State) {
-        self.agenda.remove(&(member.due, member.server_id.clone()));
+    /// Sets a member's state, and starts that state's timer.
+    fn set_state(&mut self, member: &mut GossipMember, state: State) {
+        self.deadlines.remove(&(member.due, member.server_id.clone()));
         member.state = state;
         member.since = self.now();
         match state {
             State::Alive => {}
-            State::Suspect | State::Refused => self.plan(member, Step::Ask),
-            State::Timeout | State::Left => self.plan(member, Step::Forget),
+            State::Suspect | State::Refused => self.schedule(member, MemberTimer::Probe),
+            State::Timeout | State::Left => self.schedule(member, MemberTimer::Forget),
         }
     }
 
-    fn plan(&mut self, member: &mut Member, step: Step) {
+    fn schedule(&mut self, member: &mut GossipMember, step: MemberTimer) {
         let delay = match (step, member.state) {
-            (Step::Forget, _) => self.timing.forget,
+            (MemberTimer::Forget, _) => self.timing.forget,
             (_, State::Refused) => self.timing.refused / 2,
             _ => self.timing.suspect / 2,
         };
         member.due = self.clock + delay;
-        self.agenda.insert((member.due, member.server_id.clone()), step);
+        self.deadlines.insert((member.due, member.server_id.clone()), step);
     }
 
-    fn replace(&mut self, before: Option<Arc<Member>>, member: Member) {
+    fn replace(&mut self, before: Option<Arc<GossipMember>>, member: GossipMember) {
         let after = Arc::new(member);
         self.members.put(Arc::clone(&after));
-        self.out.notice(Notice::Changed { before, after });
+        self.out.notice(GossipNotice::Changed { before, after });
         self.start_probing();
     }
 
-    pub(super) fn run_steps(&mut self) {
-        while let Some(((_, id), step)) = self.agenda.pop_first_if(|(due, _), _| *due <= self.clock) {
+    pub(super) fn run_member_timers(&mut self) {
+        while let Some(((_, id), step)) = self.deadlines.pop_first_if(|(due, _), _| *due <= self.clock) {
             let before = Arc::clone(self.members.get(&id).expect("the agenda has only members"));
-            let mut member = Member::clone(&before);
+            let mut member = GossipMember::clone(&before);
             match step {
-                Step::Ask => {
-                    self.plan(&mut member, Step::TimeOut);
+                MemberTimer::Probe => {
+                    self.schedule(&mut member, MemberTimer::TimeOut);
                     self.members.put(Arc::new(member));
                     self.probe_over_tcp(before, None);
                 }
-                Step::TimeOut => {
-                    self.enter(&mut member, State::Timeout);
+                MemberTimer::TimeOut => {
+                    self.set_state(&mut member, State::Timeout);
                     self.replace(Some(before), member);
                 }
-                Step::Forget => self.forget(before),
+                MemberTimer::Forget => self.forget(before),
             }
         }
     }
 
-    fn forget(&mut self, member: Arc<Member>) {
+    fn forget(&mut self, member: Arc<GossipMember>) {
         self.members.remove(&member.server_id);
         if self.contacts.len() > self.members.iter().len() + MAX_FORMER_CONTACTS {
             self.contacts.retain(|id, _| self.members.get(id).is_some());
@@ -131,16 +132,16 @@ impl Gossip {
             self.lost.push_front(Arc::clone(&member));
             self.lost.truncate(MAX_LOST);
         }
-        self.out.notice(Notice::Forgotten(member));
+        self.out.notice(GossipNotice::Forgotten(member));
     }
 
-    /// Overrides a rumor that suspects this node or describes an earlier run of it.
+    /// Refutes a rumor that suspects this node, or that describes an earlier process with its id.
     fn refute(&mut self, rumor: &Rumor) {
-        let mut own = Member::clone(&self.own);
+        let mut own = GossipMember::clone(&self.own);
         let other_run =
             rumor.profile.as_ref().filter(|it| it.run != own.profile.run && it.version >= own.profile.version);
         if let Some(other) = other_run {
-            // Two running copies of one node would override each other as fast as they can.
+            // Rate-limit this, or two live processes with the same id would override each other in a tight loop.
             if self.clock < self.next_override {
                 return;
             }
@@ -149,51 +150,51 @@ impl Gossip {
         } else if (rumor.incarnation, rumor.state) <= (own.incarnation, own.state) {
             return;
         }
-        // An `ALIVE` rumor needs no refutation, only catching up with.
+        // An `ALIVE` rumor needs no refutation; this node only adopts its incarnation.
         let raise = u64::from(other_run.is_some() || rumor.state != State::Alive);
         own.incarnation = own.incarnation.max(rumor.incarnation).saturating_add(raise);
         self.spread(own.rumor(other_run.is_some()));
         self.replace_own(own);
     }
 
-    /// Updates this node's profile. Changes become rumors, except those of the load, which others get by pulling.
-    pub fn describe(&mut self, change: impl FnOnce(&mut Profile), now: mutirao_wire::time::Time) {
+    /// Updates this node's profile. Changes are spread as rumors, except for load changes, which other members pull.
+    pub fn update_profile(&mut self, change: impl FnOnce(&mut Profile), now: mutirao_wire::time::Time) {
         self.advance(now);
         let old = &*self.own.profile;
         let mut profile = old.clone();
         change(&mut profile);
         let load = std::mem::replace(&mut profile.load, old.load);
-        let mut own = Member { profile: Arc::new(profile), ..Member::clone(&self.own) };
-        // The load and the version may need more digits.
+        let mut own = GossipMember { profile: Arc::new(profile), ..GossipMember::clone(&self.own) };
+        // Leave a margin, because the load and the version may need more digits later.
         while *own.profile != *old && own.rumor(true).bytes() > MAX_RUMOR_BYTES - 512 && !own.profile.servers.is_empty()
         {
             Arc::make_mut(&mut own.profile).servers.pop();
         }
-        let is_news = *own.profile != *old || load.saturated != old.load.saturated;
-        if !is_news && (self.clock < self.next_load || !differs_much(load, old.load)) {
+        let should_spread = *own.profile != *old || load.saturated != old.load.saturated;
+        if !should_spread && (self.clock < self.next_load || !is_significant_change(load, old.load)) {
             return;
         }
-        self.next_load = self.clock + (LOAD_PAUSE_PER_MEMBER * self.members.live() as u32).max(self.timing.period * 2);
+        self.next_load = self.clock + (LOAD_DELAY_PER_MEMBER * self.members.live() as u32).max(self.timing.period * 2);
         let profile = Arc::make_mut(&mut own.profile);
         profile.load = load;
         profile.version = profile.version.saturating_add(1);
-        if is_news {
+        if should_spread {
             self.spread(own.rumor(true));
         }
         self.replace_own(own);
     }
 
-    pub(super) fn replace_own(&mut self, own: Member) {
+    pub(super) fn replace_own(&mut self, own: GossipMember) {
         self.own = Arc::new(own);
         self.members.put(Arc::clone(&self.own));
     }
 }
 
 /// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
-fn differs_much(new: LoadReport, old: LoadReport) -> bool {
+fn is_significant_change(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    // A CPU below 15 % is idle, and its noise is no news. Otherwise masters that last announced 20 % would cause pulls
-    // for minutes.
+    // A CPU below 15% counts as idle, and its noise is ignored. Otherwise masters that last announced 20% would cause
+    // pulls for minutes.
     let cpu = new.cpu.get().max(150);
     let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };

@@ -1,25 +1,26 @@
-//! Fetches the member list over TCP: to join, and whenever the answer to a probe has another digest.
+//! Pulls the member list over TCP, both to join a cluster and whenever a probe's answer carries a different digest.
 //!
-//! The list is only ever pulled. A stranger becomes a member when one of the members has called it and pulled its list.
+//! The list is only ever pulled. An unknown node becomes a member when a member has connected to it and pulled its
+//! list.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::gossip::{MemberPage, Packet, Pull, Request};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ServerId};
 
-use super::{Gossip, Notice, Purpose};
+use super::{Gossip, GossipNotice, GossipPurpose};
 
 const MAX_RUNNING: usize = 16;
 const MAX_WAITING: usize = 1024;
 
-/// Members on a page. Usual profiles then fit into a line.
-const PAGE: usize = 128;
+/// The number of members per page, chosen so that typical profiles fit in one line.
+const PAGE_SIZE: usize = 128;
 
 const MAX_BUCKETS: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct Pulls {
-    /// Each with the last id so far.
+pub(super) struct MemberPulls {
+    /// The running pulls by address, each with the last id received so far.
     running: SortedMap<Address, Option<ServerId>>,
     waiting: SortedSet<Address>,
     /// When a different digest may next cause a pull.
@@ -38,16 +39,17 @@ impl Gossip {
         !self.pulls.running.is_empty()
     }
 
-    /// Whether the list has differed from that of another member in the last periods.
+    /// Whether the member list has differed from another member's within the last few periods.
     pub(super) fn is_repairing(&self) -> bool {
         self.clock < self.pulls.next_repair + self.timing.period * 2
     }
 
     /// Acts on the digests in the answer to a probe.
-    pub(super) fn compare(&mut self, at: &Address, ack: &Packet) {
-        self.out.notice(Notice::ValuesDigest { at: at.clone(), digest: ack.values_digest });
+    pub(super) fn compare_digests(&mut self, at: &Address, ack: &Packet) {
+        self.out.notice(GossipNotice::ValuesDigest { at: at.clone(), digest: ack.values_digest });
         if ack.members_digest != self.members.digest() && self.pulls.next_repair <= self.clock {
-            // An odd number of periods lies between two repairs, so that not all of them go to the next in the ring.
+            // Leave an odd number of periods between repairs, so that they do not all go to the next member in the
+            // ring.
             self.pulls.next_repair = self.clock + self.timing.period * 5 / 2;
             self.pull(at.clone());
         }
@@ -58,28 +60,28 @@ impl Gossip {
             return;
         }
         if self.pulls.running.len() < MAX_RUNNING {
-            self.ask_for_page(address, None);
+            self.request_page(address, None);
         } else if self.pulls.waiting.len() < MAX_WAITING {
             self.pulls.waiting.insert(address);
         }
     }
 
-    fn ask_for_page(&mut self, to: Address, after: Option<ServerId>) {
+    fn request_page(&mut self, to: Address, after: Option<ServerId>) {
         self.pulls.running.insert(to.clone(), after.clone());
         let buckets = self.members.buckets((self.members.live() / 2).clamp(1, MAX_BUCKETS));
         let pull =
             Pull { server_id: self.own.server_id.clone(), address: self.own.profile.address.clone(), buckets, after };
-        self.out.notice(Notice::Ask { to, request: Request::Pull(pull), purpose: Purpose::Pull });
+        self.out.notice(GossipNotice::SendRequest { to, request: Request::Pull(pull), purpose: GossipPurpose::Pull });
     }
 
-    /// `asker`: where the sender can be called.
-    pub(super) fn answer_pull(&mut self, pull: &Pull, asker: Address) -> MemberPage {
-        // A member that is known as gone finds that on the page and refutes it.
+    /// Answers a pull with one page of members. `requester` is the address at which the sender can be reached.
+    pub(super) fn answer_pull(&mut self, pull: &Pull, requester: Address) -> MemberPage {
+        // A member that is listed as down sees that on the page, and refutes it.
         if pull.after.is_none()
             && self.members.get(&pull.server_id).is_none()
             && self.members.iter().len() < super::merge::MAX_MEMBERS
         {
-            self.pull(asker);
+            self.pull(requester);
         }
         let own = self.members.buckets(pull.buckets.len().max(1));
         let differs = |bucket: usize| pull.buckets.get(bucket) != Some(&own[bucket]);
@@ -87,28 +89,28 @@ impl Gossip {
         MemberPage {
             server_id: self.own.server_id.clone(),
             values_digest: self.values_digest,
-            members: rest.by_ref().take(PAGE).map(|it| it.rumor(true)).collect(),
+            members: rest.by_ref().take(PAGE_SIZE).map(|it| it.rumor(true)).collect(),
             more: rest.next().is_some(),
         }
     }
 
-    pub(super) fn take_page(&mut self, from: &Address, page: MemberPage) {
+    pub(super) fn on_page(&mut self, from: &Address, page: MemberPage) {
         let last = page.members.last().map(|it| it.server_id.clone());
         for rumor in page.members {
-            // Others know the rest already, or pull it.
+            // Only a newcomer is announced. Other nodes already know the rest, or will pull it.
             let is_newcomer = rumor.server_id == page.server_id
                 && self.members.get(&rumor.server_id).is_none_or(|it| !it.state.is_live());
             let live = self.members.live();
             self.merge(rumor, is_newcomer);
-            // While members are missing, every probe may repair.
+            // While members are still being discovered, let every probe trigger a repair.
             if self.members.live() > live {
                 self.pulls.next_repair = self.clock;
             }
         }
         if page.more && self.pulls.running.get(from).is_some_and(|before| *before < last) {
-            return self.ask_for_page(from.clone(), last);
+            return self.request_page(from.clone(), last);
         }
-        self.out.notice(Notice::ValuesDigest { at: from.clone(), digest: page.values_digest });
+        self.out.notice(GossipNotice::ValuesDigest { at: from.clone(), digest: page.values_digest });
         self.end_pull(from);
     }
 

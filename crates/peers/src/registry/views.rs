@@ -1,4 +1,4 @@
-//! The registry in the forms that its readers need: for redirects, the group, the loans and users.
+//! Read-only views of the registry for client redirects, the consensus group, loans and users.
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_state_machine::masters::{Sight, View};
@@ -7,36 +7,36 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Learnt, NodeEntry, Presence, Role, Score, ServerId, Status};
 
 use super::Registry;
-use crate::peer::Peer;
+use crate::peer::RegistryPeer;
 
 /// An ALIVE native master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Neighbour<'a> {
-    /// The registry's link to it.
+pub struct ConnectedMaster<'a> {
+    /// The registry's link to the master.
     pub link: LinkId,
-    /// Its score, as seen from this node.
+    /// The peer's score, as seen from this node.
     pub score: Score,
-    /// The address at which this node calls it.
+    /// The address at which this node connects to the master.
     pub address: &'a Address,
-    /// What it said about itself last.
+    /// The master's latest description of itself.
     pub presence: &'a Presence,
-    /// Whether it has answered `HELLO`, and so knows `SUBMIT` and HTTP.
+    /// Whether the peer has answered `HELLO`, and so knows `SUBMIT` and HTTP.
     pub is_native: bool,
 }
 
 /// An ALIVE third-party peer that has reported that it is not saturated. Only an answer to `REDIRECT` may name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThirdPartyTarget<'a> {
-    /// Its score, as seen from this node.
+    /// The peer's score, as seen from this node.
     pub score: Score,
     pub address: &'a Address,
-    /// Its name, or else its id.
+    /// The peer's name, or else its id.
     pub name: &'a str,
 }
 
-impl Neighbour<'_> {
-    /// Whether clients may be redirected to it.
-    pub fn takes_clients(&self) -> bool {
+impl ConnectedMaster<'_> {
+    /// Whether clients may be redirected to this master.
+    pub fn accepts_clients(&self) -> bool {
         let Presence { load, group, group_presence, .. } = self.presence;
         self.is_native
             && !load.saturated
@@ -46,7 +46,7 @@ impl Neighbour<'_> {
 
 impl Registry {
     /// Native masters that are ALIVE and have an open link, best score first.
-    pub fn masters(&self) -> Vec<Neighbour<'_>> {
+    pub fn masters(&self) -> Vec<ConnectedMaster<'_>> {
         let found = self.peers.values().filter_map(|peer| {
             let presence = peer.presence.as_deref()?;
             let fits = peer.status == Status::Alive && !peer.is_self && presence.role == Role::Master;
@@ -54,10 +54,16 @@ impl Registry {
                 return None;
             }
             let is_native = peer.is_native();
-            Some(Neighbour { link: peer.link()?, score: peer.score(), address: &peer.address, presence, is_native })
+            Some(ConnectedMaster {
+                link: peer.link()?,
+                score: peer.score(),
+                address: &peer.address,
+                presence,
+                is_native,
+            })
         });
-        let mut found: Vec<Neighbour<'_>> = found.collect();
-        found.order_by_key(|neighbour| (neighbour.score, neighbour.link));
+        let mut found: Vec<ConnectedMaster<'_>> = found.collect();
+        found.order_by_key(|master| (master.score, master.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
         found
     }
@@ -75,15 +81,16 @@ impl Registry {
         found
     }
 
-    /// The native masters for the group, each id once, with the number of configured peers that have not answered.
-    pub fn masters_seen(&self) -> View {
+    /// The consensus group's view: one entry per native master, and the number of configured peers that have not
+    /// answered.
+    pub fn group_view(&self) -> View {
         let mut masters: SortedMap<&ServerId, Sight> = SortedMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let (Some(server_id), Some(presence)) = (&peer.server_id, &peer.presence) else { continue };
             if presence.role != Role::Master {
                 continue;
             }
-            let sight = Sight {
+            let master = Sight {
                 server_id: server_id.clone(),
                 name: presence.name.clone(),
                 address: peer.address.clone(),
@@ -95,37 +102,37 @@ impl Registry {
                 implementation: peer.probes.implementation,
             };
             // If several rows have the same id, prefer one that is ALIVE and has a link.
-            let rank = |sight: &Sight| (sight.alive, sight.link.is_some());
-            if masters.get(server_id).is_none_or(|known| rank(known) < rank(&sight)) {
-                masters.insert(server_id, sight);
+            let rank = |master: &Sight| (master.alive, master.link.is_some());
+            if masters.get(server_id).is_none_or(|known| rank(known) < rank(&master)) {
+                masters.insert(server_id, master);
             }
         }
         let configured = self.peers.values().filter(|peer| peer.learnt == Learnt::Configured && !peer.is_self);
-        let doubles = self.peers.values().filter(|peer| peer.is_self);
+        let duplicates = self.peers.values().filter(|peer| peer.is_self);
         View {
             masters: masters.into_values().collect(),
-            doubles: doubles.filter_map(|peer| peer.beat.open_link()).collect(),
-            unanswered: configured.filter(|peer| peer.seen.is_none()).count(),
+            doubles: duplicates.filter_map(|peer| peer.heartbeat.open_link()).collect(),
+            unanswered: configured.filter(|peer| peer.last_seen.is_none()).count(),
             ..View::default()
         }
     }
 
-    /// The other known masters, native and foreign, each id once. Their field `member` tells whether they have named a
+    /// The other known masters, native and third-party, one entry per id. `member` is set if the master reports a
     /// group.
-    pub fn neighbours(&self) -> Vec<masters::Neighbour> {
+    pub fn loan_peers(&self) -> Vec<masters::Neighbour> {
         let mut found: SortedMap<&ServerId, masters::Neighbour> = SortedMap::new();
-        let unheard: SortedMap<&Address, ServerId> = (self.peers.values())
+        let unanswered: SortedMap<&Address, ServerId> = (self.peers.values())
             .filter(|peer| peer.answers_no_heartbeat())
             .filter_map(|peer| Some((&peer.address, ServerId::new(peer.address.to_string())?)))
             .collect();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
-            let Some(server_id) = peer.server_id.as_ref().or_else(|| unheard.get(&peer.address)) else { continue };
+            let Some(server_id) = peer.server_id.as_ref().or_else(|| unanswered.get(&peer.address)) else { continue };
             let presence = peer.presence.as_deref();
-            // A foreign peer must be a master, because nobody configures a worker as a peer.
+            // A third-party peer must be a master, because nobody configures a worker as a peer.
             if presence.is_some_and(|presence| presence.role != Role::Master) {
                 continue;
             }
-            let neighbour = masters::Neighbour {
+            let master = masters::Neighbour {
                 peer: server_id.clone(),
                 name: presence.map_or_else(|| server_id.as_str().to_owned(), |presence| presence.name.clone()),
                 address: peer.address.clone(),
@@ -138,19 +145,20 @@ impl Registry {
                 services: presence.iter().flat_map(|it| &it.services).map(|offer| offer.name.clone()).collect(),
                 asks_back: false,
             };
-            let rank = |neighbour: &masters::Neighbour| (neighbour.alive, neighbour.link.is_some());
-            if found.get(server_id).is_none_or(|known| rank(known) < rank(&neighbour)) {
-                found.insert(server_id, neighbour);
+            let rank = |master: &masters::Neighbour| (master.alive, master.link.is_some());
+            if found.get(server_id).is_none_or(|known| rank(known) < rank(&master)) {
+                found.insert(server_id, master);
             }
         }
         found.into_values().collect()
     }
 
-    /// The rows for users, ordered by key, each id once. If two configured addresses lead to one node, the one that
-    /// answered last is shown.
+    /// The rows to show to users, ordered by key, one per id. If two configured addresses lead to the same node, the
+    /// one that answered last is shown.
     pub fn view(&self, now: Time) -> Vec<NodeEntry> {
-        let mut shown: SortedMap<String, &Peer> = SortedMap::new();
-        let rank = |peer: &Peer| (peer.status == Status::Alive, peer.seen, peer.learnt == Learnt::Configured);
+        let mut shown: SortedMap<String, &RegistryPeer> = SortedMap::new();
+        let rank =
+            |peer: &RegistryPeer| (peer.status == Status::Alive, peer.last_seen, peer.learnt == Learnt::Configured);
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let best = shown.entry(peer.key()).or_insert(peer);
             if rank(peer) > rank(best) {

@@ -1,4 +1,5 @@
-//! Gets records from other masters: those that gossip announces, and those that a repair finds when digests differ.
+//! Fetches records from other masters: those that gossip announces, and those found by an anti-entropy *repair* when
+//! the table digests differ.
 //!
 //! Records are only ever pulled, with one request to each source at a time. After a failure or an invalid answer the
 //! source is dropped, and a later repair finds what is missing.
@@ -15,84 +16,86 @@ use mutirao_wire::{Address, Body, ErrorCode, MAX_LINE_BYTES};
 use negentropy::{Id, Negentropy, NegentropyStorageVector};
 
 use super::table::{KeyHash, hash};
-use super::{MAX_BYTES, MAX_KEYS, Notice, Record, Refusal, Values};
+use super::{MAX_BYTES, MAX_KEYS, SharedValues, ValueRecord, ValueRefusal, ValuesNotice};
 
 const MAX_SOURCES: usize = 32;
 const MAX_WANTED: usize = 2048;
 const KEYS_PER_FETCH: usize = 256;
 
-/// The longest message of a comparison, before Base64. It holds about 1,000 records.
+/// Maximum size of a reconciliation message before Base64 encoding, enough for about 1,000 records.
 const RANGES_BYTES: u64 = 32 * 1024;
 
-/// More than a comparison of the largest tables takes.
+/// Maximum number of reconciliation rounds, which is more than even the largest tables need.
 const MAX_ROUNDS: u32 = 2000;
 
-/// Between the end of a repair and the next one.
-const REPAIR_PAUSE: Duration = Duration::from_millis(200);
+/// The delay between the end of a repair and the next one.
+const REPAIR_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The same after a replica had no room, because each repair fetches it again.
-const FULL_PAUSE: Duration = Duration::from_secs(30);
+/// The delay before the next repair after a replica did not fit, because each repair fetches it again.
+const FULL_REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A starting node stops waiting after this long without progress. That leaves time to replace a silent source.
-const READY_WITHIN: Duration = Duration::from_secs(10);
+/// How long a starting node waits for the cluster's values without progress. This leaves time to replace an
+/// unresponsive source.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same once it has the values of a node that is starting too. Perhaps all are.
-const READY_TOGETHER: Duration = Duration::from_secs(3);
+/// How long a starting node still waits once it has the values of another starting node. All nodes may be starting.
+const COLD_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Replicas may exceed the limits of clients by this factor, because each side of a partition can reach them.
-const EXCESS: usize = 4;
+/// Replicated data may exceed the client limits by this factor, because each side of a partition can reach them
+/// independently.
+const REPLICA_LIMIT_FACTOR: usize = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Replication {
-    sources: SortedMap<Address, Source>,
+pub(super) struct ValueReplication {
+    sources: SortedMap<Address, ValueSource>,
     next_repair: Time,
     has_repaired: bool,
-    /// `None` once this node is ready.
+    /// When this node stops waiting for the cluster's values. `None` once it is ready.
     pub(super) ready_by: Option<Time>,
 }
 
-impl Replication {
-    pub(super) fn new(now: Time) -> Replication {
-        Replication { ready_by: Some(now + READY_WITHIN), ..Replication::default() }
+impl ValueReplication {
+    pub(super) fn new(now: Time) -> ValueReplication {
+        ValueReplication { ready_by: Some(now + READY_TIMEOUT), ..ValueReplication::default() }
     }
 }
 
 #[derive(Debug, Default)]
-struct Source {
-    /// Keys with the version that was announced. Those of a repair have none.
+struct ValueSource {
+    /// The keys to fetch, each with its announced version. Keys found by a repair have no version.
     wanted: VecDeque<(KeyHash, Option<Version>)>,
-    /// The pieces so far of the first wanted key.
+    /// The chunks received so far for the first key in `wanted`.
     partial: Option<(Version, Vec<u8>)>,
-    repair: Option<Repair>,
-    is_asked: bool,
+    repair: Option<RepairSession>,
+    has_request_in_flight: bool,
 }
 
 #[derive(Debug)]
-struct Repair {
-    /// What to send when the differences so far are fetched. `None` after the last round.
+struct RepairSession {
+    /// The ranges to send once the differences found so far are fetched. `None` after the last round.
     ranges: Option<Vec<u8>>,
     rounds: u32,
     /// Whether the source was ready in all rounds.
     is_complete: bool,
 }
 
-impl Values {
-    /// Whether this node has got the values of the cluster since its start, or has stopped waiting for them.
+impl SharedValues {
+    /// Whether this node has received the cluster's values since it started, or has stopped waiting for them.
     pub fn is_ready(&self) -> bool {
         self.replication.ready_by.is_none()
     }
 
-    /// There is nobody to get values from.
+    /// Marks this node as ready, because there is no other master to get values from.
     pub fn stop_waiting(&mut self) {
         self.replication.ready_by = None;
     }
 
-    /// The master at this address has these versions.
-    pub fn announced(&mut self, at: Address, notes: &[ValueNote], now: Time) {
+    /// Handles gossip announcing that the master at `at` has these versions, and fetches the missing ones.
+    pub fn on_announcement(&mut self, at: Address, notes: &[ValueNote], now: Time) {
         for note in notes {
             let Some(version) = Version::parse(&note.version) else { continue };
             let wanted = (hash(&note.key), Some(version));
-            if !self.lacks(&wanted) || self.replication.sources.values().any(|it| it.wanted.contains(&wanted)) {
+            if !self.is_missing(&wanted) || self.replication.sources.values().any(|it| it.wanted.contains(&wanted)) {
                 continue;
             }
             if self.replication.sources.len() < MAX_SOURCES {
@@ -103,27 +106,29 @@ impl Values {
         self.ask_next(at, now);
     }
 
-    fn lacks(&self, (key, version): &(KeyHash, Option<Version>)) -> bool {
+    fn is_missing(&self, (key, version): &(KeyHash, Option<Version>)) -> bool {
         self.table.find(key).zip(version.as_ref()).is_none_or(|(own, version)| own.version < *version)
     }
 
-    /// The master at this address has this digest. A starting node asks in any case, to learn whether it is ready.
-    pub fn compare(&mut self, at: Address, digest: Bits, now: Time) {
+    /// Starts a repair from the master at `at` if its digest differs. A starting node always does so, to learn whether
+    /// that master is ready.
+    pub fn compare_digest(&mut self, at: Address, digest: Bits, now: Time) {
         let is_repairing = self.replication.sources.values().any(|source| source.repair.is_some());
         if is_repairing || now < self.replication.next_repair || (digest == self.table.digest && self.is_ready()) {
             return;
         }
         let Ok(ranges) = self.negentropy().and_then(|mut it| it.initiate()) else { return };
-        let repair = Repair { ranges: Some(ranges), rounds: 0, is_complete: true };
+        let repair = RepairSession { ranges: Some(ranges), rounds: 0, is_complete: true };
         self.replication.sources.entry(at.clone()).or_default().repair = Some(repair);
         self.ask_next(at, now);
     }
 
-    /// The id of a record begins with its key, so it stays in its range if it changes between two rounds.
+    /// Builds the set reconciliation state. Each record's id starts with its key hash, so it stays in the same range if
+    /// the record changes between rounds.
     fn negentropy(&self) -> Result<Negentropy<'static, NegentropyStorageVector>, negentropy::Error> {
         let mut ids = NegentropyStorageVector::with_capacity(self.table.by_hash.len());
         for (key, summary) in &self.table.by_hash {
-            let rest = u128::from(summary.clock) << 64 | u128::from(summary.mark);
+            let rest = u128::from(summary.clock) << 64 | u128::from(summary.fingerprint);
             ids.insert(0, Id::from_slice([*key, rest.to_be_bytes()].as_flattened())?)?;
         }
         ids.seal()?;
@@ -132,25 +137,26 @@ impl Values {
 
     fn ask_next(&mut self, to: Address, now: Time) {
         let Some(mut source) = self.replication.sources.remove(&to) else { return };
-        if !std::mem::replace(&mut source.is_asked, true) {
+        if !std::mem::replace(&mut source.has_request_in_flight, true) {
             let Some(request) = self.next_request(&mut source, now) else { return };
-            self.out.notice(Notice::Ask { to: to.clone(), request });
+            self.out.notice(ValuesNotice::SendRequest { to: to.clone(), request });
         }
         self.replication.sources.insert(to, source);
     }
 
-    fn next_request(&mut self, source: &mut Source, now: Time) -> Option<Replicate> {
+    fn next_request(&mut self, source: &mut ValueSource, now: Time) -> Option<Replicate> {
         if let Some((_, bytes)) = &source.partial {
             return Some(Replicate::Fetch { hashes: source.wanted.front()?.0.to_vec(), offset: bytes.len() as u64 });
         }
-        source.wanted.retain(|wanted| self.lacks(wanted));
+        source.wanted.retain(|wanted| self.is_missing(wanted));
         if let Some(repair) = source.repair.as_mut().filter(|_| source.wanted.iter().all(|it| it.1.is_some())) {
             if let Some(ranges) = repair.ranges.take() {
                 return Some(Replicate::Compare { ranges });
             }
             let state = &mut self.replication;
-            state.ready_by = state.ready_by.filter(|_| !repair.is_complete).map(|due| due.min(now + READY_TOGETHER));
-            state.next_repair = state.next_repair.max(now + REPAIR_PAUSE);
+            state.ready_by =
+                state.ready_by.filter(|_| !repair.is_complete).map(|due| due.min(now + COLD_START_TIMEOUT));
+            state.next_repair = state.next_repair.max(now + REPAIR_INTERVAL);
             state.has_repaired = true;
             source.repair = None;
         }
@@ -158,34 +164,34 @@ impl Values {
         (!hashes.is_empty()).then_some(Replicate::Fetch { hashes, offset: 0 })
     }
 
-    /// Handles the outcome of a [`Notice::Ask`].
-    pub fn answered(&mut self, from: Address, answer: Option<Body>, now: Time) {
+    /// Handles the outcome of a [`ValuesNotice::SendRequest`].
+    pub fn on_answer(&mut self, from: Address, answer: Option<Body>, now: Time) {
         let (Some(mut source), Some(Body::ReplicateAnswer(answer))) = (self.replication.sources.remove(&from), answer)
         else {
             return;
         };
         let taken = match *answer {
-            Replicated::Fetch { done, entries } => self.take_entries(&mut source, done, entries, now),
-            Replicated::Compare { ranges, ready } => self.take_ranges(&mut source, &ranges, ready),
+            Replicated::Fetch { done, entries } => self.on_entries(&mut source, done, entries, now),
+            Replicated::Compare { ranges, ready } => self.on_ranges(&mut source, &ranges, ready),
         };
         if taken.is_some() {
             let state = &mut self.replication;
             if source.repair.as_ref().is_some_and(|it| it.rounds > 0 && (it.is_complete || !state.has_repaired)) {
-                state.ready_by = state.ready_by.map(|_| now + READY_WITHIN);
+                state.ready_by = state.ready_by.map(|_| now + READY_TIMEOUT);
             }
-            state.sources.insert(from.clone(), Source { is_asked: false, ..source });
+            state.sources.insert(from.clone(), ValueSource { has_request_in_flight: false, ..source });
             self.ask_next(from, now);
         }
     }
 
-    fn take_ranges(&self, source: &mut Source, ranges: &[u8], is_ready: bool) -> Option<()> {
+    fn on_ranges(&self, source: &mut ValueSource, ranges: &[u8], is_ready: bool) -> Option<()> {
         let repair = source.repair.as_mut().filter(|it| it.rounds < MAX_ROUNDS && it.ranges.is_none())?;
         let mut negentropy = self.negentropy().ok()?;
         let mut theirs = Vec::new();
         negentropy.set_initiator();
         let ranges = negentropy.reconcile_with_ids(ranges, &mut Vec::new(), &mut theirs).ok()?;
-        *repair = Repair { ranges, rounds: repair.rounds + 1, is_complete: repair.is_complete && is_ready };
-        // They come in a random order.
+        *repair = RepairSession { ranges, rounds: repair.rounds + 1, is_complete: repair.is_complete && is_ready };
+        // Sort the ids, which arrive in random order.
         theirs.sort_unstable();
         for id in theirs {
             let (key, rest) = id.as_bytes().split_first_chunk()?;
@@ -197,7 +203,7 @@ impl Values {
         (source.wanted.len() <= 2 * MAX_WANTED).then_some(())
     }
 
-    fn take_entries(&mut self, source: &mut Source, done: u64, entries: Vec<Entry>, now: Time) -> Option<()> {
+    fn on_entries(&mut self, source: &mut ValueSource, done: u64, entries: Vec<Entry>, now: Time) -> Option<()> {
         let mut partial = source.partial.take();
         for mut entry in entries {
             if let Some(piece) = &entry.value {
@@ -212,33 +218,35 @@ impl Values {
                 }
                 entry.value = Some(bytes.into());
             }
-            // What a starting node catches up on is no news to others.
-            let is_news = self.is_ready() || source.repair.is_none();
-            self.take_replica(Record::of(entry, now), is_news, now);
+            // Values that a starting node catches up on need not be announced to others.
+            let announce = self.is_ready() || source.repair.is_none();
+            self.merge_replica(ValueRecord::from_entry(entry, now), announce, now);
         }
         (1..=source.wanted.len() as u64).contains(&done).then(|| drop(source.wanted.drain(..done as usize)))
     }
 
-    /// A replica that has no room stays with its source, until a later repair finds room for it.
-    fn take_replica(&mut self, record: Record, is_news: bool, now: Time) {
+    /// Merges a replica. One that does not fit is skipped until a later repair finds space for it.
+    fn merge_replica(&mut self, record: ValueRecord, announce: bool, now: Time) {
         let old = self.table.live().get(&record.key);
         let keys = self.table.live().len() + usize::from(old.is_none());
         let bytes = self.table.bytes + record.size() - old.map_or(0, |old| old.size());
         let is_new = record.value.is_some() && old.is_none_or(|old| old.version < record.version);
-        let is_full = keys > EXCESS * MAX_KEYS || bytes > EXCESS * MAX_BYTES;
-        // The master that took the record of a schedule has looked for its lease.
-        if is_new && is_full && !self.has_own_room(&record.key, record.size(), &|_| true) {
-            let text =
-                format!("shared values are at {EXCESS} times their limit; `{}` is not copied; delete some", record.key);
+        let is_full = keys > REPLICA_LIMIT_FACTOR * MAX_KEYS || bytes > REPLICA_LIMIT_FACTOR * MAX_BYTES;
+        // The master that accepted a schedule's record has already checked that its lease exists.
+        if is_new && is_full && !self.fits_reserve(&record.key, record.size(), &|_| true) {
+            let text = format!(
+                "shared values are at {REPLICA_LIMIT_FACTOR} times their limit; `{}` is not copied; delete some",
+                record.key
+            );
             self.out.log_limited(LogLevel::Warn, "shared values", text);
-            self.replication.next_repair = now + FULL_PAUSE;
+            self.replication.next_repair = now + FULL_REPAIR_INTERVAL;
             return;
         }
-        self.merge_and_store(record, is_news);
+        self.merge_and_store(record, announce);
     }
 
-    /// Answers another master.
-    pub fn asked(&mut self, link: LinkId, request: &Replicate, now: Time) -> Result<Body, Refusal> {
+    /// Answers another master's replication request.
+    pub fn on_request(&mut self, link: LinkId, request: &Replicate, now: Time) -> Result<Body, ValueRefusal> {
         let answer = match request {
             Replicate::Fetch { hashes, offset } => self.fetch(link, hashes.as_chunks().0, *offset, now),
             Replicate::Compare { ranges } => match self.negentropy().and_then(|mut it| it.reconcile(ranges)) {

@@ -11,10 +11,11 @@ use mutirao_wire::shared::{Entry, Version};
 use mutirao_wire::time::Time;
 use ring::digest::{SHA256, digest};
 
-/// Beyond this, the tombstones with the lowest versions are dropped. That needs no clock, so all nodes drop the same.
+/// Maximum number of tombstones. Beyond that, those with the lowest versions are dropped, so all nodes drop the same
+/// ones without relying on a clock.
 pub(super) const MAX_TOMBSTONES: usize = 100_000;
 
-/// Stands for a key between masters.
+/// Identifies a key in messages between masters.
 pub(super) type KeyHash = [u8; 16];
 
 pub(super) fn hash(text: &str) -> KeyHash {
@@ -23,7 +24,7 @@ pub(super) fn hash(text: &str) -> KeyHash {
 
 /// One version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct ValueRecord {
     pub key: Arc<str>,
     pub version: Version,
     /// `None` is a tombstone: the value was deleted or has expired.
@@ -31,11 +32,11 @@ pub struct Record {
     pub expires: Option<Time>,
 }
 
-impl Record {
-    /// `entry` has a whole value, or none.
-    pub(crate) fn of(entry: Entry, now: Time) -> Record {
+impl ValueRecord {
+    /// Converts an entry, which must have a complete value or none.
+    pub(crate) fn from_entry(entry: Entry, now: Time) -> ValueRecord {
         let expires = entry.ttl.filter(|_| entry.value.is_some()).map(|ttl| now + ttl);
-        Record { key: entry.key.into(), version: entry.version, value: entry.value, expires }
+        ValueRecord { key: entry.key.into(), version: entry.version, value: entry.value, expires }
     }
 
     /// The entry with the whole value.
@@ -50,37 +51,38 @@ impl Record {
         self.value.as_ref().map_or(0, |value| value.len())
     }
 
-    pub(super) fn tombstone(&self) -> Record {
-        Record { value: None, expires: None, ..self.clone() }
+    pub(super) fn tombstone(&self) -> ValueRecord {
+        ValueRecord { value: None, expires: None, ..self.clone() }
     }
 
-    /// A tombstone beats the value of its own version. So what has expired on one node ends on all.
+    /// The precedence of a record. A tombstone beats the value of the same version, so a value that expires on one node
+    /// expires on all.
     fn rank(&self) -> (&Version, bool) {
         (&self.version, self.value.is_none())
     }
 }
 
-/// What comparisons need of a record, so that they do not have to look it up.
+/// The parts of a record that comparisons need, so that they do not have to look it up.
 #[derive(Debug)]
-pub(super) struct Summary {
-    /// Its place in `changes`.
+pub(super) struct RecordSummary {
+    /// The record's key in `changes`.
     number: u64,
     pub(super) clock: u64,
-    /// A hash of its key and rank.
-    pub(super) mark: u64,
+    /// A hash of the record's key and rank.
+    pub(super) fingerprint: u64,
 }
 
 #[derive(Debug, Default)]
-pub struct Table {
-    /// By the number of their change, in the order in which they came to this node.
-    changes: SortedMap<u64, Arc<Record>>,
-    pub(super) by_hash: SortedMap<KeyHash, Summary>,
-    live: SortedMap<Arc<str>, Arc<Record>>,
+pub struct ValueTable {
+    /// The records by change number, in the order in which they reached this node.
+    changes: SortedMap<u64, Arc<ValueRecord>>,
+    pub(super) by_hash: SortedMap<KeyHash, RecordSummary>,
+    live: SortedMap<Arc<str>, Arc<ValueRecord>>,
     tombstones: SortedSet<(u64, KeyHash)>,
     expiries: SortedSet<(Time, u64)>,
     /// Dropped tombstones stay in `changes` for a while, because watchers may not have seen them yet.
     dropped: SortedSet<u64>,
-    /// The latest change that watchers can no longer get.
+    /// The number of the latest change that is no longer available to watchers.
     pub lost: u64,
     /// The number of the latest change.
     pub latest: u64,
@@ -89,9 +91,9 @@ pub struct Table {
     pub digest: Bits,
 }
 
-impl Table {
-    /// Takes the record if it wins. Returns whether it did.
-    pub(super) fn merge(&mut self, record: &Arc<Record>) -> bool {
+impl ValueTable {
+    /// Inserts the record if it supersedes the existing one. Returns whether it did.
+    pub(super) fn merge(&mut self, record: &Arc<ValueRecord>) -> bool {
         let key = hash(&record.key);
         let age = (record.version.clock, key);
         let is_tombstone = record.value.is_none();
@@ -102,15 +104,16 @@ impl Table {
         if loses {
             return false;
         }
-        if let Some(number) = self.unlist(&key) {
+        if let Some(number) = self.unindex(&key) {
             self.changes.remove(&number);
         }
-        let mark = u128::from_be_bytes(hash(&format!("{}\n{}\n{is_tombstone}", record.key, record.version))) as u64;
+        let fingerprint =
+            u128::from_be_bytes(hash(&format!("{}\n{}\n{is_tombstone}", record.key, record.version))) as u64;
         self.latest += 1;
-        self.digest.0 ^= mark;
+        self.digest.0 ^= fingerprint;
         self.bytes += record.size();
         self.changes.insert(self.latest, Arc::clone(record));
-        self.by_hash.insert(key, Summary { number: self.latest, clock: record.version.clock, mark });
+        self.by_hash.insert(key, RecordSummary { number: self.latest, clock: record.version.clock, fingerprint });
         self.expiries.extend(record.expires.map(|end| (end, self.latest)));
         if is_tombstone {
             self.tombstones.insert(age);
@@ -121,11 +124,11 @@ impl Table {
         true
     }
 
-    /// Takes a key out of everything but `changes`, and returns its number there.
-    fn unlist(&mut self, key: &KeyHash) -> Option<u64> {
-        let Summary { number, mark, .. } = self.by_hash.remove(key)?;
+    /// Removes a key from all indexes except `changes`, and returns its change number.
+    fn unindex(&mut self, key: &KeyHash) -> Option<u64> {
+        let RecordSummary { number, fingerprint, .. } = self.by_hash.remove(key)?;
         let old = &self.changes[&number];
-        self.digest.0 ^= mark;
+        self.digest.0 ^= fingerprint;
         self.bytes -= old.size();
         self.live.remove(&old.key);
         self.tombstones.remove(&(old.version.clock, *key));
@@ -135,7 +138,7 @@ impl Table {
 
     fn limit_tombstones(&mut self) {
         if let Some(&(_, oldest)) = self.tombstones.first().filter(|_| self.tombstones.len() > MAX_TOMBSTONES) {
-            let number = self.unlist(&oldest);
+            let number = self.unindex(&oldest);
             self.dropped.extend(number);
         }
         if self.dropped.len() > super::MAX_KEYS
@@ -146,27 +149,27 @@ impl Table {
         }
     }
 
-    /// The value or the tombstone.
-    pub(super) fn find(&self, key: &KeyHash) -> Option<&Arc<Record>> {
+    /// Looks up a key's record, which may be a tombstone.
+    pub(super) fn find(&self, key: &KeyHash) -> Option<&Arc<ValueRecord>> {
         self.changes.get(&self.by_hash.get(key)?.number)
     }
 
     /// The records that have a value.
-    pub fn live(&self) -> &SortedMap<Arc<str>, Arc<Record>> {
+    pub fn live(&self) -> &SortedMap<Arc<str>, Arc<ValueRecord>> {
         &self.live
     }
 
     /// All values and tombstones.
-    pub fn all(&self) -> impl Iterator<Item = &Arc<Record>> {
+    pub fn all(&self) -> impl Iterator<Item = &Arc<ValueRecord>> {
         self.by_hash.values().map(|it| &self.changes[&it.number])
     }
 
-    /// The changes after this one that no later one has replaced.
-    pub fn after(&self, number: u64) -> impl Iterator<Item = (&u64, &Arc<Record>)> {
+    /// The changes after `number` that have not been superseded.
+    pub fn after(&self, number: u64) -> impl Iterator<Item = (&u64, &Arc<ValueRecord>)> {
         self.changes.range((Bound::Excluded(number), Bound::Unbounded))
     }
 
-    pub(super) fn next_expiry(&self) -> Option<(Time, &Arc<Record>)> {
+    pub(super) fn next_expiry(&self) -> Option<(Time, &Arc<ValueRecord>)> {
         self.expiries.first().map(|(end, number)| (*end, &self.changes[number]))
     }
 }

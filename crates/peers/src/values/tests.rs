@@ -12,18 +12,18 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn node(name: &str) -> Values {
-    Values::new(ServerId::new(name).unwrap(), Vec::new(), seconds(1000), START)
+fn node(name: &str) -> SharedValues {
+    SharedValues::new(ServerId::new(name).unwrap(), Vec::new(), seconds(1000), START)
 }
 
 fn address() -> Address {
     Address::of(([127, 0, 0, 1], 1).into())
 }
 
-fn write(values: &mut Values, key: &str, value: Option<Arc<[u8]>>) -> Result<(), Refusal> {
+fn write(values: &mut SharedValues, key: &str, value: Option<Arc<[u8]>>) -> Result<(), ValueRefusal> {
     values.publish(key, value, None, START)?;
     values.poll_batch().unwrap();
-    values.stored(true, START);
+    values.on_stored(true, START);
     Ok(())
 }
 
@@ -38,22 +38,22 @@ fn as_line(body: Body) -> Body {
     decode(line.trim_ascii_end()).unwrap().body
 }
 
-fn poll_notice(values: &mut Values) -> Option<Notice> {
+fn poll_notice(values: &mut SharedValues) -> Option<ValuesNotice> {
     std::iter::from_fn(|| values.poll_effect()).find_map(|effect| match effect {
         mutirao_state_machine::Effect::Notice(notice) => Some(notice),
         _ => None,
     })
 }
 
-/// Lets `to` repair itself, and returns the number of requests.
-fn repair(to: &mut Values, from: &mut Values, now: Time, channel: fn(Body) -> Body) -> usize {
+/// Runs a repair of `to` from `from`, and returns the number of requests.
+fn repair(to: &mut SharedValues, from: &mut SharedValues, now: Time, channel: fn(Body) -> Body) -> usize {
     let mut requests = 0;
     let was_ready = to.is_ready();
-    to.compare(address(), from.table.digest, now);
+    to.compare_digest(address(), from.table.digest, now);
     while let Some(notice) = poll_notice(to) {
-        if let Notice::Ask { request, .. } = notice {
+        if let ValuesNotice::SendRequest { request, .. } = notice {
             assert_eq!(to.is_ready(), was_ready);
-            to.answered(address(), from.asked(LINK, &request, now).ok().map(channel), now);
+            to.on_answer(address(), from.on_request(LINK, &request, now).ok().map(channel), now);
             requests += 1;
         }
     }
@@ -61,7 +61,7 @@ fn repair(to: &mut Values, from: &mut Values, now: Time, channel: fn(Body) -> Bo
 }
 
 #[test]
-fn a_repair_brings_everything_and_only_a_ready_source_makes_ready() {
+fn a_repair_fetches_all_values_and_readiness_needs_a_ready_source() {
     let mut full = node("a");
     let mut new = node("b");
     full.stop_waiting();
@@ -88,7 +88,7 @@ fn limits_refuse_clients_and_delay_replicas_but_lose_nothing() {
     (0..64).for_each(|key| sum.publish(&key.to_string(), large.clone(), None, START).unwrap());
     assert!(write(&mut sum, "more", text("v")).unwrap_err().1.contains("64 MiB"));
     sum.poll_batch();
-    let version = sum.stored(true, START)[0].version.clone();
+    let version = sum.on_stored(true, START)[0].version.clone();
     write(&mut sum, "0", large.clone()).unwrap();
     let mut other = node("other");
     write(&mut other, "fits", large.clone()).unwrap();
@@ -96,7 +96,7 @@ fn limits_refuse_clients_and_delay_replicas_but_lose_nothing() {
     assert_eq!(sum.table.bytes, 65 << 20);
     for key in 65..256 {
         let record =
-            Record { key: key.to_string().into(), version: version.clone(), value: large.clone(), expires: None };
+            ValueRecord { key: key.to_string().into(), version: version.clone(), value: large.clone(), expires: None };
         sum.merge_and_store(record, false);
     }
     write(&mut other, "excess", text("v")).unwrap();
@@ -127,7 +127,8 @@ fn a_restart_counts_the_downtime_and_adopts_an_expiry_despite_a_wrong_clock() {
     let mut values = node("a");
     values.publish("k", text("v"), Some(seconds(100)), START).unwrap();
     let disk = vec![(seconds(1000), values.poll_batch().unwrap()[0].entry(START))];
-    let mut nodes = [5, 1030, 1100].map(|wall| Values::new(values.own.clone(), disk.clone(), seconds(wall), START));
+    let mut nodes =
+        [5, 1030, 1100].map(|wall| SharedValues::new(values.own_id.clone(), disk.clone(), seconds(wall), START));
     let left = nodes.each_mut().map(|it| it.read(LINK, "k", 0, START).and_then(|entry| entry.ttl));
     assert_eq!(left, [Some(seconds(100)), Some(seconds(70)), None]);
     let [behind, _, expired] = &mut nodes;
@@ -147,18 +148,20 @@ fn damaged_comparisons_and_wrong_pieces_change_nothing() {
     for round in 0..2000 {
         let now = START + seconds(round);
         while poll_notice(&mut values).is_some() {}
-        values.compare(address(), Default::default(), now);
-        let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = poll_notice(&mut values) else {
+        values.compare_digest(address(), Default::default(), now);
+        let Some(ValuesNotice::SendRequest { request: Replicate::Compare { mut ranges }, .. }) =
+            poll_notice(&mut values)
+        else {
             panic!()
         };
         let at = rng.below(ranges.len() as u64) as usize;
         let byte = [0, 2, 0xff, rng.next() as u8][round as usize % 4];
         ranges.iter_mut().skip(at).take(1 + rng.below(12) as usize).for_each(|old| *old = byte);
         ranges.truncate(rng.below(600) as usize);
-        refused += u32::from(values.asked(LINK, &Replicate::Compare { ranges: ranges.clone() }, now).is_err());
+        refused += u32::from(values.on_request(LINK, &Replicate::Compare { ranges: ranges.clone() }, now).is_err());
         let entries = vec![Entry { size: 2 * rng.below(2), ..entry.clone() }];
         for answer in [Replicated::Compare { ranges, ready: false }, Replicated::Fetch { done: rng.next(), entries }] {
-            values.answered(address(), Some(Body::ReplicateAnswer(Box::new(answer))), now);
+            values.on_answer(address(), Some(Body::ReplicateAnswer(Box::new(answer))), now);
         }
     }
     assert!(values.table.digest == digest && (100..1900).contains(&refused), "{refused}");
@@ -171,7 +174,8 @@ fn clients_that_have_used_all_keys_or_all_bytes_leave_room_for_the_records_of_th
         let value: Option<Arc<[u8]>> = Some(vec![0; size].into());
         let fits = |nth: &usize| write(&mut values, &format!("{SCHEDULE_PREFIX}{nth}"), value.clone()).is_ok();
         assert!((0..=MAX_KEYS).take_while(fits).count() <= MAX_KEYS);
-        let mut publish = |key: &str| values.publish_among(&|name| name == "report", key, text("{}"), None, START);
+        let mut publish =
+            |key: &str| values.publish_with_leases(&|name| name == "report", key, text("{}"), None, START);
         for key in ["mutirao.queue:q", "mutirao.drain:w", "mutirao.schedule:report", "mutirao.run:report"] {
             assert_eq!(publish(key), Ok(()), "{key}");
         }
@@ -184,7 +188,8 @@ fn clients_that_have_used_all_keys_or_all_bytes_leave_room_for_the_records_of_th
 #[test]
 fn one_user_gets_half_of_the_bytes_and_may_still_replace_its_values() {
     let mut values = node("a");
-    let is_refused = |values: &Values, key: &str| values.is_share_used(key, MAX_VALUE_BYTES, |it| it[..1] == key[..1]);
+    let is_refused =
+        |values: &SharedValues, key: &str| values.exceeds_user_share(key, MAX_VALUE_BYTES, |it| it[..1] == key[..1]);
     for nth in 0..32 {
         assert!(!is_refused(&values, &format!("a{nth}")));
         write(&mut values, &format!("a{nth}"), Some(vec![0; MAX_VALUE_BYTES].into())).unwrap();

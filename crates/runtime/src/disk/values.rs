@@ -4,7 +4,7 @@ use std::io;
 
 use mutirao_core::{CoreInput, CoreView, Startup};
 use mutirao_os::wall_clock;
-use mutirao_peers::values::Batch;
+use mutirao_peers::values::ValueBatch;
 use mutirao_store::values::{ValueStore, ValuesWrite};
 use mutirao_store::{DataDir, LogWriter};
 
@@ -29,7 +29,12 @@ impl ValueSaver {
     }
 
     /// Queues a write. Returns its result for the core if no thread will report it.
-    pub(crate) fn save(&mut self, batch: Batch, node: CoreView<'_>, scheduler: &LoopScheduler) -> Option<CoreInput> {
+    pub(crate) fn save(
+        &mut self,
+        batch: ValueBatch,
+        node: CoreView<'_>,
+        scheduler: &LoopScheduler,
+    ) -> Option<CoreInput> {
         let table = node.values().filter(|_| self.wants_table);
         let table = table.map(|table| table.all().cloned().collect());
         let write = ValuesWrite { batch, table, now: scheduler.now, wall: wall_clock() };

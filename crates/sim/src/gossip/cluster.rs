@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_peers::gossip::{Gossip, Member, Members, Notice, Purpose};
+use mutirao_peers::gossip::{Gossip, GossipMember, GossipNotice, GossipPurpose, MemberTable};
 use mutirao_state_machine::Config;
 use mutirao_state_machine::requests::{PATIENCE, Unanswered};
 use mutirao_state_machine::rng::Rng;
@@ -41,8 +41,8 @@ pub(super) struct GossipNode {
 enum GossipEvent {
     Tick,
     Datagram(Box<Packet>),
-    Request { from: usize, request: Box<Request>, purpose: Purpose },
-    Outcome { from: usize, purpose: Purpose, answer: Result<Box<Body>, Unanswered> },
+    Request { from: usize, request: Box<Request>, purpose: GossipPurpose },
+    Outcome { from: usize, purpose: GossipPurpose, answer: Result<Box<Body>, Unanswered> },
 }
 
 /// Counters summed over all nodes.
@@ -97,12 +97,12 @@ impl GossipCluster {
             scratch: Vec::new(),
         };
         let ids = Vec::from_iter((0..size).map(|_| cluster.new_id()));
-        let mut members = Members::default();
+        let mut members = MemberTable::default();
         for (at, id) in ids.iter().enumerate() {
-            members.put(Arc::new(Member::new(id.clone(), Arc::new(cluster.profile(at)), Time::ZERO)));
+            members.put(Arc::new(GossipMember::new(id.clone(), Arc::new(cluster.profile(at)), Time::ZERO)));
         }
         for (at, id) in ids.iter().enumerate() {
-            let gossip = Gossip::among(id, members.clone(), &Config::default(), cluster.rng.next(), Time::ZERO);
+            let gossip = Gossip::with_members(id, members.clone(), &Config::default(), cluster.rng.next(), Time::ZERO);
             cluster.nodes.push(GossipNode { gossip, state: GossipNodeState::Running, next_tick: Time::FAR });
             cluster.drive(at, |_, _| ());
         }
@@ -145,9 +145,11 @@ impl GossipCluster {
         let result = input(&mut self.nodes[at].gossip, self.now);
         while let Some(notice) = self.nodes[at].gossip.poll_notice() {
             match notice {
-                Notice::Send { to, packet } => self.send(at, index(&Address::of(to)), packet),
-                Notice::Ask { to, request, purpose } => self.send_request(at, index(&to), request, purpose),
-                Notice::Changed { before: Some(before), after } if before.state != after.state => {
+                GossipNotice::Send { to, packet } => self.send(at, index(&Address::of(to)), packet),
+                GossipNotice::SendRequest { to, request, purpose } => {
+                    self.send_request(at, index(&to), request, purpose)
+                }
+                GossipNotice::Changed { before: Some(before), after } if before.state != after.state => {
                     self.count_false_alarms(at, &after)
                 }
                 _ => {}
@@ -161,7 +163,7 @@ impl GossipCluster {
         result
     }
 
-    fn count_false_alarms(&mut self, at: usize, member: &Member) {
+    fn count_false_alarms(&mut self, at: usize, member: &GossipMember) {
         let about = index(&member.profile.address);
         let is_this_run = self.nodes[about].gossip.own().profile.run == member.profile.run;
         if self.nodes[about].state == GossipNodeState::Running && is_this_run && self.reaches(at, about) {
@@ -199,7 +201,7 @@ impl GossipCluster {
         self.counts.bytes += self.scratch.len() as u64;
     }
 
-    fn send_request(&mut self, from: usize, to: usize, request: Request, purpose: Purpose) {
+    fn send_request(&mut self, from: usize, to: usize, request: Request, purpose: GossipPurpose) {
         self.counts.packets += TCP_OVERHEAD;
         self.count_line(Body::Gossip(Box::new(request.clone())));
         let mut delay = Duration::ZERO;
@@ -254,9 +256,9 @@ impl GossipCluster {
                 self.drive(at, Gossip::run_timers);
                 assert!(self.nodes[at].next_tick > self.now, "after a tick nothing is due");
             }
-            (_, GossipEvent::Datagram(packet)) => _ = self.drive(at, |gossip, now| gossip.datagram(*packet, now)),
+            (_, GossipEvent::Datagram(packet)) => _ = self.drive(at, |gossip, now| gossip.on_datagram(*packet, now)),
             (_, GossipEvent::Request { from, request, purpose }) => {
-                let answer = self.drive(at, |gossip, now| gossip.asked(*request, Address::clone, now));
+                let answer = self.drive(at, |gossip, now| gossip.on_request(*request, Address::clone, now));
                 self.count_line(answer.clone());
                 self.schedule(
                     Duration::ZERO,
@@ -265,7 +267,7 @@ impl GossipCluster {
                 );
             }
             (_, GossipEvent::Outcome { from, purpose, answer }) => {
-                self.drive(at, |gossip, now| gossip.answered(&address(from), purpose, answer.map(|it| *it), now));
+                self.drive(at, |gossip, now| gossip.on_answer(&address(from), purpose, answer.map(|it| *it), now));
             }
         }
     }
@@ -279,7 +281,7 @@ impl GossipCluster {
                 .nodes
                 .iter()
                 .filter(|node| !matches!(node.state, GossipNodeState::Killed | GossipNodeState::Unplugged));
-            let tables: Vec<&Members> = running.map(|node| node.gossip.members()).collect();
+            let tables: Vec<&MemberTable> = running.map(|node| node.gossip.members()).collect();
             if tables.iter().all(|table| table.live() == tables.len() && table.digest() == tables[0].digest()) {
                 return Some(self.now.since(started));
             }

@@ -1,4 +1,4 @@
-use mutirao_peers::gossip::Notice;
+use mutirao_peers::gossip::GossipNotice;
 use mutirao_wire::ServiceName;
 use mutirao_wire::gossip::{Bits, Packet, State};
 
@@ -97,7 +97,7 @@ fn the_nodes_agree_after_any_churn() {
                     // More than about 50 names do not fit into a packet.
                     let names =
                         (0..cluster.rng.below(100)).filter_map(|nth| ServiceName::new(format!("service-{nth}")));
-                    cluster.drive(at, |gossip, now| gossip.describe(|it| it.services = names.collect(), now));
+                    cluster.drive(at, |gossip, now| gossip.update_profile(|it| it.services = names.collect(), now));
                 }
                 _ => cluster.start(at, 0),
             }
@@ -114,7 +114,9 @@ fn replayed_and_misdirected_packets_are_dropped_without_an_answer() {
     let [sender, receiver] = &mut cluster.nodes[..] else { unreachable!() };
     let now = sender.gossip.next_timer().unwrap();
     sender.gossip.run_timers(now);
-    let Some(Notice::Send { packet, .. }) = std::iter::from_fn(|| sender.gossip.poll_notice()).last() else { panic!() };
+    let Some(GossipNotice::Send { packet, .. }) = std::iter::from_fn(|| sender.gossip.poll_notice()).last() else {
+        panic!()
+    };
     let stranger = mutirao_wire::ServerId::new("stranger").unwrap();
     for (packet, is_valid) in [
         (Packet { to: Bits(1), ..packet.clone() }, false),
@@ -123,7 +125,7 @@ fn replayed_and_misdirected_packets_are_dropped_without_an_answer() {
         (packet.clone(), true),
         (packet, false),
     ] {
-        assert_eq!(receiver.gossip.datagram(packet, now), is_valid);
+        assert_eq!(receiver.gossip.on_datagram(packet, now), is_valid);
         assert_eq!(receiver.gossip.poll_notice().is_some(), is_valid);
     }
 }

@@ -78,7 +78,7 @@ impl DialectHandler<'_> {
         let party = answer.source.clone();
         let was_known = self.is_course_peer(link);
         // Do not mistake a slow native peer for a course peer: it answers the heartbeat first, and then the probe too.
-        if row.status == Status::Alive && !row.is_stranger() && !was_known || row.is_self {
+        if row.status == Status::Alive && !row.has_no_presence() && !was_known || row.is_self {
             return;
         }
         if let Some(worker) = &mut self.worker {
@@ -111,8 +111,8 @@ impl DialectHandler<'_> {
             loans.peer_alive(&server_id, now);
         }
         self.registry.set_course_form(link, true);
-        self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
-        self.registry.describe(link, party.node_label.clone(), problem);
+        self.registry.on_answer(link, None, HeartbeatAnswer { server_id, presence: None }, now);
+        self.registry.set_description(link, party.node_label.clone(), problem);
         self.course.peers.insert(address, CoursePeer { party, local_address });
     }
 }

@@ -89,11 +89,12 @@ impl DialectHandler<'_> {
             let node = self.course.settings.master_at(&row.address).cloned().or_else(|| Some(met?.at(&row.address)))?;
             let status = match row.status {
                 Status::Alive => "available",
-                Status::Unknown if row.trouble.is_none() => "unknown",
+                Status::Unknown if row.last_error.is_none() => "unknown",
                 _ => "unavailable",
             };
-            let seen =
-                row.seen.map(|seen| self.course.stamper.unix_ms(now).saturating_sub(micros(now.since(seen)) / 1000));
+            let seen = row
+                .last_seen
+                .map(|seen| self.course.stamper.unix_ms(now).saturating_sub(micros(now.since(seen)) / 1000));
             Some(json!({"node": node, "status": status, "last_seen_ms": seen}))
         });
         rows.take(MAX_LISTED).collect()
