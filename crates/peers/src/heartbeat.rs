@@ -156,7 +156,7 @@ impl HeartbeatSender {
             }
             HeartbeatLink::Open { link, answered, .. } => {
                 self.channel = HeartbeatLink::Open { link, sent_at: Some(now), answered };
-                self.next = now + rng.shortened(self.interval);
+                self.next = now + rng.jittered(self.interval);
                 self.sequence += 1;
                 Some(HeartbeatStep::Send { link, sequence: self.sequence })
             }
@@ -189,7 +189,7 @@ impl HeartbeatSender {
     /// or none was ever answered.
     pub(crate) fn on_closed(&mut self, now: Time, rng: &mut Rng) -> bool {
         if let HeartbeatLink::Open { sent_at: None, answered: true, .. } = self.channel {
-            let due = if self.paused { now + rng.shortened(self.interval) } else { self.next.max(now) };
+            let due = if self.paused { now + rng.jittered(self.interval) } else { self.next.max(now) };
             self.channel = HeartbeatLink::Idle { due };
             return false;
         }
@@ -340,7 +340,7 @@ impl HeartbeatSender {
         let limit = if self.unanswered_links > MAX_UNANSWERED { limit.max(UNANSWERED_BACKOFF) } else { limit };
         let delay = Backoff::new(FIRST_BACKOFF, limit).pause(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.channel = HeartbeatLink::Idle { due: now + rng.shortened(delay) };
+        self.channel = HeartbeatLink::Idle { due: now + rng.jittered(delay) };
         debug_assert!(micros(self.deadline().since(now)) > 0, "an attempt that failed is never repeated at once");
     }
 }

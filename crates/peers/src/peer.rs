@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::{Implementation, Occupant, Participation};
+use mutirao_state_machine::masters::{ExpectedMaster, Implementation, Participation};
 use mutirao_wire::third_party::PeerLoad;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Permille, Presence, Score, ServerId, Status};
@@ -41,7 +41,7 @@ pub struct RegistryPeer {
     /// Whether the operator has named the address, with `--peer` or `node member join`.
     pub is_named: bool,
     /// The master expected at this address. `None` accepts any responder.
-    pub occupant: Option<Occupant>,
+    pub occupant: Option<ExpectedMaster>,
     /// Whether the heartbeats on the current connection hide that this node is a master.
     pub is_masked: bool,
     /// The id of a master from another cluster that answers at this address, and the explanation for users.
@@ -178,7 +178,8 @@ impl RegistryPeer {
     /// service.
     pub(crate) fn serves_native_tasks(&self) -> bool {
         let Some(presence) = &self.presence else { return false };
-        let says_no_group = Participation::of(&presence.server_id, &presence.group_presence) == Participation::None;
+        let says_no_group =
+            Participation::from_presence(&presence.server_id, &presence.group_presence) == Participation::None;
         let is_doubtful = says_no_group && self.probes.awaits_hello() && !self.is_native();
         !(self.is_third_party() || is_doubtful) || !presence.services.is_empty()
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::time::{Seconds, Time, micros};
@@ -436,7 +436,7 @@ impl Registry {
             }
             peer.heartbeat.reconnect_soon(now);
         }
-        self.set_occupant(key, Some(Occupant::of(presence)));
+        self.set_occupant(key, Some(ExpectedMaster::from_presence(presence)));
         self.rearm(key);
         self.tick(now);
     }
@@ -568,7 +568,7 @@ impl Registry {
         }
         self.tick(now);
         // The node has just connected from that address, so only heartbeats on later connections hide this node's role.
-        self.set_occupant(key, Some(Occupant::of(presence)));
+        self.set_occupant(key, Some(ExpectedMaster::from_presence(presence)));
     }
 
     /// The address at which to reach a node that connects from `remote` and advertises `reported`.
@@ -696,7 +696,7 @@ impl StateMachine for Registry {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         let keys: Vec<PeerRowId> = self.peers.keys().copied().collect();
         for key in keys {
             self.with_row(key, |peer, _| {

@@ -5,7 +5,7 @@ use std::thread;
 
 use mutirao_loans::course;
 use mutirao_loans::slots::SlotConfig;
-use mutirao_state_machine::Lineage;
+use mutirao_state_machine::RestoreHistory;
 use mutirao_store::DataDir;
 use mutirao_wire::Address;
 
@@ -21,7 +21,7 @@ pub struct StorageConfig {
     pub(crate) max_file_bytes: u64,
     pub(crate) max_cache_bytes: u64,
     pub(crate) is_encrypted: bool,
-    pub(crate) restore_history: Lineage,
+    pub(crate) restore_history: RestoreHistory,
 }
 
 impl Default for StorageConfig {
@@ -32,7 +32,7 @@ impl Default for StorageConfig {
             max_file_bytes: crate::files::DEFAULT_MAX_BYTES,
             max_cache_bytes: crate::files::DEFAULT_CACHE_BYTES,
             is_encrypted: false,
-            restore_history: Lineage::default(),
+            restore_history: RestoreHistory::default(),
         }
     }
 }
@@ -44,7 +44,7 @@ impl StorageConfig {
     }
 
     /// Sets whether and when the state directory was restored, as detected by the job store.
-    pub fn restore_history(self, restore_history: Lineage) -> StorageConfig {
+    pub fn restore_history(self, restore_history: RestoreHistory) -> StorageConfig {
         StorageConfig { restore_history, ..self }
     }
 

@@ -8,9 +8,9 @@ use mutirao_group::apps::WorkerIncarnation;
 use mutirao_loans::course::CourseState;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::masters::Occupant;
-use mutirao_state_machine::patience::Patience;
-use mutirao_state_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
+use mutirao_state_machine::grace_policy::GracePolicy;
+use mutirao_state_machine::masters::ExpectedMaster;
+use mutirao_state_machine::{Config, Identity, Input, QueueConfig, RestoreHistory, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::slots::{FEATURES, GUEST, ISOLATED};
 use mutirao_wire::time::Time;
@@ -74,7 +74,7 @@ pub(super) struct SimMachine {
     pub(super) disk: SimDisk,
     /// An older copy of the disk.
     pub(super) backup: Option<DiskSnapshot>,
-    pub(super) restore_history: Lineage,
+    pub(super) restore_history: RestoreHistory,
     /// The stored loan state of protocol generation 2026/2, and the version that is being written.
     pub(super) course_state: CourseState,
     pub(super) pending_course_state: Option<CourseState>,
@@ -82,7 +82,7 @@ pub(super) struct SimMachine {
     /// saving them.
     pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
     /// The master last seen at each peer address.
-    pub(super) expected_masters: Vec<(Address, Occupant)>,
+    pub(super) expected_masters: Vec<(Address, ExpectedMaster)>,
     /// How often this master has archived a group.
     pub(super) archives: u64,
     pub(super) executor: SimExecutor,
@@ -108,7 +108,7 @@ impl SimMachine {
             next_tick: Time::FAR,
             disk: SimDisk::new(plan.injected == Planted::EndsLost, rng),
             backup: None,
-            restore_history: Lineage::default(),
+            restore_history: RestoreHistory::default(),
             course_state: CourseState::default(),
             pending_course_state: None,
             guests: None,
@@ -232,10 +232,10 @@ impl SimMachine {
         let mut startup = Startup::new(config, identity, boot, seed).map_err(|error| error.to_string())?;
         startup.expected_masters(self.expected_masters.clone());
         startup.jobs(self.disk.stored_jobs(*now));
-        startup.restore_history(Lineage { highest: self.disk.highest_job(), ..self.restore_history });
+        startup.restore_history(RestoreHistory { highest: self.disk.highest_job(), ..self.restore_history });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
-        startup.lab(plan.grace_policy == Patience::Growing);
-        if is_master && plan.grace_policy == Patience::Growing {
+        startup.lab(plan.grace_policy == GracePolicy::Growing);
+        if is_master && plan.grace_policy == GracePolicy::Growing {
             startup.credit(Vec::new());
             self.guests.get_or_insert_default();
         }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
 use mutirao_wire::{JobStatus, Json, decode};
 use serde_json::json;
@@ -72,7 +72,7 @@ struct OutageLab {
 }
 
 impl OutageLab {
-    fn new(topology: LabTopology, grace_policy: Patience, seed: u64) -> OutageLab {
+    fn new(topology: LabTopology, grace_policy: GracePolicy, seed: u64) -> OutageLab {
         let (count, runs_at, copies) = match topology {
             LabTopology::OneMaster => (1, HOME, 1),
             LabTopology::TwoMasters { runs_at, copies } => (2, runs_at, copies),
@@ -219,7 +219,7 @@ impl OutageLab {
 /// the outages, and during which one the job finishes.
 fn check_job_survives(
     topology: LabTopology,
-    grace_policy: Patience,
+    grace_policy: GracePolicy,
     length: Duration,
     seed: u64,
 ) -> Result<(), String> {
@@ -248,23 +248,23 @@ fn check_job_survives(
 #[ignore = "takes minutes without optimisation"]
 fn a_job_that_has_run_for_an_hour_outlasts_ten_minutes_of_any_outage() {
     for (topology, seed) in TOPOLOGIES.into_iter().zip(0..) {
-        check_job_survives(topology, Patience::Growing, MINUTE * 10, seed).unwrap();
+        check_job_survives(topology, GracePolicy::Growing, MINUTE * 10, seed).unwrap();
     }
 }
 
 #[test]
 #[ignore = "slow without optimisation"]
 fn only_a_lab_keeps_a_job_through_outages_of_a_sixth_of_its_age() {
-    check_job_survives(LabTopology::OneMaster, Patience::Growing, SECOND * 20, 0).unwrap();
-    check_job_survives(LabTopology::OneMaster, Patience::Strict, SECOND * 20, 0).unwrap_err();
+    check_job_survives(LabTopology::OneMaster, GracePolicy::Growing, SECOND * 20, 0).unwrap();
+    check_job_survives(LabTopology::OneMaster, GracePolicy::Strict, SECOND * 20, 0).unwrap_err();
 }
 
 #[test]
 #[ignore = "takes minutes without optimisation"]
 fn a_young_job_continues_after_any_short_outage() {
     for topology in TOPOLOGIES {
-        for outage in OutageLab::new(topology, Patience::Growing, 0).outages() {
-            let mut lab = OutageLab::new(topology, Patience::Growing, 1);
+        for outage in OutageLab::new(topology, GracePolicy::Growing, 0).outages() {
+            let mut lab = OutageLab::new(topology, GracePolicy::Growing, 1);
             let first = lab.runs[0];
             lab.run_outage(outage, SECOND * 25);
             assert_eq!(lab.runs.first(), Some(&first), "{topology:?}, {outage:?}");
@@ -277,7 +277,7 @@ fn a_young_job_continues_after_any_short_outage() {
 #[ignore = "takes long without optimisation"]
 fn a_young_job_is_repeated_at_once_and_its_replacement_stops_when_it_is_back() {
     for topology in TOPOLOGIES {
-        let mut lab = OutageLab::new(topology, Patience::Growing, 2);
+        let mut lab = OutageLab::new(topology, GracePolicy::Growing, 2);
         lab.begin(LabOutage::CutOff(lab.worker));
         lab.advance(SECOND * 11);
         assert_eq!(lab.runs.len(), 2, "{topology:?}");
@@ -289,7 +289,7 @@ fn a_young_job_is_repeated_at_once_and_its_replacement_stops_when_it_is_back() {
 
 #[test]
 fn a_machine_that_has_slept_does_not_stop_a_replacement_that_is_far_ahead() {
-    let mut lab = OutageLab::new(LabTopology::OneMaster, Patience::Growing, 3);
+    let mut lab = OutageLab::new(LabTopology::OneMaster, GracePolicy::Growing, 3);
     lab.begin(LabOutage::Suspended(lab.worker));
     lab.advance(SECOND * 15);
     lab.fast_forward(MINUTE * 60);
@@ -302,7 +302,7 @@ fn a_machine_that_has_slept_does_not_stop_a_replacement_that_is_far_ahead() {
 fn an_old_job_starts_again_when_its_worker_is_back_without_it_or_stays_away() {
     for topology in TOPOLOGIES {
         for (hits_masters, stays_away) in [(false, false), (true, false), (false, true)] {
-            let mut lab = OutageLab::new(topology, Patience::Growing, 4);
+            let mut lab = OutageLab::new(topology, GracePolicy::Growing, 4);
             lab.fast_forward(MINUTE * if stays_away { 2 } else { 60 });
             lab.begin(LabOutage::Crash(lab.worker));
             if hits_masters {
@@ -322,7 +322,7 @@ fn an_old_job_starts_again_when_its_worker_is_back_without_it_or_stays_away() {
 
 #[test]
 fn power_cuts_blame_no_job_but_one_that_always_takes_its_worker_down_is_buried() {
-    let mut lab = OutageLab::new(LabTopology::OneMaster, Patience::Growing, 5);
+    let mut lab = OutageLab::new(LabTopology::OneMaster, GracePolicy::Growing, 5);
     for _ in 0..6 {
         let worker = lab.workers()[0];
         let id = mutirao_wire::ServerId::new(format!("worker-{worker}")).unwrap();
@@ -334,7 +334,7 @@ fn power_cuts_blame_no_job_but_one_that_always_takes_its_worker_down_is_buried()
 
 #[test]
 fn nothing_waits_for_a_revoked_neighbour() {
-    let mut lab = OutageLab::new(LabTopology::Neighbour { caller: HOME }, Patience::Growing, 6);
+    let mut lab = OutageLab::new(LabTopology::Neighbour { caller: HOME }, GracePolicy::Growing, 6);
     lab.fast_forward(MINUTE * 60);
     lab.world.cut_between(HOME, 1, true);
     lab.advance(SECOND * 20);

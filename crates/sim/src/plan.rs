@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 
 use super::agreement::{self, AgreementPlan};
 use super::disk::DiskLog;
@@ -100,7 +100,7 @@ pub struct Plan {
     pub(super) sync_time: Duration,
     pub(super) jobs: JobPlan,
     /// How long nodes wait for unreachable workers and peers: strictly, or as in a lab.
-    pub(super) grace_policy: Patience,
+    pub(super) grace_policy: GracePolicy,
     /// The consensus parameters. `None` if masters form no groups.
     pub(super) agreement: Option<AgreementPlan>,
     /// How masters lend workers to each other. `None` if they do not.
@@ -162,7 +162,7 @@ impl Plan {
             restarts_workers: false,
             sync_time: rng.duration(ms(0), ms(50)),
             jobs: JobPlan::default(),
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             agreement: None,
             loans: None,
             slots: SlotPlan::default(),

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::{FEW_MASTERS, LinkId};
+use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::sentences::shown;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
@@ -37,7 +37,7 @@ pub(super) fn plan(seed: u64) -> Plan {
     // A large cluster is slow to simulate, so only use one with a long heartbeat interval and a shorter run.
     let is_large = seed % 4 == 3 && plan.interval >= Duration::from_secs(1);
     let safety = if is_large { plan.safety / 3 } else { plan.safety };
-    let masters = if is_large { FEW_MASTERS + 1 + rng.pick(3) } else { 2 + rng.pick(5) };
+    let masters = if is_large { FULL_MESH_LIMIT + 1 + rng.pick(3) } else { 2 + rng.pick(5) };
     let third_party_count = rng.pick(3);
     let peered = if is_large { 25 } else { rng.one_of(&[30, 60, 100]) };
     let mut peers =
@@ -116,7 +116,7 @@ impl Oracle for RegistryOracle {
             return Ok(());
         };
         let local = machine.clock.at(world.now);
-        let is_large = world.plan.masters > FEW_MASTERS;
+        let is_large = world.plan.masters > FULL_MESH_LIMIT;
         let in_node = |what: String| format!("node {host}: {what}");
         for observation in observations {
             let lost = match observation {

@@ -1,119 +1,125 @@
-//! What the queue, the farm and the slots tell each other about the start and the loss of an attempt.
+//! Types that the queue, the farm and slot lending share to describe the start and the loss of an attempt.
 
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Attempt, ServerId};
 
 use crate::JobNumber;
 
-/// What the order for an attempt waits for before it may go to its worker. The default waits for nothing.
+/// Conditions that delay sending an attempt's assignment to its worker. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Gate {
-    /// The number of the attempt is not stored yet, so a restart could give it out again.
+pub struct DispatchGate {
+    /// The attempt number is not persisted yet, so a restart could reuse it.
     pub is_unstored: bool,
-    /// The job may have taken workers down. It starts when its worker runs nothing else, and nothing starts beside it.
-    pub is_alone: bool,
+    /// The job may have crashed workers before. It starts only on an otherwise idle worker, and no other job starts
+    /// alongside it.
+    pub must_run_alone: bool,
 }
 
-impl Gate {
-    /// Whether the order may be sent at once.
+impl DispatchGate {
+    /// Whether the assignment can be sent immediately.
     #[inline]
     pub const fn is_open(self) -> bool {
-        !self.is_unstored && !self.is_alone
+        !self.is_unstored && !self.must_run_alone
     }
 }
 
-/// Why an attempt has no result.
+/// Why an attempt ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Loss {
-    /// Its worker was needed elsewhere, or never got the order. The attempt does not count.
-    TakenAway,
-    /// The owner of its borrowed slot has stopped it for a job of its own. The attempt does not count.
+pub enum AttemptLoss {
+    /// The worker was needed elsewhere, or never received the assignment. The attempt does not count.
+    Preempted,
+    /// The lender of the slot preempted the attempt for a job of its own. The attempt does not count.
     Recalled,
-    /// The lender of its slot is gone, or has come back without it. The attempt does not count.
-    Vanished,
-    /// Its worker has refused it, or has stopped it and said goodbye. The attempt does not count, unless that has
+    /// The lender of the slot is gone, or has reconnected without the attempt. The attempt does not count.
+    LenderLost,
+    /// The worker refused the attempt, or stopped it and shut down cleanly. The attempt does not count, unless this has
     /// happened so often that the job must be the cause.
     HandedBack,
-    /// The time of its worker is up. The attempt does not count.
+    /// The worker reached its time limit. The attempt does not count.
     TimeUp { has_outlasted: bool },
-    /// Its worker went down while it ran other jobs too. The attempt counts, but is never the last one.
-    Shared,
-    /// Its worker went down while it ran nothing else. The attempt counts.
-    Alone,
+    /// The worker died while also running other jobs. The attempt counts, but is never the job's last.
+    WorkerDiedShared,
+    /// The worker died while running only this job. The attempt counts.
+    WorkerDiedAlone,
 }
 
-impl Loss {
-    /// The loss of an attempt that was handed back for this cause, if that is the end of its worker.
-    pub fn by_end(cause: Cause) -> Option<Loss> {
+impl AttemptLoss {
+    /// The loss for an attempt handed back with `cause`. `None` unless the cause is the worker's time limit.
+    pub fn from_time_limit(cause: Cause) -> Option<AttemptLoss> {
         matches!(cause, Cause::TimeUp | Cause::Outlasted)
-            .then_some(Loss::TimeUp { has_outlasted: cause == Cause::Outlasted })
+            .then_some(AttemptLoss::TimeUp { has_outlasted: cause == Cause::Outlasted })
     }
 
-    /// The loss of each attempt of a worker that went down while it ran this many.
-    pub const fn among(attempts: usize) -> Loss {
-        if attempts > 1 { Loss::Shared } else { Loss::Alone }
+    /// The loss for each attempt on a worker that died while running `attempts` attempts.
+    pub const fn from_worker_death(attempts: usize) -> AttemptLoss {
+        if attempts > 1 { AttemptLoss::WorkerDiedShared } else { AttemptLoss::WorkerDiedAlone }
     }
 }
 
-/// What a worker on a new link says about its process.
+/// The history of a worker's process, as the worker reports it on a new link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Process {
-    /// It is the one that last worked for this master, so it has never started an attempt that it does not list.
+pub enum WorkerProcessHistory {
+    /// The same process last worked for this master, so any attempt that it does not list was never started.
     Same,
-    /// It has not worked for any master yet.
+    /// The process has not worked for any master yet.
     New,
-    /// It last worked for another master, and may have been restarted before that.
+    /// The process last worked for another master, and may have been restarted before that.
     Moved,
 }
 
-/// Which workers a job may use, after what has happened to it.
+/// The workers on which a job may run, given its earlier failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reach {
-    /// All that are not avoided for such jobs.
+pub enum PlacementScope {
+    /// Any worker that is not being avoided for this job class.
     Anywhere,
-    /// A worker could not start it. It skips those that could not start any such job of late.
-    Unstarted,
-    /// It has failed. Only a worker will do that can show whether the job was to blame.
-    Undecided,
-    /// It was lost or recalled too often, and stays on workers of its own master.
-    Home,
+    /// A worker failed to start the job. Skip workers that have recently been unable to start any job of its class.
+    AfterStartFailure,
+    /// The job has failed. It needs a worker on which a rerun can show whether the job itself is at fault.
+    AfterFailure,
+    /// The job was lost or preempted too often, so it runs only on its own master's workers.
+    LocalOnly,
 }
 
-impl Reach {
-    /// In the order of this enum.
-    pub const ALL: [Reach; 4] = [Reach::Anywhere, Reach::Unstarted, Reach::Undecided, Reach::Home];
+impl PlacementScope {
+    /// All scopes, in declaration order.
+    pub const ALL: [PlacementScope; 4] = [
+        PlacementScope::Anywhere,
+        PlacementScope::AfterStartFailure,
+        PlacementScope::AfterFailure,
+        PlacementScope::LocalOnly,
+    ];
 }
 
-/// Knows on which workers some jobs have failed.
-pub trait Admission: std::fmt::Debug {
-    /// Whether a job with this reach may start on a worker.
-    fn admits(&self, reach: Reach, worker: &ServerId, is_borrowed: bool) -> bool;
+/// Decides where jobs may run, based on the workers on which they have failed.
+pub trait PlacementPolicy: std::fmt::Debug {
+    /// Whether a job with this placement scope may start on the worker.
+    fn admits(&self, scope: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool;
 }
 
-/// Knows how much memory jobs use. All amounts are in bytes.
-pub trait Estimates: std::fmt::Debug {
-    /// What the job of an attempt will probably use without having declared it. 0 if that is unknown.
-    fn of_attempt(&self, attempt: &Attempt) -> u64;
+/// Estimates of the memory that jobs use. All amounts are in bytes.
+pub trait MemoryEstimates: std::fmt::Debug {
+    /// The expected undeclared memory use of an attempt's job, or 0 if unknown.
+    fn for_attempt(&self, attempt: &Attempt) -> u64;
 
-    /// The same for a job that waits.
-    fn of_job(&self, job: JobNumber) -> u64;
+    /// The expected undeclared memory use of a waiting job, or 0 if unknown.
+    fn for_job(&self, job: JobNumber) -> u64;
 
-    /// An amount that such jobs have recently failed to get on a worker.
+    /// An amount of memory that similar jobs have recently failed to get on this worker.
     fn ceiling(&self, job: JobNumber, worker: &ServerId) -> Option<u64>;
 
     /// Whether the job is retried after an OOM kill.
-    fn is_retry(&self, job: JobNumber) -> bool;
+    fn is_oom_retry(&self, job: JobNumber) -> bool;
 }
 
-/// The workers that may get the jobs of one lane.
+/// Selects the workers that may run the jobs of one ready queue.
 #[derive(Clone, Copy, Debug)]
-pub struct Filter<'a> {
-    pub admission: &'a dyn Admission,
-    pub reach: Reach,
+pub struct WorkerFilter<'a> {
+    pub policy: &'a dyn PlacementPolicy,
+    pub scope: PlacementScope,
 }
 
-impl Filter<'_> {
+impl WorkerFilter<'_> {
     pub fn admits(&self, worker: &ServerId, is_borrowed: bool) -> bool {
-        self.admission.admits(self.reach, worker, is_borrowed)
+        self.policy.admits(self.scope, worker, is_borrowed)
     }
 }

@@ -1,4 +1,4 @@
-//! The result of the classroom's QUERY. There are no real accounts: a balance is calculated from the text of USER.
+//! Implements the classroom's QUERY task, a mock account balance lookup. The balance is derived from a hash of USER.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use mutirao_wire::{Json, MAX_ID_BYTES};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-/// The result for one user or a list of them, and the time that a worker takes for it: 5 to 20 ms for each. `None`: a
-/// user is neither a number nor a text of 1 to [`MAX_ID_BYTES`] bytes.
+/// Returns the balances of one user or a list of users, and the simulated processing time (5 to 20 ms per user).
+/// Returns `None` if a user is neither a number nor a string of 1 to [`MAX_ID_BYTES`] bytes.
 pub fn look_up(users: &Json) -> Option<(Json, Duration)> {
     let mut time = Duration::ZERO;
     let mut balance_of = |user: &str| {
-        let hash = fnv1a(name(user)?.as_bytes());
+        let hash = fnv1a(parse_user(user)?.as_bytes());
         time += Duration::from_millis(5 + (hash >> 32) % 16);
-        Some(saldo(hash))
+        Some(format_balance(hash))
     };
     let found = match serde_json::from_str::<Vec<&RawValue>>(users.as_str()) {
         Ok(all) => json!(all.iter().map(|user| balance_of(user.get())).collect::<Option<Vec<_>>>()?),
@@ -23,7 +23,7 @@ pub fn look_up(users: &Json) -> Option<(Json, Duration)> {
 }
 
 /// Parses one user: a string, or a number as written.
-fn name(user: &str) -> Option<String> {
+fn parse_user(user: &str) -> Option<String> {
     match user.as_bytes().first()? {
         b'"' => serde_json::from_str(user).ok().filter(|user: &String| (1..=MAX_ID_BYTES).contains(&user.len())),
         b'-' | b'0'..=b'9' => Some(user.to_owned()),
@@ -31,8 +31,8 @@ fn name(user: &str) -> Option<String> {
     }
 }
 
-/// An amount from 0.00 to 9999.99.
-fn saldo(hash: u64) -> String {
+/// Derives an amount from 0.00 to 9999.99 from a hash.
+fn format_balance(hash: u64) -> String {
     let cents = hash % 1_000_000;
     format!("{}.{:02}", cents / 100, cents % 100)
 }
@@ -47,9 +47,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_is_the_published_one_and_a_balance_has_two_places() {
+    fn the_hash_matches_fnv1a_and_a_balance_has_two_decimals() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8);
-        assert_eq!([saldo(2500), saldo(7), saldo(1_999_999)], ["25.00", "0.07", "9999.99"]);
+        assert_eq!([format_balance(2500), format_balance(7), format_balance(1_999_999)], ["25.00", "0.07", "9999.99"]);
     }
 }

@@ -10,23 +10,23 @@ use mutirao_wire::{Address, Durability, MAX_ATTEMPTS, MAX_JOB_TIME, MAX_SLOTS, P
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The settings of a node. [`Config::check`] verifies that they fit together.
+/// The settings of a node. [`Config::check`] validates them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
     /// Time between two heartbeats to one peer. Default 2 s, range 10 ms to 1 h, below `timeout`. If unsure, a third
     /// of the timeout.
     pub interval: Duration,
-    /// Silence after which a peer is TIMEOUT, counted from its last answer. Default 6 s, above `interval`, at most
-    /// 24 h. If unsure, three intervals.
+    /// Time since a peer's last answer after which its status is TIMEOUT. Default 6 s, above `interval`, at most 24 h.
+    /// If unsure, three intervals.
     pub timeout: Duration,
-    /// The peers to call. May be empty. May include this node itself, which is noticed and left out.
+    /// The peers to connect to. May be empty. May include this node itself, which is detected and skipped.
     pub peers: Vec<Address>,
-    /// What the operator knows about masters of other implementations, by the address at which they are called. Default
-    /// none. Missing facts are detected at run time.
+    /// The operator's hints about third-party masters, by connection address. Default none. Anything not given is
+    /// detected at run time.
     pub hints: BTreeMap<Address, PeerHint>,
     /// Where the listener is bound. Wildcard addresses are allowed.
     pub bind: SocketAddr,
-    /// The address that others are told to call, instead of the bound address. If unsure, `None`.
+    /// The address advertised to other nodes instead of the bound address. If unsure, `None`.
     pub advertise: Option<Address>,
     /// Master or worker. Default master.
     pub role: Role,
@@ -39,10 +39,10 @@ pub struct Config {
     pub load: LoadConfig,
     /// The job queue of a master.
     pub queue: QueueConfig,
-    /// Whether [`super::Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS`
-    /// streams get all of them. Default true. If unsure, true, unless nobody reads the events.
+    /// Whether [`super::Output::Event`] also reports successful jobs. Failed jobs are always reported, and `EVENTS`
+    /// streams get both. Default true. If unsure, true, unless the events are never read.
     pub tell_ends: bool,
-    /// Settings of a worker. Present exactly if `role` is worker.
+    /// Worker settings. Present if and only if `role` is worker.
     pub worker: Option<WorkerConfig>,
     /// Whether this worker runs the service `shell` even if its master is reachable from other machines, so that
     /// anybody may have submitted the command. Default false. If unsure, false.
@@ -50,40 +50,42 @@ pub struct Config {
     /// `--forget-owner`: how long the owner of an orphaned worker must be gone before the group assigns a new owner.
     /// Default 60 s, above `timeout`, at most 48 h. If unsure, longer than a restart of a master takes.
     pub forget_owner: Duration,
-    /// `--supervisor`: receives a report of this master every ten seconds. Default none. Not allowed on a worker. If
-    /// unsure, `None`.
+    /// `--supervisor`: the address to which this master sends a report every ten seconds. Default none. Not allowed on
+    /// a worker. If unsure, `None`.
     pub supervisor: Option<Address>,
 }
 
-/// What the operator knows about a master of another implementation.
+/// The operator's hints about a third-party master.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PeerHint {
-    /// The master speaks protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers go home, and its
+    /// The master uses protocol version 2025/2: it expects `COMMAND_RELEASE` before its workers are returned, and its
     /// workers do not understand envelopes. Default false. If unsure, false: the version is detected from its offers.
     pub older: bool,
-    /// The port on which it serves workers, if that differs from the port for masters. Default none, range 1 to 65535.
-    /// If unsure, none.
+    /// The master's port for workers, if it differs from its port for masters. Default none, range 1 to 65535. If
+    /// unsure, none.
     pub workers: Option<u16>,
 }
 
 /// Settings of a master's job queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueConfig {
-    /// When a job counts as accepted. Default fsync. If unsure, the default.
+    /// How durably a job must be stored before it is acknowledged. Default fsync. If unsure, the default.
     pub durability: Durability,
-    /// The most jobs that may be waiting or running. Default 1,000,000, range 1 to 100,000,000. If unsure, the default.
+    /// The maximum number of jobs that may be waiting or running. Default 1,000,000, range 1 to 100,000,000. If unsure,
+    /// the default.
     pub max_jobs: u64,
-    /// The most bytes that all jobs and kept results may use, as counted by `JOBS`. Default 1 GiB, range 64 KiB to 1
-    /// TiB. If unsure, a quarter of the memory.
+    /// The maximum number of bytes that all jobs and kept results may use, as counted by `JOBS`. Default 1 GiB, range
+    /// 64 KiB to 1 TiB. If unsure, a quarter of the memory.
     pub max_bytes: u64,
-    /// Attempts for a job that does not set them. Default 3, range 1 to 100.
+    /// The attempt limit for jobs that do not set one. Default 3, range 1 to 100.
     pub attempts: u32,
     /// Time limit of one attempt for a job that does not set it. Default 10 min, range 1 ms to 365 days.
     pub job_timeout: Duration,
-    /// Pause after the first failed attempt. It doubles after each further failure, up to 5 min. Default 1 s, range 0
-    /// to 5 min.
+    /// Delay before retrying after the first failed attempt. It doubles after each further failure, up to 5 min.
+    /// Default 1 s, range 0 to 5 min.
     pub retry_pause: Duration,
-    /// The most ended jobs whose results are kept; the oldest go first. Default 100,000, range 0 to 100,000,000.
+    /// The maximum number of finished jobs whose results are kept; the oldest are dropped first. Default 100,000, range
+    /// 0 to 100,000,000.
     pub keep_results: u64,
     /// How long results are kept. Default 24 h, range 1 s to 365 days. Batches and buried jobs are kept ten times
     /// as long.
@@ -108,13 +110,13 @@ impl Default for QueueConfig {
 impl QueueConfig {
     /// Checks that the settings are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        within("max-jobs", self.max_jobs, 1..=100_000_000, "1 to 100000000 jobs")?;
-        within("max-bytes", self.max_bytes, 64 << 10..=1 << 40, "65536 to 1099511627776 bytes")?;
-        within("attempts", self.attempts, 1..=MAX_ATTEMPTS, "1 to 100")?;
-        within("job-timeout", self.job_timeout, Duration::from_millis(1)..=MAX_JOB_TIME, "1 ms to 365 days")?;
-        within("retry-pause", self.retry_pause, ..=Duration::from_secs(300), "0 to 5 min")?;
-        within("keep-results", self.keep_results, ..=100_000_000, "0 to 100000000 jobs")?;
-        within("keep-for", self.keep_for, Duration::from_secs(1)..=365 * 24 * HOUR, "1 s to 365 days")
+        check_range("max-jobs", self.max_jobs, 1..=100_000_000, "1 to 100000000 jobs")?;
+        check_range("max-bytes", self.max_bytes, 64 << 10..=1 << 40, "65536 to 1099511627776 bytes")?;
+        check_range("attempts", self.attempts, 1..=MAX_ATTEMPTS, "1 to 100")?;
+        check_range("job-timeout", self.job_timeout, Duration::from_millis(1)..=MAX_JOB_TIME, "1 ms to 365 days")?;
+        check_range("retry-pause", self.retry_pause, ..=Duration::from_secs(300), "0 to 5 min")?;
+        check_range("keep-results", self.keep_results, ..=100_000_000, "0 to 100000000 jobs")?;
+        check_range("keep-for", self.keep_for, Duration::from_secs(1)..=365 * 24 * HOUR, "1 s to 365 days")
     }
 }
 
@@ -124,17 +126,17 @@ pub struct WorkerConfig {
     /// The masters to work for, in order of preference: the first that answers is used. If empty, the worker discovers
     /// one.
     pub masters: Vec<Address>,
-    /// Jobs that run at the same time. Default one per core, range 1 to 1024.
+    /// The maximum number of concurrent jobs. Default one per core, range 1 to 1024.
     pub slots: u32,
-    /// How long a stopping worker may go on with its running jobs. Default 30 s, range 0 to 365 days.
+    /// How long a worker that is shutting down may keep running its jobs. Default 30 s, range 0 to 365 days.
     pub grace: Duration,
 }
 
 impl WorkerConfig {
     /// Checks that the settings are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        within("slots", self.slots, 1..=MAX_SLOTS, "1 to 1024")?;
-        within("grace", self.grace, ..=MAX_JOB_TIME, "0 to 365 days")
+        check_range("slots", self.slots, 1..=MAX_SLOTS, "1 to 1024")?;
+        check_range("grace", self.grace, ..=MAX_JOB_TIME, "0 to 365 days")
     }
 }
 
@@ -165,27 +167,27 @@ impl Default for Config {
 impl Config {
     /// Whether this node is reachable from other machines.
     #[doc(hidden)]
-    pub fn is_open(&self) -> bool {
-        let told = self.advertise.as_ref().is_some_and(|address| !address.is_loopback());
-        told || !self.bind.ip().to_canonical().is_loopback()
+    pub fn is_exposed(&self) -> bool {
+        let is_advertised = self.advertise.as_ref().is_some_and(|address| !address.is_loopback());
+        is_advertised || !self.bind.ip().to_canonical().is_loopback()
     }
 
-    /// Checks that the settings are within their ranges and fit together. The error names the first one that does not.
+    /// Checks that the settings are in range and consistent. The error names the first invalid setting.
     pub fn check(&self) -> Result<(), ConfigError> {
         let Config { interval, timeout, forget, forget_owner, role, .. } = *self;
-        within("interval", interval, Duration::from_millis(10)..=HOUR, "10 ms to 1 h")?;
+        check_range("interval", interval, Duration::from_millis(10)..=HOUR, "10 ms to 1 h")?;
         let expected = format!("more than the interval of {interval:?}, and at most 24 h");
         ensure(interval < timeout && timeout <= 24 * HOUR, "timeout", timeout, &expected)?;
         let expected = format!("more than the timeout of {timeout:?}");
         ensure(timeout < forget, "forget", forget, &expected)?;
-        let fits = role != Role::Master || (timeout < forget_owner && forget_owner <= 48 * HOUR);
-        ensure(fits, "forget-owner", forget_owner, &format!("{expected}, and at most 48 h"))?;
+        let is_valid = role != Role::Master || (timeout < forget_owner && forget_owner <= 48 * HOUR);
+        ensure(is_valid, "forget-owner", forget_owner, &format!("{expected}, and at most 48 h"))?;
         ensure(is_valid_name(&self.group), "group", &self.group, "1 to 64 bytes without control characters")?;
-        let works = role == Role::Worker;
-        ensure(works == self.worker.is_some(), "role", role, "worker exactly if there are worker settings")?;
+        let is_worker = role == Role::Worker;
+        ensure(is_worker == self.worker.is_some(), "role", role, "worker exactly if there are worker settings")?;
         if let Some(supervisor) = &self.supervisor {
             let expected = "no supervisor on a worker, because its master reports for it";
-            ensure(!works, "supervisor", format_args!("{supervisor}"), expected)?;
+            ensure(!is_worker, "supervisor", format_args!("{supervisor}"), expected)?;
         }
         self.worker.as_ref().map_or(Ok(()), WorkerConfig::check)?;
         self.queue.check()?;
@@ -208,14 +210,19 @@ pub enum ConfigError {
     },
 }
 
-/// Rejects the value of a setting unless it fits.
-pub(crate) fn ensure(fits: bool, setting: &'static str, value: impl Debug, expected: &str) -> Result<(), ConfigError> {
+/// Returns a range error for `setting` unless `is_valid` is true.
+pub(crate) fn ensure(
+    is_valid: bool,
+    setting: &'static str,
+    value: impl Debug,
+    expected: &str,
+) -> Result<(), ConfigError> {
     let error = || ConfigError::Range { setting, value: format!("{value:?}"), expected: expected.to_owned() };
-    fits.then_some(()).ok_or_else(error)
+    is_valid.then_some(()).ok_or_else(error)
 }
 
 /// Rejects the value of a setting unless it is in the range, which `expected` describes.
-pub fn within<T: Debug + PartialOrd>(
+pub fn check_range<T: Debug + PartialOrd>(
     setting: &'static str,
     value: T,
     range: impl RangeBounds<T>,
@@ -233,10 +240,11 @@ pub struct LoadConfig {
     /// The node stops being saturated below this number of pending jobs. Default 60 % of `capacity`, range 1 to
     /// `capacity`. If unsure, the default.
     pub release: u64,
-    /// How long the number must stay above or below the threshold. Default 2 s, range 0 to 1 h. If unsure, the default.
+    /// How long the number of pending jobs must stay past a threshold before the state changes. Default 2 s, range 0 to
+    /// 1 h. If unsure, the default.
     pub hold: Duration,
-    /// The node is hot above this CPU use of the machine, and cool again ten points below. Default 70 %, range 0 to 100
-    /// %, where 0 means never. If unsure, the default.
+    /// The node reports high CPU load ("hot") when the machine's CPU use exceeds this, until it falls ten points below.
+    /// Default 70 %, range 0 to 100 %, where 0 means never. If unsure, the default.
     pub cpu_threshold: Permille,
 }
 
@@ -249,8 +257,13 @@ impl Default for LoadConfig {
 impl LoadConfig {
     /// Checks that the thresholds are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        within("capacity", self.capacity, 1..=1_000_000_000, "1 to 1000000000 jobs")?;
-        within("release", self.release, 1..=self.capacity, &format!("1 to the capacity of {} jobs", self.capacity))?;
+        check_range("capacity", self.capacity, 1..=1_000_000_000, "1 to 1000000000 jobs")?;
+        check_range(
+            "release",
+            self.release,
+            1..=self.capacity,
+            &format!("1 to the capacity of {} jobs", self.capacity),
+        )?;
         ensure(self.hold <= Duration::from_secs(3600), "hold", format_args!("{} s", self.hold.as_secs()), "0 to 3600 s")
     }
 }

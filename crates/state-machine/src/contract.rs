@@ -1,8 +1,8 @@
-//! What all state machines of a node have in common.
+//! The interface that all state machines of a node implement.
 //!
-//! A machine takes inputs by methods of its own, each with the current time, and leaves [`Effect`]s in its [`Outbox`].
-//! The node carries them out in order. Machines do not know each other: what concerns another one is a *notice*, and
-//! the node decides what follows from it.
+//! A state machine receives inputs through its own methods, each with the current time, and queues [`Effect`]s in its
+//! [`Outbox`]. The node executes them in order. State machines do not call each other: one emits a *notice*, and the
+//! node passes it on to the others concerned.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,36 +13,38 @@ use mutirao_wire::{Address, Body, ErrorAnswer, EventKind, Message, ServerId};
 use super::links::Reply;
 use super::{LinkId, LogLevel, Output};
 
-/// A state machine, as the node drives it.
+/// The interface through which a node drives a state machine.
 pub trait StateMachine {
-    /// What the machine tells the rest of the node.
+    /// The notifications that this state machine sends to the rest of the node.
     type Notice;
 
-    /// Whether it still gets ticks after the node has said goodbye and only waits for the disk.
+    /// Whether the state machine still gets ticks during shutdown, when the node has sent its goodbyes and is only
+    /// waiting for the disk.
     const RUNS_WHILE_STOPPING: bool = false;
 
-    /// When [`StateMachine::tick`] is due. `None`: nothing is due without another input.
+    /// When to call [`StateMachine::tick`] next, or `None` if no timer is pending.
     fn deadline(&self) -> Option<Time>;
 
-    /// Does everything that is due. Earlier ticks do no harm.
+    /// Handles all expired timers. Calling it early is harmless.
     fn tick(&mut self, now: Time);
 
-    /// This process did not run for `lost`, until `now`. That time must not count as silence of others.
-    fn excuse(&mut self, _lost: Duration, _now: Time) {}
+    /// Handles a suspension of this process that lasted `lost` and ended at `now`. That time must not count towards
+    /// other nodes' timeouts.
+    fn compensate_for_suspend(&mut self, _lost: Duration, _now: Time) {}
 
-    /// Where the machine leaves its effects. `None`: it has none.
+    /// The queue of pending effects. `None` if the state machine has no outbox.
     fn outbox(&mut self) -> Option<&mut Outbox<Self::Notice>>;
 
-    /// The next effect to carry out.
+    /// Pops the next pending effect.
     fn poll_effect(&mut self) -> Option<Effect<Self::Notice>> {
         self.outbox()?.0.pop_front()
     }
 
-    /// Panics if the state contradicts itself.
+    /// Panics if an internal invariant is violated.
     fn check_invariants(&self) {}
 }
 
-/// A machine that only some nodes have.
+/// Lets a state machine be optional, for those that only some nodes have.
 impl<M: StateMachine> StateMachine for Option<Box<M>> {
     type Notice = M::Notice;
     const RUNS_WHILE_STOPPING: bool = M::RUNS_WHILE_STOPPING;
@@ -57,9 +59,9 @@ impl<M: StateMachine> StateMachine for Option<Box<M>> {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         for machine in self.iter_mut() {
-            machine.excuse(lost, now);
+            machine.compensate_for_suspend(lost, now);
         }
     }
 
@@ -74,7 +76,7 @@ impl<M: StateMachine> StateMachine for Option<Box<M>> {
     }
 }
 
-/// Something that the node must do for a machine whose notices are `N`.
+/// An action that the node must perform for a state machine whose notices are of type `N`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect<N> {
     /// Pass this to the event loop.
@@ -83,20 +85,21 @@ pub enum Effect<N> {
     Answer { reply: Reply, body: Body },
     /// Drop a request without an answer, so that later answers on its link can be sent.
     Unanswered { reply: Reply },
-    /// Close a link after everything sent on it is written, and tell the other machines.
+    /// Flush and close a link, and notify the other state machines.
     Close { link: LinkId },
     /// Publish an event. `detail` is one sentence.
     Event { kind: EventKind, server_id: Option<ServerId>, address: Option<Address>, detail: String },
-    /// Log a line that others can cause as often as they like. Lines above a limit are only counted, by `subject`.
+    /// Log a line that remote parties can trigger at will. Lines above the rate limit are only counted, per `subject`.
     LogLimited { level: LogLevel, subject: String, text: String },
-    /// Record a decision about a worker, peer or loan in the list that `WHY` shows. One that `folds` replaces the last
-    /// one about the same id if that folds, too.
-    Decision { about: String, text: String, folds: bool },
-    /// Decide what follows from this for other machines.
+    /// Record a decision about a worker, peer or loan in the list that `WHY` shows. If `coalesces` is set on both, it
+    /// replaces the previous decision about the same id.
+    Decision { about: String, text: String, coalesces: bool },
+    /// Pass this notice on to the other state machines that it concerns.
     Notice(N),
 }
 
-/// The effects of a machine that the node has not taken yet. Each method adds the effect of its name.
+/// The queue of a state machine's effects that the node has not executed yet. Each helper method queues the effect of
+/// the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Outbox<N>(VecDeque<Effect<N>>);
 
@@ -148,14 +151,14 @@ impl<N> Outbox<N> {
     }
 
     pub fn decision(&mut self, about: &ServerId, text: String) {
-        self.push(Effect::Decision { about: about.to_string(), text, folds: false });
+        self.push(Effect::Decision { about: about.to_string(), text, coalesces: false });
     }
 }
 
-/// The simplest machine: gives one notice when its time has come.
+/// A one-shot timer as a state machine: it emits one notice when it expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Timer {
-    /// `None`: it is not set.
+    /// The expiry time, or `None` if the timer is not set.
     pub due: Option<Time>,
     out: Outbox<()>,
 }

@@ -1,10 +1,10 @@
-//! Counts durations for the metrics, in a fixed number of buckets.
+//! A fixed-bucket histogram of durations, for metrics.
 
 use std::time::Duration;
 
 use mutirao_wire::time::micros;
 
-/// The upper bounds of the buckets, in microseconds. One more bucket takes everything above.
+/// The upper bounds of the buckets, in microseconds. An extra overflow bucket counts larger values.
 pub const BOUNDS: [u64; 12] =
     [250, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000, 30_000_000];
 
@@ -13,7 +13,7 @@ pub const BOUNDS: [u64; 12] =
 pub struct Histogram {
     /// How many durations fell into each bucket.
     pub buckets: [u64; BOUNDS.len() + 1],
-    /// In microseconds.
+    /// The sum of all durations, in microseconds.
     pub sum: u64,
 }
 

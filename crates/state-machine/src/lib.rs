@@ -1,26 +1,26 @@
-//! What all state machines share: the trait [`StateMachine`], the [`Input`] and [`Output`] of a node, its settings, the
+//! Types shared by all state machines: the [`StateMachine`] trait, a node's [`Input`] and [`Output`], its settings, the
 //! stored records, and small collections.
 //!
-//! Something belongs here if machines of two crates need it. Like them, this crate uses only `wire`, and knows no
-//! socket, clock, thread or source of randomness.
+//! Code belongs here if state machines in at least two crates need it. Like those crates, this one depends only on
+//! `wire`, and uses no sockets, clocks, threads or randomness.
 
 pub mod attempts;
 pub mod balances;
 pub mod config;
 mod contract;
+pub mod free_resources;
+pub mod grace_policy;
 pub mod histogram;
 pub mod links;
 pub mod masters;
-pub mod pages;
-pub mod patience;
+pub mod paged_index;
 mod record;
 pub mod refusals;
 pub mod requests;
 pub mod ring_map;
 pub mod ring_set;
 pub mod rng;
-pub mod room;
-pub mod unread;
+pub mod unacked_output;
 pub mod worker_timing;
 
 use std::net::SocketAddr;
@@ -33,41 +33,42 @@ use mutirao_wire::{
     Stream, Turn, Watch, WorkerView,
 };
 pub use record::{
-    GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, Lineage, LogTicket, Membership, StoredGroup, StoredJob,
+    GroupWrite, JobEnd, JobNumber, JobSpec, JobWrite, LogTicket, Membership, RestoreHistory, StoredGroup, StoredJob,
     StoredState,
 };
 pub use worker_timing::lost_after;
 
-/// Up to this many masters, every peer and every member of a group gets regular heartbeats.
-pub const FEW_MASTERS: usize = 8;
+/// The largest number of masters for which every peer and every group member gets regular heartbeats.
+pub const FULL_MESH_LIMIT: usize = 8;
 
-/// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
+/// Maximum number of workers per master: ten times the size of the largest classroom or office.
 pub const MAX_WORKERS: usize = 20_000;
 
-/// The group that the library's `Member` names without ever founding it. It runs no jobs, so it gets no redirects.
+/// The group name used by the library's `Member`, which never founds the group. Such a node runs no jobs, so requests
+/// are not redirected to it.
 pub const MEMBERS_GROUP: &str = "members";
 
 /// The workers of a master, as shown to users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FarmView {
-    /// Own workers that are connected here.
+    /// The number of this master's own workers that are connected to it.
     pub local: u64,
-    /// Own workers that are lent to other masters.
+    /// The number of this master's own workers that are lent to other masters.
     pub lent: u64,
-    /// Workers of other masters that are here.
+    /// The number of workers borrowed from other masters.
     pub borrowed: u64,
-    /// The workers that are here, ordered by id. Cut off after the first ones if there are many.
+    /// The workers currently at this master, ordered by id. A long list is truncated.
     pub workers: Vec<WorkerView>,
 }
 
-/// A connection. Ids are never reused, so a late event of a closed connection cannot reach another one.
+/// Identifies a connection. Ids are never reused, so a late event for a closed connection cannot affect another one.
 ///
-/// Ids of accepted connections are even. Ids of connections that this node opened are odd.
+/// Inbound connections have even ids, and outbound connections odd ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
 impl LinkId {
-    /// Stands for this node itself when it sends a request to its own group. No real connection has this id.
+    /// A virtual link for the requests that this node sends to its own group. No real connection has this id.
     #[doc(hidden)]
     pub const OWN: LinkId = links::LinkOwner::Node.link(0);
 
@@ -82,29 +83,28 @@ impl LinkId {
 pub struct Identity {
     /// The durable id, a UUID v4.
     pub server_id: ServerId,
-    /// `--name`: for people, 1 to 64 bytes. Default: the first eight characters of the id.
+    /// `--name`: the display name, 1 to 64 bytes. Default: the first eight characters of the id.
     pub name: String,
 }
 
-/// Something that happened to a node.
+/// An event that the event loop passes to the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
-    /// A connection was established. If this node opened it, the core speaks next. If it was accepted, the other side
-    /// speaks next, and this input comes before its first message.
+    /// A connection was established. On an outbound connection, the core sends first. On an accepted one, the peer
+    /// sends first, and this input precedes its first message.
     LinkOpened {
         /// The connection.
         link: LinkId,
-        /// The address of this end.
+        /// The local address.
         local: SocketAddr,
-        /// The address of the other end.
+        /// The remote address.
         remote: SocketAddr,
     },
-    /// A connection that the core asked for could not be made: refused, unreachable, unknown name or timeout. The core
-    /// tries again later.
+    /// An outbound connection attempt failed: refused, unreachable, unresolved or timed out. The core retries later.
     LinkRefused {
         /// The connection.
         link: LinkId,
-        /// The reason, for people.
+        /// The human-readable reason.
         reason: String,
     },
     /// An established connection was closed by the other side or failed. Not sent for connections that the core closed.
@@ -112,57 +112,58 @@ pub enum Input {
     LinkClosed {
         /// The connection.
         link: LinkId,
-        /// The reason, for people.
+        /// The human-readable reason.
         reason: String,
     },
-    /// A message arrived on a link whose session does not count requests, such as one that this node opened.
+    /// A message arrived on a link whose session does not number requests, such as an outbound link.
     Message {
         /// The connection.
         link: LinkId,
         /// The message.
         message: Message,
     },
-    /// A message arrived whose turn must be given back by one [`Output::Answer`], which may come much later.
+    /// A request arrived. It must be completed by exactly one [`Output::Answer`] with the same turn, possibly much
+    /// later.
     Request {
         /// The connection.
         link: LinkId,
-        /// The turn of the answer.
+        /// The request's sequence number, which the answer must carry.
         turn: Turn,
         /// The message.
         message: Message,
     },
-    /// On a link that this node opened, a line arrived that is not a valid answer. The core logs it.
+    /// A line that is not a valid answer arrived on an outbound link. The core logs it.
     Stray {
         /// The connection.
         link: LinkId,
         /// The beginning of the line, for the log.
         line: String,
-        /// What is wrong with the line, if it is an answer at all.
+        /// Why the line is invalid, if it resembles an answer.
         wrong: Option<&'static str>,
     },
-    /// On an accepted link, a line arrived that gets no answer, or only a refusal. The core logs some of these lines.
+    /// A line on an inbound link is being ignored or refused. The core logs some of these lines.
     Ignored {
         /// The connection.
         link: LinkId,
-        /// The turn of the refusal, as in [`Input::Request`].
+        /// The request's sequence number for the refusal, as in [`Input::Request`].
         turn: Option<Turn>,
-        /// What is wrong with the line.
+        /// Why the line is ignored.
         why: &'static str,
         /// The beginning of the line, for the log.
         line: String,
         /// The refusal to send if the line is a request for workers. The core adds the id of this master.
         refusal: Option<Box<Message>>,
     },
-    /// The event loop answered bare heartbeats by itself. The core only counts them.
+    /// The event loop answered heartbeats without fields on its fast path. The core only counts them.
     HeartbeatsAnswered {
-        /// How many heartbeats.
+        /// The number of heartbeats answered.
         count: u64,
     },
     /// A datagram arrived.
     Datagram {
         /// The sender's address, which may be forged.
         from: SocketAddr,
-        /// Its content.
+        /// The decoded datagram.
         datagram: Datagram,
     },
     /// Every write up to this ticket is as durable as configured, except those that were reported as failed.
@@ -170,14 +171,14 @@ pub enum Input {
         /// The last durable write.
         through: Ticket,
     },
-    /// The writes from `from` to `through` failed together, and none of them is stored. The core rejects the jobs that
-    /// were to be accepted with them, and repeats the other writes later.
+    /// All writes from `from` to `through` failed. The core rejects the new jobs among them, and retries the other
+    /// writes later.
     WriteFailed {
         /// The first failed write.
         from: Ticket,
         /// The last failed write.
         through: Ticket,
-        /// The reason, for people.
+        /// The human-readable reason.
         reason: String,
     },
     /// Every [`Output::WriteGroup`] up to this ticket is durable.
@@ -185,19 +186,18 @@ pub enum Input {
         /// The last durable write.
         through: LogTicket,
     },
-    /// The disk refuses to store the state of the group. The event loop keeps trying, and reports no write as durable
-    /// meanwhile, so this node neither votes nor acknowledges. Sent once when the trouble begins, and once when it
-    /// ends.
+    /// The group's state cannot be written to disk. The event loop keeps retrying and reports no write as durable
+    /// meanwhile, so this node neither votes nor acknowledges entries. Sent once when the failure begins and once when
+    /// it ends.
     GroupTrouble {
-        /// The reason, for people. `None`: the disk works again.
+        /// The human-readable reason. `None`: the disk works again.
         reason: Option<String>,
     },
-    /// A run on this node has ended by itself, by its timeout, or because it was stopped. Sent once for each
-    /// [`Output::Start`].
+    /// A run on this node has finished, timed out or been stopped. Sent once for each [`Output::Start`].
     Finished {
         /// The run.
         run: RunId,
-        /// Its outcome.
+        /// How the run ended.
         outcome: Outcome,
     },
     /// A run on this node printed something. Sent only for runs with [`Run::output`] set.
@@ -208,30 +208,30 @@ pub enum Input {
         stream: Stream,
         /// The bytes, at most [`mutirao_wire::MAX_OUTPUT_BYTES`].
         data: Vec<u8>,
-        /// How many bytes the run had printed before, if its readers acknowledge output ([`Watch::Bytes`]).
+        /// The offset of `data` in the run's output, if its readers acknowledge output ([`Watch::Bytes`]).
         at: Option<u64>,
     },
     /// A client that watches the output of jobs has fallen behind, or has caught up.
     Reader {
         /// The connection.
         link: LinkId,
-        /// Whether it has fallen behind.
+        /// Whether the client has fallen behind.
         slow: bool,
     },
     /// The services that this node itself can run. Sent at the start and on each change.
     Offers(Vec<ServiceOffer>),
     /// A new measurement of CPU and memory.
     LoadSample(LoadSample),
-    /// Whether an [`Output::Report`] was delivered, or the reason why not. The core logs changes, and sends the next
-    /// report at its usual time. Not sent for a report that a newer one replaced.
+    /// The result of delivering an [`Output::Report`]. The core logs when the result changes, and sends the next report
+    /// on schedule. Not sent for a superseded report.
     Reported(Result<(), String>),
-    /// A command of the operator.
+    /// An operator command.
     Command(Command),
-    /// The time of `Node::deadline` may have come.
+    /// A timer tick: `Node::deadline` may have passed.
     Tick,
 }
 
-/// One measurement of this machine, not averaged.
+/// A single sample of this machine's CPU and memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LoadSample {
     /// CPU use of the whole machine since the last sample.
@@ -240,15 +240,15 @@ pub struct LoadSample {
     pub memory: Permille,
 }
 
-/// A command of the operator of a node.
+/// An operator's command to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
-    /// Stop: say goodbye to the peers, then emit [`Output::Stopped`]. A worker first finishes its running jobs, for at
-    /// most [`WorkerConfig::grace`], and a master hands over its leadership. A second `Stop` ends it at once.
+    /// Shut down: notify the peers, then emit [`Output::Stopped`]. A worker first waits up to [`WorkerConfig::grace`]
+    /// for its running jobs, and a master hands over its leadership. A second `Stop` stops the node immediately.
     Stop,
 }
 
-/// Something that the event loop must do for the node.
+/// An action that the event loop must perform for the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Output {
     /// Open a connection, then pass [`Input::LinkOpened`] or [`Input::LinkRefused`] with this id. Give up after
@@ -256,9 +256,9 @@ pub enum Output {
     Open {
         /// The id for the new connection.
         link: LinkId,
-        /// The address to call.
+        /// The address to connect to.
         address: Address,
-        /// The time limit for the attempt.
+        /// The connection timeout.
         within: Duration,
     },
     /// Send a message. Ignored if the link is gone.
@@ -268,94 +268,94 @@ pub enum Output {
         /// The message.
         message: Message,
     },
-    /// Close this connection after everything sent before is written. Pass no more inputs for it.
+    /// Flush and close this connection. Pass no more inputs for it.
     Close {
         /// The connection.
         link: LinkId,
     },
-    /// Give back the turn of an [`Input::Request`]. Ignored if the link is gone.
+    /// Complete an [`Input::Request`], with or without an answer. Ignored if the link has closed.
     Answer {
         /// The connection.
         link: LinkId,
-        /// The turn. The session keeps the answer until all earlier turns are given back.
+        /// The request's sequence number. The session holds the answer back until all earlier requests are completed.
         turn: Turn,
         /// The answer. `None`: the request has no answer.
         message: Option<Message>,
     },
-    /// The answer of this turn comes later. Do not let later answers wait for it. It will be given back as
+    /// This request will be answered later, so later answers must not wait for it. It will be completed with
     /// [`Turn::ANY`].
     Postpone {
         /// The connection.
         link: LinkId,
-        /// The turn.
+        /// The request's sequence number.
         turn: Turn,
     },
-    /// Make this durable, in the order of the tickets, then pass [`Input::Written`] or [`Input::WriteFailed`]. Never
-    /// used if [`QueueConfig::durability`] is memory.
+    /// Persist this change in ticket order, then pass [`Input::Written`] or [`Input::WriteFailed`]. Never used if
+    /// [`QueueConfig::durability`] is memory.
     Write {
-        /// The number of the write: 1, 2, 3 ...
+        /// The sequence number of the write, starting at 1.
         ticket: Ticket,
-        /// The content.
+        /// The change to persist.
         write: Box<JobWrite>,
     },
-    /// Make this durable, in the order of the tickets, then pass [`Input::GroupWritten`]. The write never fails, but
-    /// takes as long as the disk refuses it, see [`Input::GroupTrouble`].
+    /// Persist this change in ticket order, then pass [`Input::GroupWritten`]. The write never fails: it is retried for
+    /// as long as the disk returns errors, see [`Input::GroupTrouble`].
     WriteGroup {
-        /// The number of the write: 1, 2, 3 ...
+        /// The sequence number of the write, starting at 1.
         ticket: LogTicket,
-        /// The content.
+        /// The change to persist.
         write: GroupWrite,
     },
-    /// Run this on this node, then pass [`Input::Finished`].
+    /// Start a run on this node, and pass [`Input::Finished`] when it ends.
     Start(Box<Run>),
     /// Stop this run: ask it to end, and kill it after two seconds. [`Input::Finished`] still follows.
     StopRun {
         /// The run.
         run: RunId,
     },
-    /// The readers of this run have taken its output up to this byte, so it may print more.
+    /// The readers of this run have acknowledged its output up to this offset, so it may print more.
     Taken {
         /// The run.
         run: RunId,
-        /// All bytes before this one, counted like `at` of [`Input::Printed`].
+        /// All bytes before this offset are acknowledged. It is counted like `at` in [`Input::Printed`].
         through: u64,
     },
     /// Send a datagram.
     Datagram {
-        /// The receiver. `None`: everybody who listens for discovery (broadcast, multicast and this machine).
+        /// The destination. `None` sends to all discovery listeners (broadcast, multicast and this machine).
         to: Option<SocketAddr>,
-        /// Its content.
+        /// The datagram to send.
         datagram: Datagram,
     },
-    /// Send this report, with measurements of the machine added, to the supervisor, then pass [`Input::Reported`]. Drop
-    /// it if the next report comes before it is sent.
+    /// Add this machine's metrics to the report, send it to the supervisor, then pass [`Input::Reported`]. An unsent
+    /// report is dropped when the next one arrives.
     Report(Box<MasterReport>),
-    /// An event for people and programs. The event loop shows it. The core itself sends it to the links that asked for
+    /// A cluster event for the event loop to display. The core itself sends it to the links that subscribed with
     /// `EVENTS`.
     Event(Event),
     /// A line for the log.
     Log {
-        /// The importance of the line.
+        /// The severity.
         level: LogLevel,
         /// The line.
         text: String,
     },
-    /// The node has stopped and its goodbyes are sent. Write out what is queued, then exit.
+    /// The node has stopped and notified its peers. Flush any queued output, then exit.
     Stopped,
 }
 
-/// The number of a write to the job store.
+/// The sequence number of a write to the job store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ticket(pub u64);
 
-/// One run of a service on this node. Ids are never reused.
+/// Identifies one execution of a service method on this node. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// Something to run on this node.
+/// A request to run a service method on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Run {
-    /// Its id.
+    /// The id of the run.
     pub run: RunId,
     /// The service.
     pub service: ServiceName,
@@ -365,9 +365,9 @@ pub struct Run {
     pub params: Json,
     /// The run is stopped after this time, and counts as failed.
     pub timeout: Duration,
-    /// The job and attempt, with which the service can detect repeated work. `None`: a call.
+    /// The job and attempt, which let the service detect duplicate work. `None` for a call.
     pub attempt: Option<Attempt>,
-    /// Whether [`Input::Printed`] is wanted, and in which form.
+    /// Whether and how to report the run's output with [`Input::Printed`].
     pub output: Watch,
 }
 
@@ -387,13 +387,13 @@ pub enum Outcome {
     },
 }
 
-/// The importance of a log line.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LogLevel {
-    /// Somebody should act.
+    /// A problem that needs attention.
     Warn,
-    /// Worth knowing in normal operation.
+    /// Information about normal operation.
     Info,
-    /// Useful when looking for a fault.
+    /// Detail for troubleshooting.
     Debug,
 }

@@ -1,4 +1,4 @@
-//! Links: who numbers them, their addresses, and the nodes at their other ends.
+//! A node's links (connections): id allocation, addresses, and the peer at the other end.
 
 use std::net::SocketAddr;
 
@@ -7,38 +7,39 @@ use mutirao_wire::{Dialect, Probe, RequestId, ServerId, Session, Turn};
 
 use super::LinkId;
 
-/// Who gives a link its id. Each has ids of its own, so nobody has to ask the others which ids are free.
+/// The component that allocates a link's id. Each has its own id range, so they need not coordinate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkOwner {
     /// The event loop, for the connections that it accepts.
     Listener,
-    /// The registry, for heartbeats.
+    /// The peer registry, for heartbeats.
     Registry,
-    /// A worker, for its masters. A master uses these ids for its requests about loans.
+    /// A worker, for links to its masters. A master uses this range for its loan requests.
     Worker,
-    /// Generation 2026/2, for its requests.
+    /// The course protocol (generation 2026/2), for its requests.
     Course,
-    /// Masters that lend and borrow slots.
+    /// Slot lending between masters.
     Slots,
-    /// Calls and broadcasts for masters that only gossip knows.
+    /// Calls and broadcasts to masters that are known only through gossip.
     Calls,
-    /// `LOAD` for third-party peers.
+    /// Polling third-party peers with `LOAD`.
     LoadPolls,
-    /// Gossip, shared values and copies, for their requests.
+    /// Requests of gossip, shared values and job replication.
     Requests,
-    /// The services of this node, which call others. This link and the following ones are no connections.
+    /// This node's services, when they call other services. This and the following variants are virtual links without a
+    /// connection.
     Services,
-    /// Another thread of this process, which asks the core.
+    /// Requests to the core from another thread of this process.
     Thread,
-    /// The event loop, which asks the core.
+    /// Requests to the core from the event loop.
     EventLoop,
-    /// The node, which asks its own group.
+    /// Requests from the node to its own group.
     Node,
 }
 
 impl LinkOwner {
-    /// The first id, the distance between two ids, and the last id.
-    const fn ids(self) -> (u64, u64, u64) {
+    /// This owner's id range, as (first, step, last).
+    const fn id_range(self) -> (u64, u64, u64) {
         match self {
             LinkOwner::Listener => (0, 2, u64::MAX - 9),
             LinkOwner::Registry => (1, 4, u64::MAX - 2),
@@ -55,107 +56,106 @@ impl LinkOwner {
         }
     }
 
-    /// The id of its `nth` link, counted from 0.
+    /// The id of this owner's `nth` link, counted from 0.
     #[inline]
     pub const fn link(self, nth: u64) -> LinkId {
-        let (first, step, _) = self.ids();
+        let (first, step, _) = self.id_range();
         LinkId(first + nth * step)
     }
 
-    /// Whether this id is one of its own.
+    /// Whether the id is in this owner's range.
     #[inline]
     pub const fn owns(self, LinkId(id): LinkId) -> bool {
-        let (first, step, last) = self.ids();
+        let (first, step, last) = self.id_range();
         first <= id && id <= last && (id - first).is_multiple_of(step)
     }
 }
 
-/// The session for a link that the core has opened. `is_told_course`: the operator has named the peer's generation.
-pub fn outbound_session(link: LinkId, dialect: Option<Dialect>, is_told_course: bool) -> Session {
-    let heartbeats = if is_told_course { Probe::CourseHeartbeats } else { Probe::Heartbeats };
+/// Creates the session for an outbound link. `is_known_course` is set if the operator configured the peer as generation
+/// 2026/2.
+pub fn outbound_session(link: LinkId, dialect: Option<Dialect>, is_known_course: bool) -> Session {
+    let heartbeats = if is_known_course { Probe::CourseHeartbeats } else { Probe::Heartbeats };
     let probes = [(LinkOwner::Registry, heartbeats), (LinkOwner::LoadPolls, Probe::Load)];
     let probe = probes.into_iter().find(|(owner, _)| owner.owns(link)).map(|(_, probe)| probe);
     Session::opened(dialect).with_probe(probe)
 }
 
-/// The right to answer one request. Its owner must use it exactly once, to answer or to give it back without an answer.
-/// The session of the connection keeps the answers in order.
+/// A handle for answering one request. It must be used exactly once, either to answer or to complete the request
+/// without an answer. The connection's session keeps the answers in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Reply {
-    /// The link of the request.
+    /// The link on which the request arrived.
     pub link: LinkId,
     /// The `ID` of the request, which the answer repeats.
     pub id: Option<RequestId>,
-    /// The turn of the answer. `None` if no session counts the requests of this link.
+    /// The request's sequence number. `None` if no session numbers the requests on this link.
     pub turn: Option<Turn>,
 }
 
 /// An open link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Link {
-    /// The address of this end.
+pub struct OpenLink {
     pub local: SocketAddr,
-    /// The address of the other end.
     pub remote: SocketAddr,
-    /// The native node at the other end, from its heartbeats. Known only for accepted links. For others, the registry
-    /// knows the peer.
-    pub speaker: Option<ServerId>,
-    /// Lines that got no answer.
-    ignored: u32,
+    /// The id of the native peer, learned from its heartbeats. Only set for inbound links; the registry tracks the
+    /// peers of outbound links.
+    pub peer_id: Option<ServerId>,
+    /// The number of lines that got no answer.
+    ignored_lines: u32,
 }
 
 /// All open links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Links {
-    table: SortedMap<LinkId, Link>,
-    /// The turn of the request that is being handled, until it is taken for the answer.
-    asked: Option<(LinkId, Turn)>,
+pub struct LinkTable {
+    table: SortedMap<LinkId, OpenLink>,
+    /// The link and turn of the request being handled, until a handler takes them to answer it.
+    current_request: Option<(LinkId, Turn)>,
 }
 
-impl Links {
+impl LinkTable {
     pub fn opened(&mut self, link: LinkId, local: SocketAddr, remote: SocketAddr) {
-        self.table.insert(link, Link { local, remote, speaker: None, ignored: 0 });
+        self.table.insert(link, OpenLink { local, remote, peer_id: None, ignored_lines: 0 });
     }
 
     pub fn closed(&mut self, link: LinkId) {
         self.table.remove(&link);
     }
 
-    pub fn get(&self, link: LinkId) -> Option<&Link> {
+    pub fn get(&self, link: LinkId) -> Option<&OpenLink> {
         self.table.get(&link)
     }
 
     /// Counts a line that got no answer. Returns the count and the address of the sender.
-    pub fn ignored(&mut self, link: LinkId) -> Option<(u32, SocketAddr)> {
+    pub fn count_ignored(&mut self, link: LinkId) -> Option<(u32, SocketAddr)> {
         let link = self.table.get_mut(&link)?;
-        link.ignored = link.ignored.saturating_add(1);
-        Some((link.ignored, link.remote))
+        link.ignored_lines = link.ignored_lines.saturating_add(1);
+        Some((link.ignored_lines, link.remote))
     }
 
-    pub fn speaks(&mut self, link: LinkId, speaker: ServerId) {
+    pub fn set_peer_id(&mut self, link: LinkId, peer_id: ServerId) {
         if let Some(link) = self.table.get_mut(&link) {
-            link.speaker = Some(speaker);
+            link.peer_id = Some(peer_id);
         }
     }
 
-    /// Accepted links with a native node at the other end.
+    /// The inbound links whose peer is a native node.
     pub fn native(&self) -> impl Iterator<Item = LinkId> + '_ {
-        self.table.iter().filter(|(_, link)| link.speaker.is_some()).map(|(id, _)| *id)
+        self.table.iter().filter(|(_, link)| link.peer_id.is_some()).map(|(id, _)| *id)
     }
 
-    /// Notes the turn of the request that is handled next.
-    pub fn asked(&mut self, link: LinkId, turn: Option<Turn>) {
-        self.asked = turn.map(|turn| (link, turn));
+    /// Records the link and sequence number of the request about to be handled.
+    pub fn begin_request(&mut self, link: LinkId, turn: Option<Turn>) {
+        self.current_request = turn.map(|turn| (link, turn));
     }
 
-    /// The right to answer the request that is being handled.
-    pub fn take(&mut self, link: LinkId, id: Option<RequestId>) -> Reply {
-        let turn = self.asked.take_if(|(from, _)| *from == link).map(|(_, turn)| turn);
+    /// Takes the reply handle for the request being handled.
+    pub fn take_reply(&mut self, link: LinkId, id: Option<RequestId>) -> Reply {
+        let turn = self.current_request.take_if(|(from, _)| *from == link).map(|(_, turn)| turn);
         Reply { link, id, turn }
     }
 
-    /// The turn of the request that was handled, if nobody took it, because there is no answer.
-    pub fn left(&mut self) -> Option<(LinkId, Turn)> {
-        self.asked.take()
+    /// Takes the link and turn of the last request if no handler took them, which means that it gets no answer.
+    pub fn take_unanswered(&mut self) -> Option<(LinkId, Turn)> {
+        self.current_request.take()
     }
 }

@@ -1,4 +1,4 @@
-//! What the registry knows about other masters, in the forms that the group and the loans read.
+//! Views of the peer registry's data about other masters, for the consensus group and the loans.
 
 use mutirao_wire::{Address, GroupId, GroupPresence, Presence, ServerId, ServiceName};
 
@@ -6,141 +6,143 @@ use super::LinkId;
 
 /// A master, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Sight {
+pub struct MasterView {
     pub server_id: ServerId,
     pub name: String,
-    /// The address at which this node calls it.
+    /// The address at which this node connects to the master.
     pub address: Address,
-    /// The open link that this node dialled, if any.
+    /// The open outbound link to the master, if any.
     pub link: Option<LinkId>,
     pub alive: bool,
-    /// The name of its group.
+    /// The name of the master's group.
     pub group: String,
-    /// What its heartbeats say about its group.
+    /// The group state reported in the master's heartbeats.
     pub presence: GroupPresence,
-    /// Its waiting jobs and its workers, from its last heartbeat.
+    /// The numbers of waiting jobs and of workers, from the master's last heartbeat.
     pub load: (u64, u64),
     pub implementation: Implementation,
 }
 
-/// Whether a peer runs this program or another one. Its heartbeats cannot tell, because any program can copy them.
+/// Whether a peer runs this program or a third-party one. Heartbeats are no evidence, because any program can imitate
+/// them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Implementation {
-    /// It has not answered `HELLO` yet.
+    /// The peer has not answered `HELLO` yet.
     #[default]
     Unknown,
     Native,
-    /// It has rejected or skipped `HELLO`.
+    /// The peer rejected or ignored `HELLO`.
     ThirdParty,
 }
 
-/// What a master's heartbeats say about its part in elections.
+/// Whether a master takes part in elections, according to its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Participation {
-    /// It has a group, or looks for one.
+    /// The master is in a group, or is looking for one.
     Active,
-    /// It has left its group on its operator's command, and founds none.
+    /// The master left its group on the operator's command, and will not found another.
     Left,
-    /// They say nothing.
+    /// The heartbeats contain no group information.
     None,
 }
 
 impl Participation {
-    pub fn of(server_id: &ServerId, said: &GroupPresence) -> Participation {
-        match (&said.group_id, &said.founder) {
-            (None, None) if said.sees == 0 => Participation::None,
-            // A master that looks for a group names the smallest id, which is at most its own.
+    pub fn from_presence(server_id: &ServerId, presence: &GroupPresence) -> Participation {
+        match (&presence.group_id, &presence.founder) {
+            (None, None) if presence.sees == 0 => Participation::None,
+            // A master looking for a group proposes the smallest id as founder, which cannot be greater than its own.
             (None, Some(founder)) if founder > server_id => Participation::Left,
             _ => Participation::Active,
         }
     }
 }
 
-/// The master that belongs at an address.
+/// The master that is expected at an address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Occupant {
-    /// `None` for a member of the own group that has not answered yet. The ledger has its id.
+pub struct ExpectedMaster {
+    /// `None` for a member of this node's group that has not answered yet; its id is in the ledger.
     pub server_id: Option<ServerId>,
-    /// The name of its group.
+    /// The name of the master's group.
     pub group: String,
 }
 
-impl Occupant {
-    /// The master that describes itself like this.
-    pub fn of(presence: &Presence) -> Occupant {
-        Occupant { server_id: Some(presence.server_id.clone()), group: presence.group.clone() }
+impl ExpectedMaster {
+    /// Builds the record from a master's self-description.
+    pub fn from_presence(presence: &Presence) -> ExpectedMaster {
+        ExpectedMaster { server_id: Some(presence.server_id.clone()), group: presence.group.clone() }
     }
 }
 
-/// An address that this node calls, whether or not a master of its cluster answers there.
+/// An address that this node connects to, whether or not a master of its cluster answers there.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Contact {
+pub struct PeerContact {
     pub address: Address,
-    /// Whether `--peer` names the address.
-    pub is_named: bool,
-    /// The node that answered there last, in this run or an earlier one.
+    /// Whether the address was given with `--peer`.
+    pub is_configured: bool,
+    /// The id of the node that last answered at this address, possibly before this node restarted.
     pub server_id: Option<ServerId>,
     pub responder: Responder,
 }
 
-/// Who answers the heartbeats at an address.
+/// The kind of node that answers heartbeats at an address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Responder {
     Nobody,
     /// A third-party program.
-    Foreign,
-    /// A native master, with the id of its group. That is `None` for a master of another cluster, too.
+    ThirdParty,
+    /// A native master, with its group id. The id is also `None` for a master of another cluster.
     Master(Option<GroupId>),
 }
 
-/// The state of the registry at a check.
+/// A snapshot of the peer registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct View {
+pub struct RegistryView {
     /// The known native masters, ordered by id.
-    pub masters: Vec<Sight>,
-    /// Links that this node dialled and on which its own id answers: this node itself, or a copy of it.
-    pub doubles: Vec<LinkId>,
-    /// Configured peers that have not answered yet. They may be masters.
+    pub masters: Vec<MasterView>,
+    /// Outbound links on which this node's own id answers: the node itself, or a clone of it.
+    pub self_links: Vec<LinkId>,
+    /// The number of configured peers that have not answered yet, and so may be masters.
     pub unanswered: usize,
-    /// Waiting jobs and workers of this node.
+    /// This node's numbers of waiting jobs and of workers.
     pub own_load: (u64, u64),
-    /// The masters that this node calls on loopback, each with the address that other machines must use.
+    /// The masters that this node reaches over loopback, each with the address that other machines must use.
     pub external: Vec<(ServerId, Address)>,
 }
 
-impl View {
+impl RegistryView {
     /// Whether a master is ALIVE.
     pub fn is_alive(&self, server_id: &ServerId) -> bool {
-        self.master(server_id).is_some_and(|sight| sight.alive)
+        self.master(server_id).is_some_and(|master| master.alive)
     }
 
     /// The master with this id.
-    pub fn master(&self, server_id: &ServerId) -> Option<&Sight> {
-        self.masters.binary_search_by(|sight| sight.server_id.cmp(server_id)).ok().map(|at| &self.masters[at])
+    pub fn master(&self, server_id: &ServerId) -> Option<&MasterView> {
+        self.masters.binary_search_by(|master| master.server_id.cmp(server_id)).ok().map(|at| &self.masters[at])
     }
 }
 
-/// What is known about another master.
+/// Another master, as a potential lender or borrower.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Neighbour {
+pub struct LoanPeer {
     pub peer: ServerId,
     pub name: String,
-    /// Where this node connects to it.
+    /// The address at which this node connects to the peer.
     pub address: Address,
-    /// The native link to it, if one is open.
+    /// The native link to the peer, if one is open.
     pub link: Option<LinkId>,
-    /// It understands `LOANS` with `ACTION`: leases, renewals and recalls.
+    /// The peer supports `LOANS` with `ACTION`: leases, renewals and recalls.
     pub native: bool,
-    /// Its status is ALIVE.
+    /// The peer's status is ALIVE.
     pub alive: bool,
-    /// It has reported that it is saturated.
+    /// The peer has reported that it is saturated.
     pub saturated: bool,
-    /// Its score in thousandths. Lower is better.
+    /// The peer's score in thousandths. Lower is better.
     pub score: u64,
-    /// It is a member of the same group. The ids of the groups are equal, not only the names.
+    /// The peer is in the same group as this node, by group id and not just by name.
     pub member: bool,
-    /// What its workers can run. Empty: unknown, or only the classroom's service for a stranger.
+    /// The services that the peer's workers offer. Empty means unknown or, for a third-party master, only the classroom
+    /// service.
     pub services: Vec<ServiceName>,
-    /// It expects a `COMMAND_RELEASE` before its workers go home (protocol 2025/2).
-    pub asks_back: bool,
+    /// The peer expects a `COMMAND_RELEASE` before its workers are returned (protocol 2025/2).
+    pub expects_release: bool,
 }

@@ -1,13 +1,14 @@
 //! The stored form of jobs and of the group's state: the contract between core and store.
 //!
-//! A job is stored as one [`StoredJob`], followed by states that replace each other. The store keeps only the last
-//! state of each job, and interprets neither.
+//! A job is stored as one [`StoredJob`], followed by state updates. The store keeps only the latest state of each job,
+//! and treats both as opaque.
 
 use std::time::Duration;
 
 use mutirao_wire::{GroupId, Json, LedgerEntry, RaftId, ServiceName, SnapshotHead};
 
-/// The number of a write of the group's state: 1, 2, 3 ..., counted over all engines since the node was started.
+/// The sequence number of a write of the group's state: 1, 2, 3 ..., counted across all Raft engines since the node
+/// started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogTicket(pub u64);
 
@@ -20,12 +21,12 @@ pub struct JobNumber(pub u64);
 impl JobNumber {
     const COUNT_BITS: u32 = 40;
 
-    /// The first number after this start of the master.
+    /// The first job number of the given boot of the master.
     pub const fn first(boot: u32) -> JobNumber {
         JobNumber((boot as u64) << JobNumber::COUNT_BITS)
     }
 
-    /// Combines a start and a counter. `None` if either is too large.
+    /// Combines a boot number and a counter. `None` if either is too large.
     pub const fn new(boot: u32, count: u64) -> Option<JobNumber> {
         if boot >> (64 - JobNumber::COUNT_BITS) != 0 || count >> JobNumber::COUNT_BITS != 0 {
             return None;
@@ -33,29 +34,29 @@ impl JobNumber {
         Some(JobNumber(JobNumber::first(boot).0 | count))
     }
 
-    /// How many times the master had been started.
+    /// The master's boot count when it accepted the job.
     pub const fn boot(self) -> u32 {
         (self.0 >> JobNumber::COUNT_BITS) as u32
     }
 
-    /// The counter within that start.
+    /// The job counter within the boot.
     pub const fn count(self) -> u64 {
         self.0 & ((1 << JobNumber::COUNT_BITS) - 1)
     }
 }
 
-/// What a master knows about parts of its own past that its stored state may lack.
+/// Records whether a master's state was restored from a copy, and may therefore lack part of its history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Lineage {
-    /// The number of the last start that found a restored copy of the state; 0 if none has.
+pub struct RestoreHistory {
+    /// The number of the last boot that found a restored copy of the state, or 0 if none did.
     pub restored: u32,
     /// The highest job number that the stored state mentions.
     pub highest: Option<JobNumber>,
-    /// Whether the master has not caught up with its group since that restore.
+    /// Whether the master is still catching up with its group after the restore.
     pub is_catching_up: bool,
 }
 
-/// The description of a job. It never changes.
+/// The immutable description of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct JobSpec {
     /// The service.
@@ -64,35 +65,36 @@ pub struct JobSpec {
     pub method: ServiceName,
     /// The parameters.
     pub params: Json,
-    /// 0 to 9, higher first.
+    /// The priority, from 0 to 9. Higher values run first.
     pub priority: u8,
-    /// The job starts at the earliest this long after its acceptance.
+    /// The minimum time between the job's acceptance and its start.
     pub delay: Duration,
     /// The time limit of one attempt.
     pub timeout: Duration,
-    /// The most attempts.
+    /// The maximum number of attempts.
     pub attempts: u32,
     /// The client's key for the job, if any. A line break and the job's options as JSON may follow.
     pub key: Option<Box<str>>,
 }
 
-/// The state of a job, as far as a restart needs it.
+/// The part of a job's state that must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StoredState {
-    /// The job waits. In the state of an older version it may also run, and `attempt` then lacks the last one.
+    /// The job is waiting. In state stored by an older version it may also be running, and `attempt` then excludes the
+    /// current attempt.
     Open {
-        /// Started attempts.
+        /// The number of attempts started.
         attempt: u32,
-        /// Attempts that do not count, because their workers were recalled.
+        /// The number of attempts that do not count towards the limit, because their workers were recalled.
         spared: u8,
     },
-    /// An attempt may have begun, and may still run.
+    /// An attempt may have started, and may still be running.
     Begun {
-        /// Started attempts including the current one: 1 or more.
+        /// The number of attempts started, including the current one, so at least 1.
         attempt: u32,
-        /// Earlier attempts that do not count.
+        /// The number of earlier attempts that do not count towards the limit.
         spared: u8,
-        /// The id of its worker. It is empty if the attempt is only reserved, or has just begun.
+        /// The id of the attempt's worker. Empty if the attempt is only reserved, or has only just started.
         worker: Box<str>,
     },
     /// The job has ended.
@@ -104,10 +106,10 @@ pub enum StoredState {
 pub struct JobEnd {
     /// OK, NOK, CANCELLED or BURIED.
     pub status: mutirao_wire::JobStatus,
-    /// Started attempts.
+    /// The number of attempts started.
     pub attempt: u32,
-    /// The worker that finished it. Lines about the last attempt may follow: its milliseconds, a code for why it had
-    /// waited, why the attempt before it failed, and the code for `reason`.
+    /// The worker that finished the job. Further lines may describe the last attempt: its duration in milliseconds, a
+    /// code for why it waited, why the previous attempt failed, and the code for `reason`.
     pub worker: Option<Box<str>>,
     /// The result.
     pub result: Option<Json>,
@@ -115,25 +117,25 @@ pub struct JobEnd {
     pub reason: Option<Box<str>>,
 }
 
-/// A change of a job that must be stored.
+/// A change to a job that must be persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum JobWrite {
-    /// A new job, or the new description of one that is retried with changes. That job keeps its state and its age,
-    /// and `delay` is then the time since its first `Put`.
+    /// Insert a new job, or replace the description of a job that is retried with changes. In that case the job keeps
+    /// its state and age, and `delay` counts from its first `Put`.
     Put {
-        /// Its number. That of a new job is larger than all before.
+        /// The job number. A new job's number is larger than all earlier ones.
         number: JobNumber,
-        /// Its description.
+        /// The job's description.
         spec: JobSpec,
     },
-    /// A new state of a job.
+    /// Update a job's state.
     State {
         /// The number of the job.
         number: JobNumber,
         /// The state.
         state: StoredState,
     },
-    /// Forget a job.
+    /// Delete a job.
     Remove {
         /// The number of the job.
         number: JobNumber,
@@ -141,7 +143,7 @@ pub enum JobWrite {
 }
 
 impl JobWrite {
-    /// The number of the job that changes.
+    /// The number of the affected job.
     pub const fn number(&self) -> JobNumber {
         match self {
             JobWrite::Put { number, .. } | JobWrite::State { number, .. } | JobWrite::Remove { number } => *number,
@@ -152,15 +154,15 @@ impl JobWrite {
 /// A job as restored after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StoredJob {
-    /// Its number.
+    /// The job number.
     pub number: JobNumber,
-    /// Its description.
+    /// The job's description.
     pub spec: JobSpec,
-    /// Its last state.
+    /// The job's last stored state.
     pub state: StoredState,
-    /// The time since its acceptance by the wall clock. Zero if the clock was set back.
+    /// The wall-clock time since the job was accepted. Zero if the clock was set back.
     pub age: Duration,
-    /// The time since its state was stored.
+    /// The time since the job's state was last stored.
     pub state_age: Duration,
 }
 
@@ -169,23 +171,23 @@ pub struct StoredJob {
 pub struct StoredGroup {
     /// A UUID that was created with the data directory. A node that has lost its state has a new one.
     pub state_id: GroupId,
-    /// Its membership in a group, if any.
+    /// The node's membership in a group, if any.
     pub membership: Option<Membership>,
     /// The latest known term.
     pub term: u64,
-    /// Its vote in that term.
+    /// The node's vote in `term`.
     pub vote: Option<RaftId>,
-    /// The commit index, at least that of the snapshot. After a crash it may be larger than the last entry. Then the
-    /// last entry counts.
+    /// The commit index, at least that of the snapshot. After a crash it may exceed the index of the last entry, which
+    /// then applies instead.
     pub commit: u64,
-    /// The ledger at an index, as text that only the ledger interprets.
+    /// The latest ledger snapshot. Its text is opaque to everything but the ledger.
     pub snapshot: Option<(SnapshotHead, String)>,
     /// The entries after the snapshot, without gaps.
     pub entries: Vec<LedgerEntry>,
 }
 
 impl StoredGroup {
-    /// The content of a new data directory.
+    /// The initial state for a new data directory.
     pub fn fresh(state_id: GroupId) -> StoredGroup {
         let entries = Vec::new();
         StoredGroup { state_id, membership: None, term: 0, vote: None, commit: 0, snapshot: None, entries }
@@ -204,7 +206,8 @@ impl StoredGroup {
     /// Applies a write.
     ///
     /// # Errors
-    /// If the write contradicts the stored state. A correct engine never makes such a write. Nothing is changed then.
+    /// Fails without changing anything if the write contradicts the stored state. A correct Raft engine never makes
+    /// such a write.
     pub fn apply(&mut self, write: GroupWrite) -> Result<(), &'static str> {
         match write {
             GroupWrite::Belong { state_id, membership } => {
@@ -242,7 +245,7 @@ impl StoredGroup {
                 if head.index < begin.0 || head.index == 0 {
                     return Err("the snapshot goes back");
                 }
-                // Keep only entries that continue this snapshot.
+                // Keep later entries only if the log matches the snapshot's index and term.
                 let known = self.entries.iter().find(|entry| entry.index == head.index).map(|entry| entry.term);
                 let known = known.or((begin.0 == head.index).then_some(begin.1));
                 if known == Some(head.term) {
@@ -263,7 +266,7 @@ impl StoredGroup {
 pub struct Membership {
     /// The group.
     pub group_id: GroupId,
-    /// Its member number.
+    /// The master's member number.
     pub raft_id: RaftId,
     /// The key of the group: 64 hexadecimal digits. Must be kept secret.
     pub key: String,
@@ -280,13 +283,12 @@ impl std::fmt::Debug for Membership {
 /// durability is configured for jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum GroupWrite {
-    /// The node now belongs to this group, or to none. Everything stored for the old group (term, vote, commit index,
-    /// snapshot, entries) is deleted, and `state_id` is replaced. So a node that leaves and joins again is a new
-    /// member.
+    /// Set or clear the node's group membership. Deletes everything stored for the old group (term, vote, commit index,
+    /// snapshot, entries) and replaces `state_id`, so a node that leaves and rejoins is a new member.
     Belong {
         /// The new state id.
         state_id: GroupId,
-        /// The group.
+        /// The new membership, if any.
         membership: Option<Membership>,
     },
     /// Replaces the whole stored state in one step. Used when a node founds a group, or continues one alone.
@@ -297,17 +299,17 @@ pub enum GroupWrite {
         term: u64,
         /// The vote in this term.
         vote: Option<RaftId>,
-        /// The commit index. An older value does no harm.
+        /// The commit index. A stale value is harmless.
         commit: u64,
     },
     /// Append these entries. Stored entries from the first new index on are replaced.
     Append(Vec<LedgerEntry>),
-    /// The ledger at an index. The entries up to it are deleted, or all entries if the stored log has no entry with
-    /// this index and term. The commit index becomes at least this index.
+    /// Install a ledger snapshot. Deletes the entries up to its index, or all entries if the log has none with its
+    /// index and term. The commit index is raised to at least the snapshot's index.
     Snapshot {
         /// The index and the voters of the snapshot.
         head: SnapshotHead,
-        /// The ledger.
+        /// The serialised ledger.
         text: String,
     },
 }
@@ -341,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_replace_what_is_stored_from_the_first_on_and_leave_no_gap() {
+    fn appending_replaces_the_log_tail_and_rejects_gaps() {
         let mut group = group();
         group.apply(append(&[(1, 1), (2, 1), (3, 1)])).unwrap();
         group.apply(append(&[(2, 2)])).unwrap();
@@ -355,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_keeps_what_continues_it_and_nothing_else() {
+    fn a_snapshot_keeps_only_the_entries_that_follow_it() {
         let log = append(&[(1, 1), (2, 1), (3, 2)]);
         for (index, term, kept) in [(2, 1, vec![(3, 2)]), (2, 2, vec![]), (3, 2, vec![]), (9, 2, vec![])] {
             let mut group = group();
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_vote_a_term() {
+    fn only_one_vote_per_term_is_allowed() {
         let mut group = group();
         group.apply(vote(3, None, 0)).unwrap();
         group.apply(vote(3, Some(2), 0)).unwrap();
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn who_belongs_elsewhere_has_forgotten_everything() {
+    fn changing_group_clears_the_stored_state() {
         let mut stored = group();
         for write in [append(&[(1, 1)]), snapshot(1, 1), vote(3, Some(2), 1)] {
             stored.apply(write).unwrap();

@@ -1,40 +1,41 @@
-//! The words with which a worker refuses a job. Masters of earlier releases look for them, so they must not change.
+//! The message texts with which a worker refuses a job. Masters of earlier releases match on them, so they must not
+//! change.
 
 use mutirao_wire::{Json, abridge};
 
-/// Why a worker takes no new jobs.
+/// Reasons why a worker is not accepting new jobs.
 pub const DRAINING: &str = "the worker is draining";
 pub const MOVING: &str = "the worker is about to go to another master";
 pub const NO_GUESTS: &str = "the owner of the worker does not lend it now";
 
-/// How the other refusals end.
+/// Suffixes of the other refusal messages.
 pub const SLOTS_BUSY: &str = " slots are busy";
 pub const NO_ROOM: &str = "the worker has no room for what the job needs";
 pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
 
-/// How the failure of a job begins if the disk of its worker is full.
+/// The prefix of a job's failure message when its worker's disk is full.
 pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
 
-/// How many of the last lines of a command are searched for its error.
+/// The number of trailing lines of standard error that are searched for an error message.
 const SEARCHED_LINES: usize = 20;
 
-/// A failure in one short line: its `DETAIL`, and the end of what a command has printed on standard error.
+/// Summarises a failure in one short line: its `DETAIL`, followed by an excerpt from the end of standard error.
 ///
-/// R, Node.js, Java and make print more after the cause. So that end begins at the last line that names an error and is not
-/// indented like a frame of a stack. Without such a line it is the last one.
+/// R, Node.js, Java and make keep printing after the actual error. The excerpt therefore starts at the last line that
+/// mentions an error and is not indented like a stack frame, or else at the last line.
 pub fn last_error(detail: &str, result: Option<&Json>) -> String {
     let printed = result.and_then(|result| result.member("STDERR")).map(|text| text.value()).unwrap_or_default();
     let lines = printed.as_str().unwrap_or_default().lines().rev().filter(|line| !line.trim().is_empty());
-    let last_first = Vec::from_iter(lines.take(SEARCHED_LINES));
-    let names_error = |line: &&str| {
+    let reversed = Vec::from_iter(lines.take(SEARCHED_LINES));
+    let mentions_error = |line: &&str| {
         let line = line.to_lowercase();
-        // `erro` is Portuguese, and begins the English word.
+        // `erro` is Portuguese, and is also a prefix of the English "error".
         !line.starts_with([' ', '\t'])
             && !line.starts_with("make")
             && ["erro", "erreur", "fehler", "exception"].iter().any(|word| line.contains(*word))
     };
-    let count = last_first.iter().position(names_error).map_or(1, |at| at + 1);
-    let end = Vec::from_iter(last_first.iter().take(count).rev().take(3).map(|line| line.trim())).join(" | ");
+    let count = reversed.iter().position(mentions_error).map_or(1, |at| at + 1);
+    let end = Vec::from_iter(reversed.iter().take(count).rev().take(3).map(|line| line.trim())).join(" | ");
     abridge(&if end.is_empty() { detail.to_owned() } else { format!("{detail}: {end}") }, 300)
 }
 

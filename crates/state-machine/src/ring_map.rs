@@ -1,7 +1,7 @@
 //! A sorted map for keys that mostly arrive at the back and leave at the front, such as job numbers.
 //!
-//! An access at either end costs one comparison or two. Elsewhere it is a binary search, and a change moves up to half
-//! of the entries. So entries should be small, and at most some tens of thousands.
+//! Access at either end costs one or two comparisons. Elsewhere it needs a binary search, and an insertion or removal
+//! shifts up to half of the entries. Use it for at most a few tens of thousands of small entries.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 pub struct RingMap<K, V> {
     /// All entries but the last, in order.
     ring: VecDeque<(K, V)>,
-    /// The entry with the largest key, which most look-ups are for. `None`: the map is empty.
+    /// The entry with the largest key, kept separately because most lookups hit it. `None` if the map is empty.
     last: Option<(K, V)>,
 }
 
@@ -20,7 +20,7 @@ impl<K, V> Default for RingMap<K, V> {
 }
 
 impl<K: Ord, V> RingMap<K, V> {
-    /// The position of a key in the ring, or where it belongs.
+    /// Returns the index of `key` in the ring, or its insertion point.
     #[inline(never)]
     fn search(ring: &VecDeque<(K, V)>, key: &K) -> Result<usize, usize> {
         if ring.front().is_some_and(|(first, _)| first == key) {
@@ -41,7 +41,7 @@ impl<K: Ord, V> RingMap<K, V> {
         if last == key { Some(value) } else { Self::search(&self.ring, key).ok().map(|at| &mut self.ring[at].1) }
     }
 
-    /// The value of a key, which `new` makes if there is none.
+    /// Returns the value for `key`, inserting `new()` if it is absent.
     #[inline]
     pub fn get_or_insert_with(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
         if let Some(smaller) = self.last.take_if(|(last, _)| *last < key) {
@@ -52,9 +52,9 @@ impl<K: Ord, V> RingMap<K, V> {
         }
         let at = match Self::search(&self.ring, &key) {
             Ok(found) => found,
-            Err(place) => {
-                self.ring.insert(place, (key, new()));
-                place
+            Err(index) => {
+                self.ring.insert(index, (key, new()));
+                index
             }
         };
         &mut self.ring[at].1
@@ -88,7 +88,7 @@ impl<K: Ord, V> RingMap<K, V> {
         self.last.is_none()
     }
 
-    /// The entries from this key on, in order.
+    /// Iterates in order over the entries at or after `key`.
     pub fn starting_at(&self, key: K) -> impl DoubleEndedIterator<Item = &(K, V)> {
         let (Ok(at) | Err(at)) = Self::search(&self.ring, &key);
         self.ring.range(at..).chain(self.last.as_ref().filter(|(last, _)| *last >= key))
@@ -115,7 +115,7 @@ mod tests {
     use crate::rng::Rng;
 
     #[test]
-    fn it_behaves_like_a_tree() {
+    fn behaves_like_a_sorted_map() {
         let mut ring = RingMap::default();
         let mut tree = SortedMap::new();
         let mut rng = Rng::new(1);

@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// The most ring entries that one operation moves.
-const NEAR: usize = 32;
+/// The maximum number of ring entries that one operation shifts.
+const MAX_SHIFT: usize = 32;
 
-/// Ring capacity that is kept when the set is empty.
-const SMALL: usize = 1024;
+/// The ring is shrunk only when its capacity exceeds this.
+const MIN_CAPACITY: usize = 1024;
 
 /// The earlier of two optional times.
 pub fn earlier<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
@@ -21,26 +21,26 @@ pub fn earlier<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
     }
 }
 
-/// The set.
+/// A sorted set, optimised for inserting near the back and removing from the front.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RingSet<T> {
-    /// In order. Neither the first nor the last entry is marked as removed.
+    /// The entries in ascending order. Neither the first nor the last is marked as removed.
     ring: VecDeque<T>,
-    odd: Option<Box<Odd<T>>>,
+    outliers: Option<Box<Outliers<T>>>,
 }
 
-/// Entries out of order, if there are any.
+/// The insertions and removals that were too far from either end to apply to the ring.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Odd<T> {
+struct Outliers<T> {
     /// Entries that are not in the ring.
-    strays: BTreeSet<T>,
+    out_of_order: BTreeSet<T>,
     /// Entries in the ring that were removed from the set.
-    gone: BTreeSet<T>,
+    tombstones: BTreeSet<T>,
 }
 
 impl<T> Default for RingSet<T> {
     fn default() -> RingSet<T> {
-        RingSet { ring: VecDeque::new(), odd: None }
+        RingSet { ring: VecDeque::new(), outliers: None }
     }
 }
 
@@ -48,7 +48,7 @@ impl<T: Copy + Ord> RingSet<T> {
     /// Adds an entry. Returns `false` if it was already there.
     #[inline]
     pub fn insert(&mut self, entry: T) -> bool {
-        if self.odd.is_none() && self.ring.back().is_none_or(|last| *last < entry) {
+        if self.outliers.is_none() && self.ring.back().is_none_or(|last| *last < entry) {
             self.ring.push_back(entry);
             return true;
         }
@@ -58,25 +58,25 @@ impl<T: Copy + Ord> RingSet<T> {
     #[inline(never)]
     fn insert_anywhere(&mut self, entry: T) -> bool {
         let Err(at) = self.ring.binary_search(&entry) else {
-            let back = self.odd.as_mut().is_some_and(|odd| odd.gone.remove(&entry));
-            self.tidy();
-            return back;
+            let was_restored = self.outliers.as_mut().is_some_and(|outliers| outliers.tombstones.remove(&entry));
+            self.compact();
+            return was_restored;
         };
-        let strayed = self.odd.as_ref().is_some_and(|odd| odd.strays.contains(&entry));
-        if strayed {
+        let is_present = self.outliers.as_ref().is_some_and(|outliers| outliers.out_of_order.contains(&entry));
+        if is_present {
             return false;
         }
-        if at.min(self.ring.len() - at) <= NEAR {
+        if at.min(self.ring.len() - at) <= MAX_SHIFT {
             self.ring.insert(at, entry);
             return true;
         }
-        self.odd().strays.insert(entry)
+        self.outliers().out_of_order.insert(entry)
     }
 
     /// Removes an entry. Returns `false` if it was not there.
     #[inline]
     pub fn remove(&mut self, entry: &T) -> bool {
-        if self.odd.is_none() && self.ring.front() == Some(entry) {
+        if self.outliers.is_none() && self.ring.front() == Some(entry) {
             self.ring.pop_front();
             self.shrink();
             return true;
@@ -87,104 +87,110 @@ impl<T: Copy + Ord> RingSet<T> {
     #[inline(never)]
     fn remove_anywhere(&mut self, entry: &T) -> bool {
         let Ok(at) = self.ring.binary_search(entry) else {
-            let was = self.odd.as_mut().is_some_and(|odd| odd.strays.remove(entry));
-            self.tidy();
-            return was;
+            let was_present = self.outliers.as_mut().is_some_and(|outliers| outliers.out_of_order.remove(entry));
+            self.compact();
+            return was_present;
         };
-        if self.odd.as_ref().is_some_and(|odd| odd.gone.contains(entry)) {
+        if self.outliers.as_ref().is_some_and(|outliers| outliers.tombstones.contains(entry)) {
             return false;
         }
-        if at.min(self.ring.len() - 1 - at) <= NEAR {
+        if at.min(self.ring.len() - 1 - at) <= MAX_SHIFT {
             self.ring.remove(at);
         } else {
-            self.odd().gone.insert(*entry);
+            self.outliers().tombstones.insert(*entry);
         }
-        self.tidy();
+        self.compact();
         true
     }
 
     /// The smallest entry.
     pub fn first(&self) -> Option<&T> {
-        let stray = self.odd.as_ref().and_then(|odd| odd.strays.first());
-        earlier(self.ring.front(), stray)
+        let outlier = self.outliers.as_ref().and_then(|outliers| outliers.out_of_order.first());
+        earlier(self.ring.front(), outlier)
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
-        self.ring.len() + self.odd.as_ref().map_or(0, |odd| odd.strays.len()) - self.gone()
+        self.ring.len() + self.outliers.as_ref().map_or(0, |outliers| outliers.out_of_order.len()) - self.tombstones()
     }
 
-    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.first().is_none()
     }
 
-    /// Whether the set contains this entry.
     pub fn contains(&self, entry: &T) -> bool {
-        let (strays, gone) = self.odd.as_ref().map_or((None, None), |odd| (Some(&odd.strays), Some(&odd.gone)));
+        let (out_of_order, tombstones) = self
+            .outliers
+            .as_ref()
+            .map_or((None, None), |outliers| (Some(&outliers.out_of_order), Some(&outliers.tombstones)));
         let has = |set: Option<&BTreeSet<T>>| set.is_some_and(|set| set.contains(entry));
-        self.ring.binary_search(entry).is_ok() && !has(gone) || has(strays)
+        self.ring.binary_search(entry).is_ok() && !has(tombstones) || has(out_of_order)
     }
 
     /// The number of entries smaller than this one, which need not be in the set.
     pub fn rank(&self, entry: &T) -> usize {
         let smaller = self.ring.partition_point(|one| one < entry);
         let count = |set: &BTreeSet<T>| set.range(..entry).count();
-        let (strays, gone) = self.odd.as_ref().map_or((0, 0), |odd| (count(&odd.strays), count(&odd.gone)));
-        smaller + strays - gone
+        let (out_of_order, tombstones) = self
+            .outliers
+            .as_ref()
+            .map_or((0, 0), |outliers| (count(&outliers.out_of_order), count(&outliers.tombstones)));
+        smaller + out_of_order - tombstones
     }
 
     /// All entries, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        let odd = self.odd.as_deref();
-        let there = move |entry: &&T| odd.is_none_or(|odd| !odd.gone.contains(*entry));
-        self.ring.iter().filter(there).chain(odd.into_iter().flat_map(|odd| &odd.strays))
+        let outliers = self.outliers.as_deref();
+        let is_live = move |entry: &&T| outliers.is_none_or(|outliers| !outliers.tombstones.contains(*entry));
+        self.ring.iter().filter(is_live).chain(outliers.into_iter().flat_map(|outliers| &outliers.out_of_order))
     }
 
-    /// Entries from this one on, in no particular order. The smallest `most` are among them, and at most as many more.
-    pub fn starting_at(&self, from: T, most: usize) -> impl Iterator<Item = &T> {
-        let odd = self.odd.as_deref();
-        let there = move |entry: &&T| odd.is_none_or(|odd| !odd.gone.contains(*entry));
-        let ring = self.ring.range(self.ring.partition_point(|entry| *entry < from)..).filter(there);
-        ring.take(most).chain(odd.into_iter().flat_map(move |odd| odd.strays.range(from..).take(most)))
+    /// Entries at or after `from`, in no particular order. They include the smallest `limit`, and at most as many
+    /// others.
+    pub fn starting_at(&self, from: T, limit: usize) -> impl Iterator<Item = &T> {
+        let outliers = self.outliers.as_deref();
+        let is_live = move |entry: &&T| outliers.is_none_or(|outliers| !outliers.tombstones.contains(*entry));
+        let ring = self.ring.range(self.ring.partition_point(|entry| *entry < from)..).filter(is_live);
+        ring.take(limit)
+            .chain(outliers.into_iter().flat_map(move |outliers| outliers.out_of_order.range(from..).take(limit)))
     }
 
-    /// The entry with which about the last `count` begin. `None` if there are fewer. It may have been removed.
+    /// The entry about `count` places from the end, which may have been removed. `None` if there are fewer entries.
     pub fn start_of_last(&self, count: usize) -> Option<&T> {
         self.ring.get(self.ring.len().checked_sub(count)?)
     }
 
-    fn gone(&self) -> usize {
-        self.odd.as_ref().map_or(0, |odd| odd.gone.len())
+    fn tombstones(&self) -> usize {
+        self.outliers.as_ref().map_or(0, |outliers| outliers.tombstones.len())
     }
 
-    fn odd(&mut self) -> &mut Odd<T> {
-        self.odd.get_or_insert_with(|| Box::new(Odd { strays: BTreeSet::new(), gone: BTreeSet::new() }))
+    fn outliers(&mut self) -> &mut Outliers<T> {
+        self.outliers
+            .get_or_insert_with(|| Box::new(Outliers { out_of_order: BTreeSet::new(), tombstones: BTreeSet::new() }))
     }
 
-    /// Frees memory if a quarter of it would be enough.
+    /// Shrinks the ring if it is less than a quarter full.
     fn shrink(&mut self) {
-        if self.ring.capacity() > SMALL && self.ring.len() * 4 < self.ring.capacity() {
+        if self.ring.capacity() > MIN_CAPACITY && self.ring.len() * 4 < self.ring.capacity() {
             self.ring.shrink_to(self.ring.len() * 2);
         }
     }
 
-    /// Removes marked entries if that moves only a few others.
-    fn tidy(&mut self) {
+    /// Purges tombstones at both ends of the ring, or all of them once they exceed half of it.
+    fn compact(&mut self) {
         self.shrink();
-        let Some(odd) = &mut self.odd else { return };
-        if odd.gone.len() * 2 > self.ring.len() {
-            self.ring.retain(|entry| !odd.gone.contains(entry));
-            odd.gone.clear();
+        let Some(outliers) = &mut self.outliers else { return };
+        if outliers.tombstones.len() * 2 > self.ring.len() {
+            self.ring.retain(|entry| !outliers.tombstones.contains(entry));
+            outliers.tombstones.clear();
         }
-        while self.ring.front().is_some_and(|entry| odd.gone.remove(entry)) {
+        while self.ring.front().is_some_and(|entry| outliers.tombstones.remove(entry)) {
             self.ring.pop_front();
         }
-        while self.ring.back().is_some_and(|entry| odd.gone.remove(entry)) {
+        while self.ring.back().is_some_and(|entry| outliers.tombstones.remove(entry)) {
             self.ring.pop_back();
         }
-        if odd.gone.is_empty() && odd.strays.is_empty() {
-            self.odd = None;
+        if outliers.tombstones.is_empty() && outliers.out_of_order.is_empty() {
+            self.outliers = None;
         }
     }
 }
@@ -196,64 +202,67 @@ mod tests {
     use super::*;
 
     /// Checks the invariants.
-    fn check(line: &RingSet<u32>, plain: &BTreeSet<u32>) {
-        let ring: Vec<u32> = line.ring.iter().copied().collect();
+    fn check(set: &RingSet<u32>, model: &BTreeSet<u32>) {
+        let ring: Vec<u32> = set.ring.iter().copied().collect();
         assert!(ring.is_sorted_by(|one, next| one < next));
-        if let Some(odd) = &line.odd {
-            assert!(!odd.gone.is_empty() || !odd.strays.is_empty(), "the tree is freed when it is empty");
-            assert!(odd.gone.iter().all(|entry| ring.contains(entry)));
-            assert!(odd.strays.iter().all(|entry| !ring.contains(entry)));
-            assert!(ring.first().is_none_or(|entry| !odd.gone.contains(entry)));
-            assert!(ring.last().is_none_or(|entry| !odd.gone.contains(entry)));
+        if let Some(outliers) = &set.outliers {
+            assert!(
+                !outliers.tombstones.is_empty() || !outliers.out_of_order.is_empty(),
+                "the tree is freed when it is empty"
+            );
+            assert!(outliers.tombstones.iter().all(|entry| ring.contains(entry)));
+            assert!(outliers.out_of_order.iter().all(|entry| !ring.contains(entry)));
+            assert!(ring.first().is_none_or(|entry| !outliers.tombstones.contains(entry)));
+            assert!(ring.last().is_none_or(|entry| !outliers.tombstones.contains(entry)));
         }
-        assert_eq!((line.first(), line.len(), line.is_empty()), (plain.first(), plain.len(), plain.is_empty()));
-        assert_eq!(line.iter().copied().collect::<BTreeSet<u32>>(), *plain);
+        assert_eq!((set.first(), set.len(), set.is_empty()), (model.first(), model.len(), model.is_empty()));
+        assert_eq!(set.iter().copied().collect::<BTreeSet<u32>>(), *model);
     }
 
     proptest! {
         #[test]
-        fn it_is_a_set(
+        fn behaves_like_a_set(
             begin in 0..300u32,
             steps in prop::collection::vec((0..4u8, 0..400u32), 0..200),
         ) {
-            let mut line = RingSet::default();
-            let mut plain = BTreeSet::new();
+            let mut set = RingSet::default();
+            let mut model = BTreeSet::new();
             for entry in 0..begin {
-                prop_assert_eq!(line.insert(entry), plain.insert(entry));
+                prop_assert_eq!(set.insert(entry), model.insert(entry));
             }
             for (step, entry) in steps {
                 match step {
-                    0 => prop_assert_eq!(line.insert(entry), plain.insert(entry)),
-                    1 => prop_assert_eq!(line.remove(&entry), plain.remove(&entry)),
+                    0 => prop_assert_eq!(set.insert(entry), model.insert(entry)),
+                    1 => prop_assert_eq!(set.remove(&entry), model.remove(&entry)),
                     2 => {
-                        let first = plain.pop_first();
-                        prop_assert_eq!(line.first().copied(), first);
-                        prop_assert_eq!(first.is_some(), first.is_some_and(|first| line.remove(&first)));
+                        let first = model.pop_first();
+                        prop_assert_eq!(set.first().copied(), first);
+                        prop_assert_eq!(first.is_some(), first.is_some_and(|first| set.remove(&first)));
                     }
                     _ => {
-                        prop_assert_eq!(line.contains(&entry), plain.contains(&entry));
-                        prop_assert_eq!(line.rank(&entry), plain.range(..entry).count());
+                        prop_assert_eq!(set.contains(&entry), model.contains(&entry));
+                        prop_assert_eq!(set.rank(&entry), model.range(..entry).count());
                     }
                 }
-                check(&line, &plain);
+                check(&set, &model);
             }
-            while let Some(first) = plain.pop_first() {
-                prop_assert!(line.remove(&first));
-                check(&line, &plain);
+            while let Some(first) = model.pop_first() {
+                prop_assert!(set.remove(&first));
+                check(&set, &model);
             }
-            prop_assert_eq!(line, RingSet::default(), "nothing stays behind");
+            prop_assert_eq!(set, RingSet::default(), "nothing stays behind");
         }
     }
 
     #[test]
     fn a_hundred_thousand_leave_in_any_order_without_moving_the_rest_each_time() {
-        let mut line = RingSet::default();
+        let mut set = RingSet::default();
         let many = 100_003u64;
-        // Out of order in both directions: a step size that reaches each number once.
+        // This stride visits each number exactly once, in scrambled order.
         let walk = || (0..many).map(move |n| n * 39_119 % many);
-        assert!(walk().all(|entry| line.insert(entry)));
-        assert_eq!(line.len() as u64, many);
-        assert!(walk().skip(7).all(|entry| line.remove(&entry)));
-        assert_eq!(line.len(), 7);
+        assert!(walk().all(|entry| set.insert(entry)));
+        assert_eq!(set.len() as u64, many);
+        assert!(walk().skip(7).all(|entry| set.remove(&entry)));
+        assert_eq!(set.len(), 7);
     }
 }

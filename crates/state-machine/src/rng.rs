@@ -1,4 +1,4 @@
-//! Random numbers from a seed. The core and the simulator use no other source of randomness, except for secrets.
+//! A seeded random number generator. The core and the simulator use no other source of randomness, except for secrets.
 
 use std::time::Duration;
 
@@ -14,7 +14,6 @@ impl Rng {
         Rng(seed)
     }
 
-    /// The next number.
     #[allow(clippy::should_implement_trait, reason = "the numbers never end, so there is no `Option` to return")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -32,7 +31,7 @@ impl Rng {
 
     /// Shortens `duration` by a random share of up to a tenth. This spreads events that would otherwise coincide, and
     /// keeps `duration` as the upper limit.
-    pub fn shortened(&mut self, duration: Duration) -> Duration {
+    pub fn jittered(&mut self, duration: Duration) -> Duration {
         let tenth = micros(duration) / 10;
         duration - Duration::from_micros(self.below(tenth + 1))
     }
@@ -61,10 +60,10 @@ mod tests {
     fn jitter_stays_within_a_tenth_and_reaches_both_halves() {
         let mut rng = Rng::new(1);
         let full = Duration::from_millis(1000);
-        let drawn: Vec<_> = (0..200).map(|_| rng.shortened(full)).collect();
+        let drawn: Vec<_> = (0..200).map(|_| rng.jittered(full)).collect();
         assert!(drawn.iter().all(|d| *d >= Duration::from_millis(900) && *d <= full));
         assert!(drawn.iter().any(|d| *d < Duration::from_millis(930)));
         assert!(drawn.iter().any(|d| *d > Duration::from_millis(970)));
-        assert_eq!(rng.shortened(Duration::ZERO), Duration::ZERO);
+        assert_eq!(rng.jittered(Duration::ZERO), Duration::ZERO);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_wire::{Address, ServerId};
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,7 @@ pub struct PeersStore {
 
 impl PeersStore {
     /// Opens the store and loads its peers. An unreadable file is deleted with a warning.
-    pub fn open(dir: &DataDir) -> (PeersStore, Vec<(Address, Occupant)>) {
+    pub fn open(dir: &DataDir) -> (PeersStore, Vec<(Address, ExpectedMaster)>) {
         let stored = load(dir).unwrap_or_else(|error| {
             log::warn!("{}: {error}; it is deleted, and each --peer counts as new", dir.join(FILE).display());
             // If this fails, the next save replaces the file.
@@ -49,13 +49,13 @@ impl PeersStore {
     }
 
     /// Queues the list for writing without blocking. A failed write is logged and retried.
-    pub fn save(&mut self, expected: Vec<(Address, Occupant)>) {
+    pub fn save(&mut self, expected: Vec<(Address, ExpectedMaster)>) {
         if self.writer.is_none() {
             let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
             let warn = |error: &io::Error| log::warn!("state: cannot start a thread for {FILE}: {error}");
             self.writer = started.inspect_err(warn).ok();
         }
-        let peer = |(address, Occupant { server_id, group }): (Address, Occupant)| StoredPeer {
+        let peer = |(address, ExpectedMaster { server_id, group }): (Address, ExpectedMaster)| StoredPeer {
             address: address.to_string(),
             server_id: server_id.map(|id| id.to_string()),
             group,
@@ -66,14 +66,14 @@ impl PeersStore {
     }
 }
 
-fn load(dir: &DataDir) -> io::Result<Vec<(Address, Occupant)>> {
+fn load(dir: &DataDir) -> io::Result<Vec<(Address, ExpectedMaster)>> {
     let Some(bytes) = dir.read(FILE)? else { return Ok(Vec::new()) };
     let PeersFile { format, peers } = serde_json::from_slice(&bytes)?;
     if format != FORMAT {
         return Err(io::Error::other(format!("it has format {format}; this version reads format {FORMAT}")));
     }
     let to_expected = |StoredPeer { address, server_id, group }| {
-        Some((address.parse().ok()?, Occupant { server_id: server_id.and_then(ServerId::new), group }))
+        Some((address.parse().ok()?, ExpectedMaster { server_id: server_id.and_then(ServerId::new), group }))
     };
     Ok(peers.into_iter().filter_map(to_expected).collect())
 }
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(open(), []);
         let text = r#"{"format":1,"peers":[{"address":"127.0.0.1:9102","server_id":"a","group":"live"}]}"#;
         std::fs::write(dir.path().join(FILE), text).unwrap();
-        let expected = Occupant { server_id: ServerId::new("a"), group: "live".to_owned() };
+        let expected = ExpectedMaster { server_id: ServerId::new("a"), group: "live".to_owned() };
         assert_eq!(open(), [("127.0.0.1:9102".parse().unwrap(), expected)]);
         for other in [&text.replace(":1,", ":2,"), &text[..20]] {
             std::fs::write(dir.path().join(FILE), other).unwrap();

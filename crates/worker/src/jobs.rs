@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
-use mutirao_state_machine::unread::Unread;
+use mutirao_state_machine::unacked_output::UnackedOutput;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::needs::Allotment;
@@ -134,12 +134,12 @@ pub(super) struct WorkerJobs {
     task: Option<HeldAttempt>,
     pub(super) reservations: ResourceReservations,
     /// The output of held attempts that has not been acknowledged yet.
-    pub(super) unacked_output: Unread,
+    pub(super) unacked_output: UnackedOutput,
     /// The attempts that were abandoned when the worker changed masters, oldest first.
     retired: VecDeque<Attempt>,
     /// Unacknowledged results for former masters, newest first. They are delivered when the worker rejoins that master.
     stashed: VecDeque<(ServerId, Vec<RunReport>)>,
-    pub(super) grace_policy: Patience,
+    pub(super) grace_policy: GracePolicy,
     /// When each held attempt was accepted. Tracked only in a lab.
     started_at: SortedMap<Attempt, Time>,
     /// The size of `held` in an ALIVE, in bytes.
@@ -161,10 +161,10 @@ impl WorkerJobs {
             calls: SortedMap::new(),
             task: None,
             reservations: ResourceReservations::default(),
-            unacked_output: Unread::default(),
+            unacked_output: UnackedOutput::default(),
             retired: VecDeque::new(),
             stashed: VecDeque::new(),
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             started_at: SortedMap::new(),
             listed_bytes: 0,
             next_run: 0,
@@ -310,7 +310,7 @@ impl WorkerJobs {
 
     /// Discards acknowledged output. Returns the attempt's run, if it is still running.
     pub(super) fn on_output_ack(&mut self, taken: &OutputTaken) -> Option<RunId> {
-        self.unacked_output.taken(taken);
+        self.unacked_output.acknowledge(taken);
         match self.held.get(&taken.attempt) {
             Some(HeldAttempt::Running(run)) => Some(*run),
             _ => None,
@@ -457,8 +457,8 @@ impl WorkerJobs {
     pub(super) fn should_wait_for_master(&self, lost_at: Time, now: Time) -> bool {
         self.started_at.iter().any(|(attempt, started_at)| {
             let wait = match self.held.get(attempt) {
-                Some(HeldAttempt::Running(_)) => self.grace_policy.before_stopping(lost_at.since(*started_at)),
-                _ => self.grace_policy.before_repeating(lost_at.since(*started_at)),
+                Some(HeldAttempt::Running(_)) => self.grace_policy.stop_after(lost_at.since(*started_at)),
+                _ => self.grace_policy.rerun_after(lost_at.since(*started_at)),
             };
             now < lost_at + wait
         })

@@ -5,7 +5,7 @@
 //! master there.
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ServerId};
 
@@ -14,7 +14,7 @@ use super::session::{ANSWER_TIMEOUT, SessionStage};
 
 impl WorkerMachine {
     /// Sets how long jobs survive an unreachable master. Call it before the first input.
-    pub fn set_grace_policy(&mut self, policy: Patience) {
+    pub fn set_grace_policy(&mut self, policy: GracePolicy) {
         self.jobs.grace_policy = policy;
     }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::worker_timing::ANSWER;
+use mutirao_state_machine::worker_timing::ANSWER_TIMEOUT;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{Address, Json};
 
@@ -129,7 +129,7 @@ impl MasterSession {
 
     /// The answer timeout without backoff, derived from the round-trip time.
     pub(super) fn base_timeout(&self) -> Duration {
-        self.rtt.map_or(ANSWER, |rtt| (rtt * 4).clamp(ANSWER, super::session::ANSWER_TIMEOUT))
+        self.rtt.map_or(ANSWER_TIMEOUT, |rtt| (rtt * 4).clamp(ANSWER_TIMEOUT, super::session::ANSWER_TIMEOUT))
     }
 
     /// Resets the backoff and updates the round-trip time when an ALIVE is answered.
@@ -137,7 +137,7 @@ impl MasterSession {
         self.unanswered = 0;
         if let Some(alive_sent_at) = self.alive_sent_at.take() {
             let rtt = now.since(alive_sent_at);
-            self.rtt = Some(self.rtt.map_or(rtt, |before| rtt.min((before * 2).max(ANSWER / 4))));
+            self.rtt = Some(self.rtt.map_or(rtt, |before| rtt.min((before * 2).max(ANSWER_TIMEOUT / 4))));
         }
     }
 }

@@ -8,11 +8,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::rng::Rng;
-use mutirao_state_machine::worker_timing::{AGAIN, DIAL, lost_after};
+use mutirao_state_machine::worker_timing::{CONNECT_TIMEOUT, RECONNECT_BACKOFF, lost_after};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::counted;
@@ -329,7 +329,7 @@ impl WorkerMachine {
     pub fn on_output(&mut self, run: RunId, stream: Stream, data: Vec<u8>, at: Option<u64>) {
         let Some(Attempt { job_id, attempt }) = self.jobs.attempt_of(run).cloned() else { return };
         let output = JobOutput { job_id, attempt, at, stream, data, altered: false };
-        self.jobs.unacked_output.keep(&output);
+        self.jobs.unacked_output.push(&output);
         if let Some(link) = self.native_link() {
             self.send(link, Body::JobOutput(Box::new(output)));
         }
@@ -519,13 +519,13 @@ impl WorkerMachine {
         let is_native_owner = self.is_native_owner();
         // A powered-off machine must not delay the next attempt to reach the lost master.
         let within = if self.lost_master.is_some() {
-            (self.last_connect_time * 4).clamp(DIAL * 3 / 2, MAX_CONNECT_TIME)
+            (self.last_connect_time * 4).clamp(CONNECT_TIMEOUT * 3 / 2, MAX_CONNECT_TIME)
         } else {
             MAX_CONNECT_TIME
         };
         let within = within.min(self.timeout);
         let Some(session) = self.session_mut() else { return };
-        let within = if is_native_owner { session.base_timeout().max(DIAL) } else { within };
+        let within = if is_native_owner { session.base_timeout().max(CONNECT_TIMEOUT) } else { within };
         session.disconnected_since.get_or_insert(now);
         session.connection = SessionLinkState::Connecting { link, since: now };
         let address = session.address.clone();
@@ -544,8 +544,8 @@ impl WorkerMachine {
         let due = match session.drops {
             0 if !refused => now,
             drops if is_native_owner => {
-                let delay = Backoff::new(AGAIN, DIAL).pause(drops.saturating_sub(1));
-                (since + delay).max(now + self.rng.shortened(AGAIN))
+                let delay = Backoff::new(RECONNECT_BACKOFF, CONNECT_TIMEOUT).pause(drops.saturating_sub(1));
+                (since + delay).max(now + self.rng.jittered(RECONNECT_BACKOFF))
             }
             drops => now + backoff(FIRST_ROUND_DELAY, drops.saturating_sub(1), &mut self.rng),
         };
@@ -597,11 +597,11 @@ impl WorkerMachine {
         }
         let is_lost_now =
             session.joined && self.native_owner().is_some() && !self.ownership.is_lent_to(&session.address);
-        if is_lost_now && self.jobs.grace_policy == Patience::Growing {
+        if is_lost_now && self.jobs.grace_policy == GracePolicy::Growing {
             self.lost_at = now;
         }
         if is_lost_now || self.lost_master.as_ref().is_some_and(|(address, _)| *address == session.address) {
-            self.lost_master = Some((session.address.clone(), now + DIAL / 2));
+            self.lost_master = Some((session.address.clone(), now + CONNECT_TIMEOUT / 2));
         }
         self.on_master_lost(&session.address, now);
         if let (MasterSource::Discovery(discovery), Some(name), false) =

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
 use mutirao_wire::time::Time;
@@ -60,10 +60,10 @@ impl ResourceReservations {
 
     /// The resources left after subtracting the runs without a reservation. `held` counts all runs that are not
     /// stopped.
-    fn free_after_plain_runs(&self, slots: u32, held: usize) -> Room<'_> {
+    fn free_after_plain_runs(&self, slots: u32, held: usize) -> FreeResources<'_> {
         let reserved =
             self.runs.values().filter(|reservation| !matches!(reservation, RunReservation::Stopped(_))).count();
-        let mut available = Room::new(slots, self.resources.as_ref());
+        let mut available = FreeResources::new(slots, self.resources.as_ref());
         available.take_slots(u32::try_from(held.saturating_sub(reserved)).unwrap_or(u32::MAX));
         available
     }
@@ -117,7 +117,7 @@ impl ResourceReservations {
     }
 
     /// The resources that are not in use now. `held` counts the runs that are not stopped, including waiting ones.
-    fn unused(&self, slots: u32, held: usize) -> Room<'_> {
+    fn unused(&self, slots: u32, held: usize) -> FreeResources<'_> {
         let mut available = self.free_after_plain_runs(slots, held);
         self.grants().for_each(|grant| available.take(&grant.needs));
         self.runs
@@ -128,8 +128,8 @@ impl ResourceReservations {
     }
 
     /// The resources that app instances leave for jobs.
-    pub(super) fn free_for_jobs(&self, slots: u32) -> Room<'_> {
-        let mut available = Room::new(slots, self.resources.as_ref());
+    pub(super) fn free_for_jobs(&self, slots: u32) -> FreeResources<'_> {
+        let mut available = FreeResources::new(slots, self.resources.as_ref());
         self.instances.values().for_each(|(needs, _)| available.take(needs));
         available
     }
@@ -174,8 +174,9 @@ impl ResourceReservations {
 
     /// Creates a grant with the lowest free unit numbers of each counted resource.
     fn new_grant(&self, needs: Needs) -> Allotment {
-        let counts =
-            Room::new(0, self.resources.as_ref()).demands(&needs).map(|demand| demand.map_or(0, |(_, count)| count));
+        let counts = FreeResources::new(0, self.resources.as_ref())
+            .demands(&needs)
+            .map(|demand| demand.map_or(0, |(_, count)| count));
         let units = needs.named().iter().zip(counts).filter(|(_, count)| *count > 0).map(|((name, _), count)| {
             let others = self.grants().flat_map(|grant| &grant.units).filter(|(it, _)| it == name);
             let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();

@@ -3,7 +3,7 @@
 //! Until some master accepts it, the worker keeps retrying its lost native master in between the others. It therefore
 //! reconnects within 3 s of that master's return, however long the outage.
 
-use mutirao_state_machine::worker_timing::DIAL;
+use mutirao_state_machine::worker_timing::CONNECT_TIMEOUT;
 use mutirao_state_machine::{LogLevel, Output};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Datagram, MAX_NAME_BYTES, quote};
@@ -56,7 +56,7 @@ impl WorkerMachine {
                 NextMaster::Pause(delay) => {
                     // Only third-party course masters expect the backoff to keep growing.
                     let is_third_party = matches!(self.job_owner, Some(AssigningMaster::ThirdParty(_)));
-                    let delay = if is_third_party { delay } else { delay.min(self.rng.shortened(DIAL)) };
+                    let delay = if is_third_party { delay } else { delay.min(self.rng.jittered(CONNECT_TIMEOUT)) };
                     let text = format!("no master can be reached; all are tried again in {} s", Seconds(delay));
                     self.log_search(LogLevel::Info, text);
                     self.attachment = AttachState::Detached { due: now + delay };

@@ -19,9 +19,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
-use mutirao_state_machine::worker_timing::refresh_within;
+use mutirao_state_machine::worker_timing::next_keepalive_delay;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::counted;
@@ -300,7 +300,7 @@ impl WorkerMachine {
 
     /// The deadline for the next ALIVE, early enough to learn of each renewal before the lease expires.
     fn next_refresh(&self, now: Time) -> Time {
-        now + refresh_within(self.master_timeout, self.ownership.lease_left(now))
+        now + next_keepalive_delay(self.master_timeout, self.ownership.lease_left(now))
     }
 
     /// Sends ALIVE. If `services` is `None`, the native-only fields are omitted.
@@ -321,7 +321,7 @@ impl WorkerMachine {
         }
         let capacity = self.jobs.reservations.free_for_jobs(self.jobs.slots);
         let mut slots = if self.refuses_jobs() { 0 } else { capacity.slots() };
-        if let Some((services, mut resources)) = services.as_mut().zip(capacity.stock().clone()) {
+        if let Some((services, mut resources)) = services.as_mut().zip(capacity.free_resources().clone()) {
             let is_native = self.is_native_owner() || self.native_link().is_some();
             let is_too_long = !is_native && resources.as_offer().name.as_str().len() > FIRST_RESOURCES_BYTES;
             if let Some(session) = self.session_mut().filter(|_| is_too_long) {
@@ -509,7 +509,7 @@ impl WorkerMachine {
         if guest.is_some() || user.is_some() {
             self.record_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, user);
         }
-        if self.jobs.grace_policy == Patience::Growing {
+        if self.jobs.grace_policy == GracePolicy::Growing {
             self.jobs.record_start(Attempt { job_id: job_id.clone(), attempt }, now);
         }
         match taken {
@@ -672,7 +672,7 @@ impl WorkerMachine {
     }
 
     fn wait_idle(&mut self, now: Time) {
-        let until = now + self.rng.shortened(self.interval);
+        let until = now + self.rng.jittered(self.interval);
         self.set_stage(SessionStage::Idle { until });
     }
 

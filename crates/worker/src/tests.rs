@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
+use mutirao_state_machine::worker_timing::{
+    ANSWER_TIMEOUT, CONNECT_TIMEOUT, RECONNECT_BACKOFF, keepalive_interval, lost_after,
+};
 use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::cause::{Cause, Extra};
 use mutirao_wire::sentences;
@@ -470,12 +472,12 @@ fn calls_end_with_their_link() {
 fn alive_is_sent_periodically_and_an_unanswered_one_causes_a_reconnect() {
     let (mut harness, link) = WorkerHarness::native();
     for _ in 0..5 {
-        harness.advance(pace(TIMEOUT));
+        harness.advance(keepalive_interval(TIMEOUT));
         assert!(matches!(harness.sent().as_slice(), [Body::WorkerAlive(_)]));
         harness.deliver(link, welcome("M1", Vec::new()));
         assert_eq!(harness.sent(), []);
     }
-    harness.advance(pace(TIMEOUT) + ANSWER - Duration::from_micros(1));
+    harness.advance(keepalive_interval(TIMEOUT) + ANSWER_TIMEOUT - Duration::from_micros(1));
     assert!(matches!(harness.sent().as_slice(), [Body::WorkerAlive(_)]));
     harness.advance(Duration::from_micros(1));
     assert!(harness.seen.contains(&WorkerEffect::Close { link }), "a link without an answer is closed");
@@ -493,11 +495,11 @@ fn a_worker_with_jobs_reconnects_at_a_fixed_interval_until_its_master_gives_up()
     harness.close(link);
     let mut link = harness.take_connect().0;
     let mut swallowed = 0;
-    while harness.now.since(started_at) + DIAL + AGAIN < lost_after(TIMEOUT) {
+    while harness.now.since(started_at) + CONNECT_TIMEOUT + RECONNECT_BACKOFF < lost_after(TIMEOUT) {
         // The connection attempt is lost in the partition.
-        harness.advance(DIAL);
+        harness.advance(CONNECT_TIMEOUT);
         harness.refuse(link);
-        harness.advance(AGAIN);
+        harness.advance(RECONNECT_BACKOFF);
         let (next, address) = harness.take_connect();
         assert_eq!(address, at(1));
         link = next;
@@ -542,13 +544,17 @@ fn a_slow_master_is_waited_for_longer_each_time() {
     assert_eq!(waits[..2], [1, 2].map(Duration::from_secs), "{waits:?}");
     // The timeout grows with the round-trip time, but a single late answer has little effect.
     let (mut harness, link) = WorkerHarness::native();
-    harness.advance(pace(TIMEOUT));
+    harness.advance(keepalive_interval(TIMEOUT));
     let until = |harness: &WorkerHarness| harness.worker.deadline().unwrap().since(harness.now);
-    assert_eq!(until(&harness), ANSWER);
+    assert_eq!(until(&harness), ANSWER_TIMEOUT);
     harness.advance(Duration::from_millis(900));
     harness.deliver(link, welcome("M1", Vec::new()));
-    harness.advance(pace(TIMEOUT) - Duration::from_millis(900));
-    assert_eq!(until(&harness), ANSWER, "a single late answer at most doubles the first time, which was almost 0");
+    harness.advance(keepalive_interval(TIMEOUT) - Duration::from_millis(900));
+    assert_eq!(
+        until(&harness),
+        ANSWER_TIMEOUT,
+        "a single late answer at most doubles the first time, which was almost 0"
+    );
 }
 
 #[test]

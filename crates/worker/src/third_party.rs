@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::worker_timing::DIAL;
+use mutirao_state_machine::worker_timing::CONNECT_TIMEOUT;
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -157,7 +157,7 @@ impl WorkerMachine {
         let (prefix, longest) = if session.answers_heartbeats == Some(true) {
             ("answers heartbeats, but ", ANSWER_TIMEOUT)
         } else {
-            ("", DIAL)
+            ("", CONNECT_TIMEOUT)
         };
         self.reason = format!("master {} {prefix}{why}", session.address);
         if session.refusals < LOGGED_ROUNDS || session.refusals.is_multiple_of(LOG_EVERY_ROUNDS) {

@@ -18,7 +18,7 @@ impl GroupHandler<'_> {
     /// Forwards an app request to the consensus group, adding what this master knows about the sender.
     pub(super) fn on_app_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
         let is_member = self.group.as_ref().is_some_and(|group| group.authenticated_member(link).is_some());
-        let is_open = self.own.config.is_open() && !self.own.protected;
+        let is_open = self.own.config.is_exposed() && !self.own.protected;
         match &mut body {
             Body::FleetChange(change) => {
                 if let AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) = &mut **change {

@@ -3,7 +3,7 @@
 use mutirao_farm::calls::{CallCandidate, CallKey, CallNotice, CallRoute};
 use mutirao_peers::registry::ThirdPartyTarget;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::requests::Request;
+use mutirao_state_machine::requests::OutboundRequest;
 use mutirao_state_machine::{LinkId, Outcome, Output, Run};
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::time::Time;
@@ -264,7 +264,7 @@ impl CallHandler<'_> {
         match master {
             CallRoute::Peer(link) => self.outbox.send(*link, message),
             CallRoute::Distant(address) => {
-                self.distant_calls.send((**address).clone(), Request::new(message, call), now)
+                self.distant_calls.send((**address).clone(), OutboundRequest::new(message, call), now)
             }
             CallRoute::Local | CallRoute::Worker(_) => unreachable!("only masters are asked with these messages"),
         }

@@ -88,7 +88,7 @@ impl MasterDirectory<'_> {
 
     /// Whether this call must not be forwarded to a master without a link, whose address might refer to this machine.
     pub(super) fn must_not_forward_to_distant(&self, call: &Call) -> bool {
-        call.service.as_str() == SHELL && self.own.config.is_open() && !self.own.protected
+        call.service.as_str() == SHELL && self.own.config.is_exposed() && !self.own.protected
     }
 
     /// Whether this node is reachable without authentication, while the peer on this link may be listening only on
@@ -96,6 +96,6 @@ impl MasterDirectory<'_> {
     pub(super) fn would_expose(&self, link: LinkId) -> bool {
         let is_loopback =
             || self.outbox.links.get(link).is_some_and(|link| link.remote.ip().to_canonical().is_loopback());
-        self.own.config.is_open() && !self.own.protected && is_loopback()
+        self.own.config.is_exposed() && !self.own.protected && is_loopback()
     }
 }

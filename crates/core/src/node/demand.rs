@@ -142,7 +142,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use mutirao_loans::whole::{LoanConfig, LoanNotice};
-    use mutirao_state_machine::masters::Neighbour;
+    use mutirao_state_machine::masters::LoanPeer;
     use mutirao_state_machine::{
         Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine,
     };
@@ -286,7 +286,7 @@ mod tests {
         let needs = vec![ServiceDemand { service: service("query"), waiting: 3, has_local_worker: true }];
         let saturated = Saturation { saturated: true, pending: 3, capacity: 2, needs, ..Saturation::default() };
         loans.set_load(saturated, Time::ZERO);
-        let known = Neighbour {
+        let known = LoanPeer {
             peer: id("B"),
             name: "b".into(),
             address: "127.0.0.1:9102".parse().unwrap(),
@@ -297,7 +297,7 @@ mod tests {
             score: 1,
             member: false,
             services: Vec::new(),
-            asks_back: false,
+            expects_release: false,
         };
         loans.start_round(vec![known], Time::ZERO);
         let token = std::iter::from_fn(|| loans.poll_effect()).find_map(|effect| match effect {

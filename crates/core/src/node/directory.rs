@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_loans::whole::{LoanParty, LocalMasterInfo, borrower_address};
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::Neighbour;
+use mutirao_state_machine::masters::LoanPeer;
 use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
 
 use super::subjects::MasterDirectory;
@@ -83,10 +83,10 @@ impl MasterDirectory<'_> {
     }
 
     /// The known masters, native and third-party.
-    pub(super) fn neighbours(&self) -> Vec<Neighbour> {
+    pub(super) fn neighbours(&self) -> Vec<LoanPeer> {
         let mut known = self.registry.loan_peers();
         for neighbour in &mut known {
-            neighbour.asks_back = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
+            neighbour.expects_release = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow_member(&neighbour.peer);
             // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any
             // service.
@@ -100,7 +100,7 @@ impl MasterDirectory<'_> {
     /// The id of the native node at the other end of a link. A group member's id is accepted only if it was proved on
     /// that link.
     pub(super) fn verified_sender(&self, link: LinkId) -> Option<ServerId> {
-        let accepted = self.outbox.links.get(link).and_then(|link| link.speaker.clone());
+        let accepted = self.outbox.links.get(link).and_then(|link| link.peer_id.clone());
         let named = accepted.or_else(|| self.registry.peer_of(link).cloned())?;
         let member = self.group.as_deref().filter(|group| group.has_member(&named));
         match member {
@@ -117,7 +117,7 @@ impl MasterDirectory<'_> {
 
     /// Whether a connection from the IP address `from` could come from this neighbour, judging by its address or by
     /// what its host name resolved to.
-    fn is_on_host(&self, neighbour: &Neighbour, from: IpAddr) -> bool {
+    fn is_on_host(&self, neighbour: &LoanPeer, from: IpAddr) -> bool {
         let from = from.to_canonical();
         let reached = || self.registry.link_to(&neighbour.peer).and_then(|link| self.outbox.links.get(link));
         match &neighbour.address.host {
@@ -141,7 +141,7 @@ impl MasterDirectory<'_> {
         request: &LoanRequest,
         from: IpAddr,
         sender: Option<ServerId>,
-    ) -> (Option<Neighbour>, Vec<Address>) {
+    ) -> (Option<LoanPeer>, Vec<Address>) {
         let all = self.neighbours();
         let mut trusted = self.own.config.peers.clone();
         trusted.extend(all.iter().filter(|neighbour| neighbour.member).map(|neighbour| neighbour.address.clone()));
@@ -155,7 +155,7 @@ impl MasterDirectory<'_> {
         // host whose port matches the one given for borrowed workers.
         let known = known.or_else(|| {
             let port = borrower_address(request, from, None, &trusted, self.own_address().port)?.port;
-            let is_match = |one: &&Neighbour| {
+            let is_match = |one: &&LoanPeer| {
                 self.has_port(&one.address, port) && !self.is_member(&one.peer) && self.is_on_host(one, from)
             };
             let mut found = all.iter().filter(is_match);
@@ -177,7 +177,7 @@ impl MasterDirectory<'_> {
         if hints.values().all(|hint| hint.workers.is_none()) {
             return called;
         }
-        let same = |one: &&Neighbour| match &called.host {
+        let same = |one: &&LoanPeer| match &called.host {
             Host::Ip(ip) => one.address.port == called.port && self.is_on_host(one, *ip),
             Host::Name(_) => false,
         };
@@ -226,11 +226,11 @@ impl MasterDirectory<'_> {
         let all = self.registry.loan_peers();
         let address = claimed.parse::<Address>().ok();
         let host = claimed.parse::<IpAddr>().ok().map(|ip| Host::Ip(ip.to_canonical()));
-        let party = |one: &Neighbour| LoanParty { peer: one.peer.clone(), address: Some(one.address.clone()) };
+        let party = |one: &LoanPeer| LoanParty { peer: one.peer.clone(), address: Some(one.address.clone()) };
         if let Some(one) = all.iter().find(|one| one.peer.as_str() == claimed) {
             return Some(party(one));
         }
-        let called = |one: &&Neighbour| {
+        let called = |one: &&LoanPeer| {
             let there = |it: &Address| one.address.host == it.host && self.has_port(&one.address, it.port);
             one.name == claimed || address.as_ref().is_some_and(there) || Some(&one.address.host) == host.as_ref()
         };

@@ -12,7 +12,7 @@ use mutirao_loans::whole::THIRD_PARTY_SERVICE;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{FairSharePick, FinishResult, JobClassId, Queue, WaitReason};
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::{Gate, Loss, Reach};
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, PlacementScope};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::{Cause, Facts};
@@ -133,7 +133,7 @@ impl JobHandler<'_> {
             let number =
                 if self.queue.memory_estimate(chosen) == self.queue.memory_estimate(number) { chosen } else { number };
             let Some(gate) = self.start_on(number, worker, now) else { break };
-            streak.take_if(|_| gate.is_alone);
+            streak.take_if(|_| gate.must_run_alone);
         }
         let registry = self.registry;
         let loans = &*self.loans;
@@ -183,7 +183,7 @@ impl JobHandler<'_> {
 
     /// Starts a waiting job on a worker that has capacity for it. Returns the conditions that its assignment waits for.
     #[inline]
-    fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<Gate> {
+    fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<DispatchGate> {
         let id = self.farm.id_of(worker)?;
         let mut order = self.queue.start(number, id, now)?;
         order.output = if self.waiters.is_watched(number) || self.readers.buffers.contains(number) {
@@ -293,7 +293,7 @@ impl JobHandler<'_> {
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
             && (cause.is_refusal() || cause == Cause::DiskFull)
         {
-            let loss = Loss::by_end(cause).unwrap_or(Loss::HandedBack);
+            let loss = AttemptLoss::from_time_limit(cause).unwrap_or(AttemptLoss::HandedBack);
             match cause.is_refusal() {
                 true => self.queue.on_attempt_lost(&attempt, loss, detail, now),
                 false => self.on_worker_unfit(&attempt, &ack.worker, cause, detail, now),
@@ -435,7 +435,7 @@ impl WaitExplainer<'_> {
         let service = &ready_queue.method.service;
         let mut others = masters_offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
-        if JobClassId::new(ready_queue.number).scope() == Reach::Home {
+        if JobClassId::new(ready_queue.number).scope() == PlacementScope::LocalOnly {
             let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
             clauses.push((Cause::Other, clause.to_owned()));
             return clauses;

@@ -7,14 +7,15 @@
 use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
 use mutirao_sorted::Order;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Outcome, Policy, Unanswered};
+use mutirao_state_machine::requests::{RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_wire::gossip::Profile;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Call, ErrorAnswer, ErrorCode, ServerId, Status};
 
 use super::subjects::{CallHandler, ClusterMembers};
 
-pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Calls, shares: false, patience: None };
+pub(super) const POLICY: RequestPolicy =
+    RequestPolicy { owner: LinkOwner::Calls, shares_connections: false, timeout: None };
 
 impl<'a> ClusterMembers<'a> {
     /// The profile of a live master that is known only through gossip. `None` for any other master.
@@ -47,10 +48,10 @@ impl CallHandler<'_> {
         offering.into_iter().map(candidate).collect()
     }
 
-    pub(super) fn on_distant_call(&mut self, Outcome { request, answer }: Outcome<CallKey>, now: Time) {
+    pub(super) fn on_distant_call(&mut self, RequestOutcome { request, answer }: RequestOutcome<CallKey>, now: Time) {
         match answer {
             Ok(body) => self.on_call_answer(request.message.id.as_ref(), body, now),
-            Err((Unanswered::Refused, reason)) => {
+            Err((RequestFailure::Refused, reason)) => {
                 self.calls.on_refusal(request.purpose, ErrorAnswer::new("CALL", ErrorCode::NoService, reason), now);
             }
             Err((_, reason)) => self.calls.on_lost(request.purpose, &reason, now),

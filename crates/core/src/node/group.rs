@@ -68,7 +68,7 @@ impl GroupHandler<'_> {
             Body::Proof(proof) => {
                 let is_request =
                     matches!(*proof, mutirao_wire::Proof::Challenge { .. } | mutirao_wire::Proof::Response { .. });
-                let reply = (is_request && !link.is_outbound()).then(|| self.outbox.links.take(link, id.clone()));
+                let reply = (is_request && !link.is_outbound()).then(|| self.outbox.links.take_reply(link, id.clone()));
                 return group.on_proof(link, id, &proof, reply, now);
             }
             other => {
@@ -82,7 +82,7 @@ impl GroupHandler<'_> {
                         Some(answer) => Body::MembersAnswer(Box::new(answer)),
                         None => Body::Error(Box::new(group.no_group_error())),
                     },
-                    request => return group.on_request(link, self.outbox.links.take(link, id), request, now),
+                    request => return group.on_request(link, self.outbox.links.take_reply(link, id), request, now),
                 };
                 return self.outbox.answer(link, id, answer);
             }

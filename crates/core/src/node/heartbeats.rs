@@ -25,7 +25,7 @@ impl Peers<'_> {
         }
         let Some(presence) = heartbeat.presence else { return };
         if !link.is_outbound() && !self.own.stopped {
-            self.outbox.links.speaks(link, presence.server_id.clone());
+            self.outbox.links.set_peer_id(link, presence.server_id.clone());
             if (!self.cluster.is_large || (presence.role == Role::Master && !self.registry.is_routine(&presence)))
                 && let Some(group) = self.group.as_mut()
             {
@@ -74,7 +74,7 @@ impl Peers<'_> {
     }
 
     pub(super) fn on_leave(&mut self, link: LinkId, id: Option<RequestId>, server_id: &ServerId, now: Time) {
-        let sender = self.outbox.links.get(link).and_then(|link| link.speaker.as_ref());
+        let sender = self.outbox.links.get(link).and_then(|link| link.peer_id.as_ref());
         let is_farm_worker = self.farm.worker_on(link) == Some(server_id);
         if sender == Some(server_id) || is_farm_worker || self.registry.peer_of(link) == Some(server_id) {
             self.farm.on_leave(server_id, now);

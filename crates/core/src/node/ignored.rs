@@ -39,7 +39,7 @@ impl IgnoredLineLimiter {
 impl NodeOutbox {
     /// Drops a request. Only the first on its link gets the error, because a third-party program may retry immediately.
     pub(super) fn refuse_once(&mut self, reply: &Reply, error: ErrorAnswer) {
-        match self.links.ignored(reply.link) {
+        match self.links.count_ignored(reply.link) {
             Some((1, _)) => self.reply_error(reply, error),
             _ => self.skip_answer(reply),
         }
@@ -73,7 +73,7 @@ impl UnreadableLines<'_> {
     }
 
     fn log_ignored(&mut self, link: LinkId, why: &str, line: &str, now: Time) {
-        let Some((nth, from)) = self.outbox.links.ignored(link) else { return };
+        let Some((nth, from)) = self.outbox.links.count_ignored(link) else { return };
         let Some(suppressed) = self.ignored.should_log(nth, now) else { return };
         let mut text = format!("a line from {from} is ignored: {why}: `{line}`");
         if suppressed > 0 {

@@ -43,7 +43,7 @@ impl Node {
     /// Like [`Node::handle`]: sends a request to a master to which this node has no link.
     pub(super) fn ask_distant(&mut self, address: Address, question: Message, now: Time) {
         let now = self.begin_input(now);
-        self.requests.ask(address, question.body, RequestPurpose::EventLoop(question.id), now);
+        self.requests.send_idempotent(address, question.body, RequestPurpose::EventLoop(question.id), now);
         self.settle(now);
     }
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_queue::queue::Queue;
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::attempts::{Admission, Filter, Reach};
+use mutirao_state_machine::attempts::{PlacementPolicy, PlacementScope, WorkerFilter};
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::{CommandSpec, may_be_resident};
 use mutirao_wire::files::parent_of;
@@ -38,8 +38,8 @@ fn software_of(queue: &Queue, job: JobNumber) -> Option<u64> {
 #[derive(Debug)]
 struct HasSoftware<'a>(&'a Installations, u64);
 
-impl Admission for HasSoftware<'_> {
-    fn admits(&self, _: Reach, worker: &ServerId, is_borrowed: bool) -> bool {
+impl PlacementPolicy for HasSoftware<'_> {
+    fn admits(&self, _: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
         !is_borrowed && self.0.installed.iter().any(|(software, known)| *software == self.1 && known == worker)
     }
 }
@@ -73,7 +73,7 @@ impl Installations {
         self.runs.truncate(MAX_RUNS);
         let demand = requirements_of_job(queue, job).filter(|demand| demand.filter.is_none())?;
         let equipped = HasSoftware(self, software_of(queue, job)?);
-        let filter = Some(Filter { admission: &equipped, reach: queue.class_of(job)?.0.scope() });
+        let filter = Some(WorkerFilter { policy: &equipped, scope: queue.class_of(job)?.0.scope() });
         farm.pick_for(job, &JobRequirements { filter, ..demand }, |_| false)
     }
 }

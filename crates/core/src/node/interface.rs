@@ -11,7 +11,7 @@ use mutirao_group::apps::{ProcessCommand, ProcessEvent};
 use mutirao_loans::course::CourseState;
 use mutirao_loans::slots::NeighbourGrant;
 use mutirao_peers::values::ValueBatch;
-use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::{Input, LinkId, Output};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Envelope;
@@ -129,7 +129,7 @@ pub enum CoreOutput {
     CaughtUp,
     /// Store in the background which masters have answered at the configured addresses, for
     /// [`Startup::expected_masters`].
-    StoreExpectedMasters(Vec<(Address, Occupant)>),
+    StoreExpectedMasters(Vec<(Address, ExpectedMaster)>),
     /// Carry out this command for the app instance process with this number.
     Process(u64, ProcessCommand),
     /// Copy the complete files of a set to another master, then pass [`CoreInput::FilesPushed`].

@@ -278,7 +278,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_loans::whole::{LoanConfig, LoanCounts, LoanNotice, Saturation, WorkerLoans};
-    use mutirao_state_machine::masters::Neighbour;
+    use mutirao_state_machine::masters::LoanPeer;
     use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
     use mutirao_wire::{
         Epoch, EventKind, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, Message, MoveKind, NativeWorker,
@@ -351,7 +351,7 @@ mod tests {
             ..Saturation::default()
         };
         loans.set_load(saturated.clone(), Time::ZERO);
-        let known = Neighbour {
+        let known = LoanPeer {
             peer: id("B"),
             name: "b".into(),
             address: "127.0.0.1:9102".parse().unwrap(),
@@ -362,7 +362,7 @@ mod tests {
             score: 1,
             member: false,
             services: Vec::new(),
-            asks_back: false,
+            expects_release: false,
         };
         loans.start_round(vec![known], Time::ZERO);
         saturated

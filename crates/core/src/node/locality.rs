@@ -14,7 +14,7 @@ use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_queue::queue::Queue;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::attempts::{Admission, Filter, Reach};
+use mutirao_state_machine::attempts::{PlacementPolicy, PlacementScope, WorkerFilter};
 use mutirao_wire::batch::digest;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
@@ -97,8 +97,8 @@ impl std::fmt::Debug for WorkerPredicate<'_> {
     }
 }
 
-impl Admission for WorkerPredicate<'_> {
-    fn admits(&self, _: Reach, worker: &ServerId, is_borrowed: bool) -> bool {
+impl PlacementPolicy for WorkerPredicate<'_> {
+    fn admits(&self, _: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
         self.0(worker, is_borrowed)
     }
 }
@@ -289,7 +289,7 @@ impl Locality {
                 && demand.filter.is_none_or(|filter| filter.admits(worker, is_borrowed))
         };
         let admission = WorkerPredicate(&is_better);
-        let filter = Some(Filter { admission: &admission, reach: queue.class_of(job)?.0.scope() });
+        let filter = Some(WorkerFilter { policy: &admission, scope: queue.class_of(job)?.0.scope() });
         farm.pick_for(job, &JobRequirements { filter, ..demand }, |_| false)
     }
 }

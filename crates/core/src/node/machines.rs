@@ -59,7 +59,7 @@ macro_rules! node {
             }
 
             fn compensate_for_suspend(&mut self, lost: std::time::Duration, now: Time) {
-                $(self.$name.excuse(lost, now);)+
+                $(self.$name.compensate_for_suspend(lost, now);)+
             }
 
             fn check_machines(&self) {
@@ -125,8 +125,10 @@ impl Node {
             Effect::Close { link } => self.close(link, now),
             Effect::Event { kind, server_id, address, detail } => self.outbox.event(kind, server_id, address, detail),
             Effect::LogLimited { level, subject, text } => self.outbox.log_limited(level, &subject, text, now),
-            Effect::Decision { about, text, folds: true } => self.outbox.decisions.record_coalesced(about, text, now),
-            Effect::Decision { about, text, folds: false } => self.outbox.decisions.record(about, text, now),
+            Effect::Decision { about, text, coalesces: true } => {
+                self.outbox.decisions.record_coalesced(about, text, now)
+            }
+            Effect::Decision { about, text, coalesces: false } => self.outbox.decisions.record(about, text, now),
         }
         self.run_follow_ups(now);
     }

@@ -1,13 +1,13 @@
 //! Merges the peers that this node monitors by heartbeat and the members known through gossip into one list, in which
 //! each change produces one event.
 //!
-//! With up to [`FEW_MASTERS`], heartbeats determine a peer's status, and gossip only adds the masters that get none. In
-//! larger clusters gossip determines it, and members get no regular heartbeats.
+//! With up to [`FULL_MESH_LIMIT`], heartbeats determine a peer's status, and gossip only adds the masters that get
+//! none. In larger clusters gossip determines it, and members get no regular heartbeats.
 
 use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
-use mutirao_state_machine::{FEW_MASTERS, LinkId};
+use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -219,7 +219,7 @@ impl Peers<'_> {
                 group.poll_soon(now);
             }
         }
-        let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);
+        let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FULL_MESH_LIMIT);
         if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
             let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
             for peer in peers.iter() {

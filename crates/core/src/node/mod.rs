@@ -104,7 +104,7 @@ use mutirao_queue::history::search::HistorySearches;
 use mutirao_queue::queue::Queue;
 use mutirao_queue::replication::Replicator;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Policy, Requests};
+use mutirao_state_machine::requests::{RequestPolicy, RequestTracker};
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{
     Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
@@ -142,7 +142,7 @@ machines::node! {
         replicator: Option<Box<Replicator>> = None => on_replication,
         farm: Farm = Farm::new(identity, config) => on_farm,
         calls: CallRouter = CallRouter::default() => on_calls in call_handler,
-        distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in call_handler,
+        distant_calls: RequestTracker<CallKey> = RequestTracker::new(distant::POLICY) => on_distant_call in call_handler,
         searches: HistorySearches = HistorySearches::default() => no_handler,
         /// `None` on a master.
         worker: Option<Box<WorkerMachine>> = worker_side::new_worker(config, identity, seed, now) => on_worker,
@@ -161,8 +161,8 @@ machines::node! {
         course: CourseProtocol = CourseProtocol::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
         /// `None` until a worker of version 1.0 registers.
         version1: Option<Box<small_dialects::Version1Workers>> = None => on_offline in dialects,
-        requests: Requests<gossip::RequestPurpose> = Requests::new(Policy::SHARED) => on_outcome,
-        load_polls: Requests<Address> = Requests::new(third_parties::LOAD_POLICY) => on_load_polled in peers,
+        requests: RequestTracker<gossip::RequestPurpose> = RequestTracker::new(RequestPolicy::SHARED) => on_outcome,
+        load_polls: RequestTracker<Address> = RequestTracker::new(third_parties::LOAD_POLICY) => on_load_polled in peers,
         orphan_check: Timer = Timer::default() => check_orphans in ownership,
         /// Drives the handover of work while this master is drained or shutting down.
         handover: Timer = Timer::default() => hand_over,
@@ -206,7 +206,7 @@ machines::node! {
         files: files::FileState,
         /// When the candidate backups for replication were last listed.
         backups_listed_at: Option<Time>,
-        outgoing: Requests<outgoing::AnswerRecipient> = Requests::new(outgoing::POLICY),
+        outgoing: RequestTracker<outgoing::AnswerRecipient> = RequestTracker::new(outgoing::POLICY),
         /// The load that was last reported to the loans state machine.
         reported_load: demand::ReportedLoad,
         /// Whether a proposal to adopt orphaned workers is waiting for the group's answer.
@@ -327,30 +327,30 @@ impl Node {
             {
                 self.course.on_request_input(input, now)
             }
-            Input::LinkOpened { link, .. } if LinkOwner::Requests.owns(link) => self.requests.opened(link),
+            Input::LinkOpened { link, .. } if LinkOwner::Requests.owns(link) => self.requests.on_opened(link),
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
                 if LinkOwner::Requests.owns(link) =>
             {
-                self.requests.ended(link, &reason, now)
+                self.requests.on_closed(link, &reason, now)
             }
             Input::Message { link, message } if LinkOwner::Requests.owns(link) => {
-                self.requests.answered(link, message, now);
+                self.requests.on_answer(link, message, now);
             }
-            Input::LinkOpened { link, .. } if LinkOwner::Calls.owns(link) => self.distant_calls.opened(link),
+            Input::LinkOpened { link, .. } if LinkOwner::Calls.owns(link) => self.distant_calls.on_opened(link),
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Calls.owns(link) => {
-                self.distant_calls.ended(link, &reason, now)
+                self.distant_calls.on_closed(link, &reason, now)
             }
             Input::Message { link, message } if LinkOwner::Calls.owns(link) => {
-                self.distant_calls.answered(link, message, now);
+                self.distant_calls.on_answer(link, message, now);
             }
-            Input::LinkOpened { link, .. } if LinkOwner::LoadPolls.owns(link) => self.load_polls.opened(link),
+            Input::LinkOpened { link, .. } if LinkOwner::LoadPolls.owns(link) => self.load_polls.on_opened(link),
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason }
                 if LinkOwner::LoadPolls.owns(link) =>
             {
-                self.load_polls.ended(link, &reason, now)
+                self.load_polls.on_closed(link, &reason, now)
             }
             Input::Message { link, message } if LinkOwner::LoadPolls.owns(link) => {
-                self.load_polls.answered(link, message, now);
+                self.load_polls.on_answer(link, message, now);
             }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.outbox.links.opened(link, local, remote);
@@ -363,7 +363,7 @@ impl Node {
             }
             Input::LinkOpened { link, local, remote } => {
                 self.outbox.links.opened(link, local, remote);
-                let outgoing = self.outgoing.is_dialled(link);
+                let outgoing = self.outgoing.owns_link(link);
                 let callable = self.directory().reachable_address_on(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => {
@@ -375,7 +375,7 @@ impl Node {
                     _ => {}
                 }
             }
-            Input::LinkRefused { link, reason } if self.outgoing.is_dialled(link) => {
+            Input::LinkRefused { link, reason } if self.outgoing.owns_link(link) => {
                 self.lending().on_outgoing_closed(link, &reason, now)
             }
             Input::LinkRefused { link, reason } => match &mut self.worker {
@@ -393,11 +393,11 @@ impl Node {
             }
             Input::Message { link, message } => self.route_message(link, message, now),
             Input::Request { link, turn, message } => {
-                self.outbox.links.asked(link, Some(turn));
+                self.outbox.links.begin_request(link, Some(turn));
                 self.route_message(link, message, now);
                 self.outbox.release_turn();
             }
-            Input::Stray { link, line, wrong: Some(why) } if self.outgoing.is_dialled(link) => {
+            Input::Stray { link, line, wrong: Some(why) } if self.outgoing.owns_link(link) => {
                 self.lending().fail_outgoing(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
             }
             Input::Stray { link, line, .. } => match &mut self.worker {
@@ -405,7 +405,7 @@ impl Node {
                 _ => self.registry.on_stray_line(link, &line, now),
             },
             Input::Ignored { link, turn, why, line, refusal } => {
-                self.outbox.links.asked(link, turn);
+                self.outbox.links.begin_request(link, turn);
                 self.unreadable_lines().ignore(link, why, &line, refusal, now);
                 self.outbox.release_turn();
             }

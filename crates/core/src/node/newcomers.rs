@@ -97,7 +97,7 @@ impl Peers<'_> {
     }
 
     fn ask_newcomer(&mut self, newcomer: Box<Newcomer>, question: Body, now: Time) {
-        self.requests.ask(newcomer.address.clone(), question, RequestPurpose::Newcomer(newcomer), now);
+        self.requests.send_idempotent(newcomer.address.clone(), question, RequestPurpose::Newcomer(newcomer), now);
     }
 
     fn belongs_to_cluster(&self, master: &ServerId) -> bool {

@@ -60,7 +60,7 @@ fn why_not_voting(peer: &RegistryPeer, own: &ElectAnswer) -> Option<(NonVoterCau
         return Some((NonVoterCause::OtherGroup, reason));
     }
     let group_id = presence.group_presence.group_id.as_ref();
-    match Participation::of(&presence.server_id, &presence.group_presence) {
+    match Participation::from_presence(&presence.server_id, &presence.group_presence) {
         Participation::None => third_party("its heartbeats have neither FOUNDER nor GROUP_ID"),
         _ if peer.is_third_party() => third_party("it is a third-party program that has not joined the group"),
         Participation::Active if own.voters.is_empty() => None,

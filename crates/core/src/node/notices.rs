@@ -8,9 +8,9 @@ use mutirao_loans::whole::{LoanCounts, LoanParty, ProposalFailure};
 use mutirao_loans::{course, whole as loans};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::replication;
-use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Outcome, Request};
+use mutirao_state_machine::requests::{OutboundRequest, RequestOutcome};
 use mutirao_state_machine::{LogLevel, Output, lost_after};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::exercise::ExerciseQuery;
@@ -35,7 +35,7 @@ impl Node {
             RegistryNotice::SendPlainHeartbeat { link } => self.peers().send_plain_heartbeat(link),
             RegistryNotice::SendHello { link } => self.peers().send_hello(link),
             RegistryNotice::SendLoad { address } => {
-                self.load_polls.send(address.clone(), Request::new(Message::plain(Body::Load), address), now)
+                self.load_polls.send(address.clone(), OutboundRequest::new(Message::plain(Body::Load), address), now)
             }
             RegistryNotice::Changed { kind, server_id, address, detail } => {
                 self.worker_side().on_master_status(kind, server_id.as_ref(), &address, now);
@@ -63,7 +63,7 @@ impl Node {
             }
             ReplicationNotice::SendRequest { to, request } => {
                 let purpose = RequestPurpose::Replication(request.to.clone());
-                self.requests.ask(to, Body::Copy(request), purpose, now);
+                self.requests.send_idempotent(to, Body::Copy(request), purpose, now);
             }
             ReplicationNotice::PushFiles { to, set } => self.files.push_files(set, to),
         }
@@ -115,7 +115,9 @@ impl Node {
             FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),
             FarmNotice::Reconnected { worker, process } => self.on_worker_returned(&worker, process, now),
             // A third-party worker cannot report whether it was restarted, so nothing counts against its job.
-            FarmNotice::ThirdPartyJoined { worker } => self.on_worker_returned(&worker, Process::Same, now),
+            FarmNotice::ThirdPartyJoined { worker } => {
+                self.on_worker_returned(&worker, WorkerProcessHistory::Same, now)
+            }
             FarmNotice::CallEnded { call, worker, outcome } => {
                 if let Some(call) = CallKey::from_job_id(&call) {
                     self.calls.on_result(call, Some(worker), outcome, now);
@@ -138,8 +140,10 @@ impl Node {
 
     /// Starts a grace period for an attempt whose worker has timed out, and returns whether it did. A worker that is
     /// still in the farm has not timed out.
-    fn wait_if_unresponsive(&mut self, attempt: &Attempt, worker: &ServerId, loss: Loss, now: Time) -> bool {
-        if !matches!(loss, Loss::Shared | Loss::Alone) || self.farm.is_borrowed(worker).is_some() {
+    fn wait_if_unresponsive(&mut self, attempt: &Attempt, worker: &ServerId, loss: AttemptLoss, now: Time) -> bool {
+        if !matches!(loss, AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone)
+            || self.farm.is_borrowed(worker).is_some()
+        {
             return false;
         }
         let silence = lost_after(self.own.config.timeout);
@@ -147,7 +151,7 @@ impl Node {
             || self.queue.hold_for_unresponsive_worker(attempt, worker, silence, now)
     }
 
-    fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
+    fn on_worker_returned(&mut self, worker: &ServerId, process: WorkerProcessHistory, now: Time) {
         if let Some(resources) = self.farm.resources_of(worker)
             && self.farm.is_borrowed(worker) == Some(false)
         {
@@ -194,7 +198,7 @@ impl Node {
             }
             GroupNotice::AskExercise(address) => {
                 let question = Body::Exercise(Box::new(ExerciseQuery { exercise: true }));
-                self.requests.ask(address.clone(), question, RequestPurpose::Exercise(address), now);
+                self.requests.send_idempotent(address.clone(), question, RequestPurpose::Exercise(address), now);
             }
             GroupNotice::Archive => self.must_archive_group = true,
             GroupNotice::SelfLink(link) => self.registry.confirm_self(link, now),
@@ -301,7 +305,7 @@ impl Node {
                 }
             }
             GossipNotice::SendRequest { to, request, purpose } => {
-                self.requests.ask(
+                self.requests.send_idempotent(
                     to.clone(),
                     Body::Gossip(Box::new(request)),
                     RequestPurpose::Gossip(to, purpose),
@@ -349,13 +353,16 @@ impl Node {
                 self.jobs().read_shares();
                 self.control_handler().read_marks(now);
             }
-            ValuesNotice::SendRequest { to, request } => {
-                self.requests.ask(to.clone(), Body::Replicate(Box::new(request)), RequestPurpose::Values(to), now)
-            }
+            ValuesNotice::SendRequest { to, request } => self.requests.send_idempotent(
+                to.clone(),
+                Body::Replicate(Box::new(request)),
+                RequestPurpose::Values(to),
+                now,
+            ),
         }
     }
 
-    pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<RequestPurpose>, now: Time) {
+    pub(super) fn on_outcome(&mut self, RequestOutcome { request, answer }: RequestOutcome<RequestPurpose>, now: Time) {
         match request.purpose {
             _ if self.own.stopped => {}
             RequestPurpose::EventLoop(id) => {

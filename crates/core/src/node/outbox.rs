@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use mutirao_loans::course::PendingCourseRequest;
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::links::{Links, Reply};
+use mutirao_state_machine::links::{LinkTable, Reply};
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::time::Time;
@@ -26,7 +26,7 @@ use crate::events::EventStreams;
 pub(super) struct NodeOutbox {
     pub(super) outputs: VecDeque<Output>,
     pub(super) follow_ups: VecDeque<FollowUp>,
-    pub(super) links: Links,
+    pub(super) links: LinkTable,
     pub(super) loopback: LoopbackTranslator,
     pub(super) events: EventStreams,
     pub(super) log_limiter: LogLimiter,
@@ -60,7 +60,7 @@ impl NodeOutbox {
 
     /// Answers the current request when the handler has no [`Reply`] for it. Answers stay in request order on the link.
     pub(super) fn answer(&mut self, link: LinkId, id: Option<RequestId>, body: Body) {
-        let reply = self.links.take(link, id);
+        let reply = self.links.take_reply(link, id);
         self.reply(&reply, body);
     }
 
@@ -83,7 +83,7 @@ impl NodeOutbox {
 
     /// If the request just handled was not answered, releases its position in the link's response order.
     pub(super) fn release_turn(&mut self) {
-        if let Some((link, turn)) = self.links.left() {
+        if let Some((link, turn)) = self.links.take_unanswered() {
             self.outputs.push_back(Output::Answer { link, turn, message: None });
         }
     }

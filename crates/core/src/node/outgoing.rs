@@ -3,7 +3,7 @@
 
 use mutirao_loans::whole::{LoanParty, LoanRequestToken, WorkerLoans};
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Outcome, Policy, Request, Unanswered};
+use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
@@ -11,7 +11,8 @@ use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, Work
 use super::subjects::Lending;
 
 /// These requests have no timeout, because the loans and the farm apply their own.
-pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Worker, shares: false, patience: None };
+pub(super) const POLICY: RequestPolicy =
+    RequestPolicy { owner: LinkOwner::Worker, shares_connections: false, timeout: None };
 
 /// The component that is waiting for the answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -36,12 +37,12 @@ impl Lending<'_> {
         }
         // On a dedicated connection, a loan answer can only belong to that request. Ignore its ID, because some
         // programs give each message a new one.
-        let ignores_id = matches!(body, Body::LoanAnswer(_)) && self.outgoing.is_dialled(link);
+        let ignores_id = matches!(body, Body::LoanAnswer(_)) && self.outgoing.owns_link(link);
         if let Some(remote) = self.outbox.links.get(link).map(|link| link.remote).filter(|_| ignores_id) {
             self.registry.record_activity(&Address::of(remote), "answers requests for workers");
         }
         let answer = Message { id: id.filter(|_| !ignores_id).cloned(), body: body.clone() };
-        let was_awaited = self.outgoing.answered(link, answer, now);
+        let was_awaited = self.outgoing.on_answer(link, answer, now);
         self.carry_out_outgoing(now);
         was_awaited
     }
@@ -62,7 +63,7 @@ impl Lending<'_> {
         }
     }
 
-    fn deliver_outcome(&mut self, Outcome { request, answer }: Outcome<AnswerRecipient>, now: Time) {
+    fn deliver_outcome(&mut self, RequestOutcome { request, answer }: RequestOutcome<AnswerRecipient>, now: Time) {
         if let (Body::Returned(returned), Err((_, reason))) = (&request.message.body, &answer) {
             let text = format!("notify_worker_returned for {} could not be sent: {reason}", returned.worker);
             self.outbox.log_limited(LogLevel::Warn, "notify_worker_returned that could not be sent", text, now);
@@ -74,7 +75,7 @@ impl Lending<'_> {
                 Ok(Body::StatusAck(_)) => self.farm.on_connect_result(&worker, Ok(()), now),
                 Ok(_) => self.farm.on_connect_result(&worker, Err("unexpected answer"), now),
                 // Some workers read the move command and disconnect without answering, but still obey it.
-                Err((Unanswered::HungUp, _)) => {
+                Err((RequestFailure::Disconnected, _)) => {
                     loans.on_move_unconfirmed(&worker, now);
                     self.farm.on_connect_result(&worker, Ok(()), now);
                 }
@@ -88,7 +89,7 @@ impl Lending<'_> {
                     loans.on_not_understood(token, &format!("{}: {}", error.code.as_str(), error.detail), now);
                 }
                 Ok(_) => loans.on_failed(token, "the answer is a bare ACK", now),
-                Err((Unanswered::HungUp, reason)) => loans.on_not_understood(token, &reason, now),
+                Err((RequestFailure::Disconnected, reason)) => loans.on_not_understood(token, &reason, now),
                 Err((_, reason)) => loans.on_failed(token, &reason, now),
             },
         }
@@ -123,13 +124,13 @@ impl Lending<'_> {
 
     /// Sends a pending request once its dedicated connection has opened.
     pub(super) fn on_outgoing_opened(&mut self, link: LinkId, now: Time) {
-        self.outgoing.opened(link);
+        self.outgoing.on_opened(link);
         self.carry_out_outgoing(now);
     }
 
     /// Fails the requests that are pending on a link that has closed or could not be opened.
     pub(super) fn on_outgoing_closed(&mut self, link: LinkId, reason: &str, now: Time) {
-        self.outgoing.ended(link, reason, now);
+        self.outgoing.on_closed(link, reason, now);
         self.carry_out_outgoing(now);
         if let Some(loans) = self.loans.as_mut() {
             loans.on_link_closed(link, now);
@@ -179,7 +180,7 @@ impl Lending<'_> {
         let link = link.or_else(|| self.registry.native_link_to(&to.peer));
         if let Some(link) = link.filter(|link| self.outbox.links.get(*link).is_some()) {
             if let Some(token) = token.filter(|_| message.id.is_some()) {
-                self.outgoing.expect(link, Request::new(message.clone(), AnswerRecipient::Loans(token)), now);
+                self.outgoing.expect(link, OutboundRequest::new(message.clone(), AnswerRecipient::Loans(token)), now);
             }
             self.send_traced(link, message);
             return Ok(());
@@ -213,7 +214,7 @@ impl Lending<'_> {
             return Err("too many connections for loans are open");
         }
         let needs_answer = purpose != AnswerRecipient::Nobody;
-        self.outgoing.send(to, Request { message, purpose, repeats: 0, needs_answer }, now);
+        self.outgoing.send(to, OutboundRequest { message, purpose, retries: 0, needs_answer }, now);
         self.carry_out_outgoing(now);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{MAX_STOCKED, Stock};
 use mutirao_wire::time::Time;
@@ -122,7 +122,7 @@ impl PendingWorker {
             return 0;
         }
         let resources = self.resources_for(demand.needs);
-        let mut free = Room::new(self.slots.min(MAX_SLOTS), Some(&resources));
+        let mut free = FreeResources::new(self.slots.min(MAX_SLOTS), Some(&resources));
         let mut jobs = 0;
         while jobs < limit && free.fits(demand.needs) {
             free.take(demand.needs);

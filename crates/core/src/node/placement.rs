@@ -8,7 +8,7 @@ use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
 use mutirao_loans::slots::SlotLoans;
 use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{AlternativeWorkers, FailureSite, FinishResult, JobClassId, Queue};
-use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
+use mutirao_state_machine::attempts::{AttemptLoss, PlacementPolicy, PlacementScope, WorkerFilter};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{PREPARING, is_fetching};
@@ -29,8 +29,8 @@ const MAX_NAMED: usize = 3;
 #[derive(Debug)]
 struct TakeoverPolicy<'a>(&'a Queue, JobNumber, Time);
 
-impl Admission for TakeoverPolicy<'_> {
-    fn admits(&self, _: Reach, worker: &ServerId, is_borrowed: bool) -> bool {
+impl PlacementPolicy for TakeoverPolicy<'_> {
+    fn admits(&self, _: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
         let TakeoverPolicy(queue, job, now) = self;
         queue.may_take_over(*job, worker, is_borrowed, *now)
     }
@@ -156,7 +156,7 @@ impl JobHandler<'_> {
             |other: &ServerId| *other != worker && demand.filter.is_none_or(|filter| filter.admits(other, true));
         if self.farm.could_take(None, &demand) {
             let others = self.alternatives_for(attempt);
-            self.queue.on_guest_lost(attempt, Loss::Recalled, REASON, &others, now);
+            self.queue.on_guest_lost(attempt, AttemptLoss::Recalled, REASON, &others, now);
         } else if slots.offered_workers().any(is_candidate) && self.queue.may_try_another_lender(number) {
             self.on_worker_unfit(attempt, &worker, Cause::Busy, REASON, now);
         } else {
@@ -205,7 +205,7 @@ impl JobHandler<'_> {
         let (number, worker) = self.queue.fetching_jobs().into_iter().find_map(|number| {
             let (class, ..) = self.queue.class_of(number)?;
             let policy = TakeoverPolicy(self.queue, number, now);
-            let filter = Some(Filter { admission: &policy, reach: class.scope() });
+            let filter = Some(WorkerFilter { policy: &policy, scope: class.scope() });
             let demand = JobRequirements {
                 filter,
                 estimates: self.queue.estimates_for(number),
@@ -222,7 +222,7 @@ impl WaitExplainer<'_> {
     /// Explains that a job is waiting because some workers are avoided, due to failures or slow links.
     pub(super) fn why_workers_avoided(&self, number: JobNumber) -> Option<(Cause, String)> {
         let (class, ..) = self.queue.class_of(number)?;
-        if class.scope() == Reach::Undecided {
+        if class.scope() == PlacementScope::AfterFailure {
             let failure = self.queue.last_failure(number)?;
             return Some((Cause::Busy, format!("waits: another worker is to try it, because it has failed {failure}")));
         }

@@ -53,7 +53,7 @@ impl Node {
                 self.searches.on_answer(link, id, body, now);
             }
             Body::Slots(message) => {
-                let reply = self.outbox.links.take(link, id);
+                let reply = self.outbox.links.take_reply(link, id);
                 self.sharing().on_slot_message(&reply, *message, now);
             }
             Body::Error(error) if self.slots.as_deref().is_some_and(|slots| slots.has_link(link)) => {
@@ -139,7 +139,7 @@ impl Node {
                 self.outbox.refuse_work(link, id, &body)
             }
             request => {
-                let reply = self.outbox.links.take(link, id);
+                let reply = self.outbox.links.take_reply(link, id);
                 self.serve(reply, request, now);
             }
         }

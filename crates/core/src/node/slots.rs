@@ -8,7 +8,7 @@ use mutirao_loans::slots::{
     KnownPeerInfo, LenderCandidate, ReadyQueueInfo, SlotLoans, SlotNotice, SlotOffer, WaitingJobs,
 };
 use mutirao_queue::queue::{JobClassId, Queue};
-use mutirao_state_machine::attempts::{Filter, Loss};
+use mutirao_state_machine::attempts::{AttemptLoss, WorkerFilter};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Extra;
@@ -193,7 +193,7 @@ impl JobHandler<'_> {
             let waiting = startable.map(|(class, count, since)| {
                 let ready_queue = queue_info_of(self.queue, class);
                 let is_slow = self.farm.is_slow(&ready_queue.method.service, &ready_queue.method.method);
-                let avoided = |filter: Filter<'_>| {
+                let avoided = |filter: WorkerFilter<'_>| {
                     slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
                 };
                 let mut except: Vec<_> = self.queue.worker_filter(class).map(avoided).unwrap_or_default();
@@ -239,7 +239,7 @@ impl JobHandler<'_> {
             SlotNotice::Start { worker, order, needs, is_alone, sender } => {
                 let attempt = order.attempt.clone();
                 if !self.farm.start_guest(&worker, order, &needs, is_alone, sender, now) {
-                    slots.guest_lost(&worker, attempt, "the slot is not free any more", Loss::TakenAway, now);
+                    slots.guest_lost(&worker, attempt, "the slot is not free any more", AttemptLoss::Preempted, now);
                 }
             }
             SlotNotice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),

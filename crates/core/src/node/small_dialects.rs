@@ -43,7 +43,7 @@ impl StateMachine for Version1Workers {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, _: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, _: Time) {
         self.online.values_mut().for_each(|(_, due)| *due = *due + lost);
     }
 
@@ -147,7 +147,7 @@ impl DialectHandler<'_> {
     }
 
     pub(super) fn on_piggyback_line(&mut self, link: LinkId, line: Piggyback, now: Time) {
-        let reply = self.outbox.links.take(link, None);
+        let reply = self.outbox.links.take_reply(link, None);
         let host = self.outbox.links.get(link).filter(|_| self.worker.is_none()).map(|link| link.remote.ip());
         match (line, link.is_outbound(), host) {
             (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.on_poll(reply, host, worker, now),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mutirao_farm::farm::{Farm, JobRequirements};
 use mutirao_queue::queue::Queue;
-use mutirao_state_machine::attempts::Gate;
+use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_wire::ServerId;
 use mutirao_wire::slots::isolated_method;
 use mutirao_wire::time::Time;
@@ -48,7 +48,7 @@ impl JobHandler<'_> {
                     key,
                     &Arc::new(order),
                     self.queue.needs_of(class),
-                    Gate::default(),
+                    DispatchGate::default(),
                     now,
                 );
             }

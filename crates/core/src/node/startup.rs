@@ -13,10 +13,10 @@ use mutirao_loans::whole::{LoanConfig, WorkerLoans};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::SharedValues;
 use mutirao_queue::history::History;
-use mutirao_state_machine::masters::Occupant;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
+use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::worker_timing::lost_after;
-use mutirao_state_machine::{Config, ConfigError, Identity, Lineage, LoadConfig, StoredGroup, StoredJob};
+use mutirao_state_machine::{Config, ConfigError, Identity, LoadConfig, RestoreHistory, StoredGroup, StoredJob};
 use mutirao_wire::batch::{Gaps, OpenMark, marked_batch};
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Bits, Profile};
@@ -36,7 +36,7 @@ pub struct Startup {
     boot: u32,
     seed: u64,
     jobs: Vec<StoredJob>,
-    restore_history: Lineage,
+    restore_history: RestoreHistory,
     history: Option<History>,
     values: Option<Vec<(Duration, Entry)>>,
     stop_grace: Duration,
@@ -55,7 +55,7 @@ pub struct Startup {
     slots: Option<SlotConfig>,
     credit: Option<Vec<Favours>>,
     guests: Option<Vec<KeptGuest>>,
-    expected_masters: Vec<(Address, Occupant)>,
+    expected_masters: Vec<(Address, ExpectedMaster)>,
     course: Option<(course::CourseSettings, Option<CourseState>, u64)>,
 }
 
@@ -72,7 +72,7 @@ impl Startup {
             boot,
             seed,
             jobs: Vec::new(),
-            restore_history: Lineage::default(),
+            restore_history: RestoreHistory::default(),
             history: None,
             values: None,
             stop_grace: Duration::ZERO,
@@ -102,7 +102,7 @@ impl Startup {
     }
 
     /// Sets the store's history of restores, which shows what the stored state may be missing.
-    pub fn restore_history(&mut self, restore_history: Lineage) {
+    pub fn restore_history(&mut self, restore_history: RestoreHistory) {
         self.restore_history = restore_history;
     }
 
@@ -213,7 +213,7 @@ impl Startup {
     }
 
     /// Restores the record of which master answered at each configured peer address in earlier runs.
-    pub fn expected_masters(&mut self, stored: Vec<(Address, Occupant)>) {
+    pub fn expected_masters(&mut self, stored: Vec<(Address, ExpectedMaster)>) {
         self.expected_masters = stored;
     }
 
@@ -225,7 +225,7 @@ impl Startup {
 
     /// Builds the node and starts its parts in order. Each part may use those started before it.
     pub(super) fn into_node(self, wall: Duration, now: Time) -> Result<Node, String> {
-        let grace_policy = if self.is_lab { Patience::Growing } else { Patience::Strict };
+        let grace_policy = if self.is_lab { GracePolicy::Growing } else { GracePolicy::Strict };
         let is_master = self.config.role == Role::Master;
         let mut node = Node::assemble(&self.config, &self.identity, self.boot, self.seed, now);
         node.queue.set_restore_history(self.restore_history);
@@ -352,7 +352,7 @@ impl Node {
     }
 
     /// Makes this master lend and borrow slots. Call it once, after [`Node::lend`].
-    fn start_slots(&mut self, mut settings: SlotConfig, grace_policy: Patience, now: Time) {
+    fn start_slots(&mut self, mut settings: SlotConfig, grace_policy: GracePolicy, now: Time) {
         let config = &self.own.config;
         let default = LoadConfig::default();
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
@@ -370,7 +370,7 @@ impl Node {
             files: None,
             port: self.directory().own_address().port.into(),
             timeout: config.timeout,
-            open: config.is_open() && !self.own.protected,
+            open: config.is_exposed() && !self.own.protected,
         };
         self.settings.slot_options = settings;
         let policy = self.settings.slot_policy(&self.settings.loan_options);

@@ -4,13 +4,14 @@ use mutirao_peers::registry::LoadError;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::masters::Implementation;
-use mutirao_state_machine::requests::{Outcome, PATIENCE, Policy};
+use mutirao_state_machine::requests::{REQUEST_TIMEOUT, RequestOutcome, RequestPolicy};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, GroupPresence, Heartbeat, LoadReport, Message, Presence, RequestId};
 
 use super::subjects::Peers;
 
-pub(super) const LOAD_POLICY: Policy = Policy { owner: LinkOwner::LoadPolls, shares: false, patience: Some(PATIENCE) };
+pub(super) const LOAD_POLICY: RequestPolicy =
+    RequestPolicy { owner: LinkOwner::LoadPolls, shares_connections: false, timeout: Some(REQUEST_TIMEOUT) };
 
 /// The request `ID` of the `HELLO` probe, which distinguishes its errors from those about heartbeats.
 const HELLO_ID: &str = "hello";
@@ -57,7 +58,7 @@ impl Peers<'_> {
         self.registry.on_hello_answer(link, implementation)
     }
 
-    pub(super) fn on_load_polled(&mut self, Outcome { request, answer }: Outcome<Address>, now: Time) {
+    pub(super) fn on_load_polled(&mut self, RequestOutcome { request, answer }: RequestOutcome<Address>, now: Time) {
         let outcome = match answer {
             Ok(Body::PeerLoad(load)) => load.map_err(LoadError::Invalid),
             Ok(Body::Error(error)) if error.code == ErrorCode::Forbidden => Err(LoadError::Forbidden),

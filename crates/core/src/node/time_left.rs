@@ -1,7 +1,7 @@
 //! Explains why a job does not start on time-limited workers, and buries a job that is too long for all of them.
 
 use mutirao_queue::queue::{JobClassId, OUTLASTED_REASON};
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Time, exact_text, spoken};
@@ -12,8 +12,8 @@ use super::subjects::{JobHandler, WaitExplainer};
 impl JobHandler<'_> {
     /// Buries a job that has outlasted its worker if no worker will have enough time. Call it after the queue has
     /// recorded the loss.
-    pub(super) fn bury_if_too_long(&mut self, attempt: &Attempt, loss: Loss, now: Time) {
-        if matches!(loss, Loss::TimeUp { .. }) {
+    pub(super) fn bury_if_too_long(&mut self, attempt: &Attempt, loss: AttemptLoss, now: Time) {
+        if matches!(loss, AttemptLoss::TimeUp { .. }) {
             let others = self.alternatives_for(attempt);
             self.queue.bury_if_too_long(attempt, &others, now);
         }

@@ -2,7 +2,7 @@
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::pages::Pages;
+use mutirao_state_machine::paged_index::PagedIndex;
 use mutirao_state_machine::ring_set::RingSet;
 use mutirao_state_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
@@ -48,7 +48,7 @@ pub(super) enum WaitUntil {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Waiters {
     /// The row of each job in `rows`.
-    by_job: Pages,
+    by_job: PagedIndex,
     rows: Vec<Option<JobWaiters>>,
     /// Unused rows.
     free: Vec<u32>,

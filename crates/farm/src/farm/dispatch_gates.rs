@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
 
@@ -14,7 +14,14 @@ use super::{FarmNotice, WorkerKey};
 impl Farm {
     /// Like [`Farm::assign`], but supports any needs, and the farm sends the assignment once its gate opens. A
     /// third-party worker gets it immediately, because it runs one job at a time and never sees the attempt number.
-    pub fn assign_gated(&mut self, key: WorkerKey, order: &Arc<JobOrder>, needs: &Needs, gate: Gate, now: Time) {
+    pub fn assign_gated(
+        &mut self,
+        key: WorkerKey,
+        order: &Arc<JobOrder>,
+        needs: &Needs,
+        gate: DispatchGate,
+        now: Time,
+    ) {
         self.assign_for_user("", key, order, needs, gate, now);
     }
 
@@ -25,7 +32,7 @@ impl Farm {
         key: WorkerKey,
         order: &Arc<JobOrder>,
         needs: &Needs,
-        gate: Gate,
+        gate: DispatchGate,
         now: Time,
     ) {
         let attempt = &order.attempt;
@@ -39,7 +46,7 @@ impl Farm {
             running.user = user;
             running.gate = Some(gate);
         }
-        if let Some(native) = worker.native_mut().filter(|_| gate.is_alone) {
+        if let Some(native) = worker.native_mut().filter(|_| gate.must_run_alone) {
             native.exclusive = Some(attempt.clone());
         }
         self.try_send_gated(key, attempt);
@@ -65,7 +72,7 @@ impl Farm {
         // A worker that is moving to another master waits for the disk, which is quick, but not for an exclusive
         // attempt.
         let has_stopped = worker.drained || worker.native().is_some_and(|native| native.slots == 0);
-        if has_stopped || gate.is_alone && (worker.is_leaving() || worker.reserved) {
+        if has_stopped || gate.must_run_alone && (worker.is_leaving() || worker.reserved) {
             worker.running.remove(attempt);
             if let Some(native) = worker.native_mut() {
                 _ = native.exclusive.take_if(|alone| alone == attempt);
@@ -76,12 +83,12 @@ impl Farm {
                 attempt: attempt.clone(),
                 worker,
                 reason,
-                loss: Loss::TakenAway,
+                loss: AttemptLoss::Preempted,
             });
         }
         let is_welcomed = worker.native().is_some_and(|native| native.welcome.is_none());
         let Some(link) = worker.link.filter(|_| is_welcomed) else { return };
-        if gate.is_unstored || gate.is_alone && worker.running.len() > 1 {
+        if gate.is_unstored || gate.must_run_alone && worker.running.len() > 1 {
             return;
         }
         let Some(running) = worker.running.get_mut(attempt) else { return };
@@ -92,7 +99,7 @@ impl Farm {
         if let Some(order) = order {
             self.send_job(key, link, order);
         }
-        if gate.is_alone {
+        if gate.must_run_alone {
             self.out.notice(FarmNotice::AssignmentSent { attempt: attempt.clone() });
         }
         if let Some(order) = move_order {

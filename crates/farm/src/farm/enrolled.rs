@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
@@ -80,7 +80,7 @@ impl Farm {
                 attempt: attempt.clone(),
                 worker: worker.id.clone(),
                 reason,
-                loss: Loss::TakenAway,
+                loss: AttemptLoss::Preempted,
             });
         }
         let key = worker.key;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_loans::slots::{GuestOrigin, SpareWorker};
-use mutirao_state_machine::attempts::Gate;
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::attempts::DispatchGate;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::slots::{FEATURES, Want};
 use mutirao_wire::time::Time;
@@ -48,7 +48,7 @@ impl FarmWorker {
             && self.running.get(attempt).is_some_and(|it| it.is_guest)
     }
 
-    fn as_spare<'a>(&'a self, free: Room<'a>) -> Option<SpareWorker<'a>> {
+    fn as_spare<'a>(&'a self, free: FreeResources<'a>) -> Option<SpareWorker<'a>> {
         (self.owner.is_none() && self.lends_slots() && self.why_not_lendable().is_none()).then(|| SpareWorker {
             worker: &self.id,
             name: &self.name,
@@ -162,7 +162,7 @@ impl Farm {
         worker: &ServerId,
         order: JobOrder,
         needs: &Needs,
-        is_alone: bool,
+        must_run_alone: bool,
         GuestOrigin { user, circle }: GuestOrigin,
         now: Time,
     ) -> bool {
@@ -186,7 +186,7 @@ impl Farm {
         }
         let order = Arc::new(order);
         // Gate the assignment, so that it is not sent before the attempt is marked as a guest.
-        self.assign_gated(key, &order, needs, Gate { is_unstored: true, is_alone }, now);
+        self.assign_gated(key, &order, needs, DispatchGate { is_unstored: true, must_run_alone }, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
             running.user = user.map(Into::into);

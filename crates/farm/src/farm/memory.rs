@@ -17,18 +17,18 @@ impl Farm {
     ) -> bool {
         let Some(((job, estimates), resources)) = demand.estimates.zip(worker.resources()) else { return true };
         let computing = worker.running.iter().filter(|(attempt, _)| !worker.is_uploading(attempt));
-        let of_running = computing.map(|(attempt, _)| estimates.of_attempt(attempt));
+        let of_running = computing.map(|(attempt, _)| estimates.for_attempt(attempt));
         let mut estimated = of_running.fold(0, u64::saturating_add);
         let mut declared: u64 = worker.allocations().filter_map(|(_, needs)| needs.memory()).sum();
         for reservation in reservations {
-            estimated = estimated.saturating_add(estimates.of_job(reservation.job));
+            estimated = estimated.saturating_add(estimates.for_job(reservation.job));
             declared += reservation.needs.memory().unwrap_or(0);
         }
         let own = match demand.needs.memory() {
             // If all jobs declare their memory, the ordinary check of free resources is enough.
             Some(_) if estimated == 0 => return true,
             Some(bytes) => bytes,
-            None => estimates.of_job(job),
+            None => estimates.for_job(job),
         };
         // A small job may only have been suspected of running out of memory, so its ceiling must not leave most of the
         // memory unused.
@@ -44,8 +44,8 @@ impl Farm {
         let Some(((job, estimates), resources)) = demand.estimates.zip(worker.resources()) else { return false };
         let is_larger =
             |other: &FarmWorker| other.resources().is_some_and(|other| other.memory / 5 * 4 > resources.memory);
-        estimates.of_job(job) > resources.memory
-            && estimates.is_retry(job)
+        estimates.for_job(job) > resources.memory
+            && estimates.is_oom_retry(job)
             && self.workers.values().any(|other| is_larger(other) && other.could_take(demand))
     }
 

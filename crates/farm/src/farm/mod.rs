@@ -42,7 +42,7 @@ mod worker;
 
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 pub use needs::{EligibilityCounts, JobRequirements};
@@ -129,7 +129,7 @@ pub enum FarmNotice {
         worker: ServerId,
         /// Why the worker was lost, in one sentence.
         reason: String,
-        loss: Loss,
+        loss: AttemptLoss,
     },
     /// An assignment has been sent at a time that the queue could not predict. The attempt's time limit starts now.
     AssignmentSent { attempt: Attempt },
@@ -137,7 +137,7 @@ pub enum FarmNotice {
     /// [`Farm::set_attempt_user`].
     UserNeeded { worker: WorkerKey, attempt: Attempt },
     /// A native worker has reconnected. Its welcome has been sent, and all its running attempts have been claimed.
-    Reconnected { worker: ServerId, process: Process },
+    Reconnected { worker: ServerId, process: WorkerProcessHistory },
     /// A native worker claims to be running an attempt that is not currently assigned to it. The node must call
     /// [`Farm::resolve_claim`] immediately.
     Claim { worker: WorkerKey, attempt: Attempt },

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LogLevel;
-use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::counted;
@@ -144,11 +144,11 @@ impl Farm {
         native.resources = resources;
         let before = native.welcome.take();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
-            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => Process::Same,
-            Some(_) => Process::Moved,
-            None => Process::New,
+            Some(id) if id == self.server_id.as_str() || id == LEGACY_RESUME_ID => WorkerProcessHistory::Same,
+            Some(_) => WorkerProcessHistory::Moved,
+            None => WorkerProcessHistory::New,
         };
-        native.sends_heartbeats |= is_repeated || process == Process::Same || native.resources.is_some();
+        native.sends_heartbeats |= is_repeated || process == WorkerProcessHistory::Same || native.resources.is_some();
         let resumed = before.as_ref().and_then(|before| before.resumed).or(resumes.then_some(process));
         let is_repeated = native.resumed_at.is_some_and(|at| self.now.since(at) < RESUME_LOG_WINDOW);
         if resumes && !joined {
@@ -224,11 +224,11 @@ impl Farm {
             match (&running.assignment, welcome.resumed) {
                 _ if running.gate.is_some() => waiting.push(attempt.clone()),
                 (_, None) if !lists_always => {}
-                (_, Some(Process::New)) => lost.push((attempt.clone(), down, "was restarted")),
-                (_, Some(Process::Moved)) => lost.push((attempt.clone(), down, "is back without it")),
+                (_, Some(WorkerProcessHistory::New)) => lost.push((attempt.clone(), down, "was restarted")),
+                (_, Some(WorkerProcessHistory::Moved)) => lost.push((attempt.clone(), down, "is back without it")),
                 // The worker claimed this attempt when it connected, and has since dropped it.
-                (None, _) => lost.push((attempt.clone(), Loss::HandedBack, "does not have it any more")),
-                (Some(order), Some(Process::Same)) => {
+                (None, _) => lost.push((attempt.clone(), AttemptLoss::HandedBack, "does not have it any more")),
+                (Some(order), Some(WorkerProcessHistory::Same)) => {
                     running.started = self.now;
                     to_resend.push(order.clone());
                 }

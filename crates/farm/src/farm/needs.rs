@@ -2,14 +2,15 @@
 //! large waiting jobs.
 //!
 //! A large job that is next but fits nowhere gets a *reservation* on one worker. Other jobs may use only what the
-//! reservation leaves free (see [`Room::hold`]), so the large job starts once the jobs now running there have finished.
-//! It respects only earlier reservations, so two reservations never deadlock. It may still start on any other worker.
+//! reservation leaves free (see [`FreeResources::reserve`]), so the large job starts once the jobs now running there
+//! have finished. It respects only earlier reservations, so two reservations never deadlock. It may still start on any
+//! other worker.
 
 use std::sync::Arc;
 
 use mutirao_sorted::SortedSet;
-use mutirao_state_machine::attempts::{Estimates, Filter, Loss};
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::attempts::{AttemptLoss, MemoryEstimates, WorkerFilter};
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{JobNeeds, Stock};
@@ -38,11 +39,11 @@ pub struct JobRequirements<'a> {
     /// Whether the jobs may only run on this master's own workers.
     pub is_local: bool,
     /// Excludes the workers on which these jobs have been failing.
-    pub filter: Option<Filter<'a>>,
+    pub filter: Option<WorkerFilter<'a>>,
     /// The user who submitted the jobs. With `None`, the lending policies of desktops are ignored.
     pub user: Option<&'a str>,
     /// The job to be started and the memory estimates, if those may delay it.
-    pub estimates: Option<(JobNumber, &'a dyn Estimates)>,
+    pub estimates: Option<(JobNumber, &'a dyn MemoryEstimates)>,
 }
 
 /// The resources reserved on one worker for a waiting job.
@@ -56,9 +57,9 @@ pub(super) struct JobReservation {
 impl JobReservation {
     /// Subtracts this reservation from `free`. A job that is only waiting for estimated memory reserves no slot, so
     /// that small jobs can overtake it.
-    fn apply(&self, free: &mut Room<'_>) {
+    fn apply(&self, free: &mut FreeResources<'_>) {
         if self.needs.is_large() {
-            free.hold(&self.needs);
+            free.reserve(&self.needs);
         }
     }
 }
@@ -87,12 +88,12 @@ impl FarmWorker {
     }
 
     /// The worker's total resources, as if it were idle.
-    pub(super) fn total_resources(&self) -> Room<'_> {
-        Room::new(self.native().map_or(1, |native| native.slots), self.resources())
+    pub(super) fn total_resources(&self) -> FreeResources<'_> {
+        FreeResources::new(self.native().map_or(1, |native| native.slots), self.resources())
     }
 
     /// The resources that are neither in use nor offered to borrowers.
-    pub(super) fn free_resources(&self) -> Room<'_> {
+    pub(super) fn free_resources(&self) -> FreeResources<'_> {
         let mut free = self.total_resources();
         let offered = self.native().into_iter().flat_map(|native| &native.offered_needs);
         offered.chain(self.allocations().map(|(_, needs)| needs)).for_each(|needs| free.take(needs));
@@ -103,7 +104,7 @@ impl FarmWorker {
     }
 
     /// The resources that would be free if all guests were stopped.
-    fn free_without_guests(&self) -> Room<'_> {
+    fn free_without_guests(&self) -> FreeResources<'_> {
         let mut free = self.total_resources();
         let own = self.running.iter().filter(|(attempt, running)| !running.is_guest && !self.is_uploading(attempt));
         own.for_each(|(attempt, _)| free.take(&self.needs_of(attempt)));
@@ -171,11 +172,11 @@ impl Farm {
     }
 
     /// The resources that are not in use, offered, or reserved for a job of this master.
-    pub(super) fn lendable_resources<'a>(&self, worker: &'a FarmWorker) -> Room<'a> {
+    pub(super) fn lendable_resources<'a>(&self, worker: &'a FarmWorker) -> FreeResources<'a> {
         self.minus_reservations(worker.key, worker.free_resources())
     }
 
-    fn minus_reservations<'a>(&self, worker: WorkerKey, mut free: Room<'a>) -> Room<'a> {
+    fn minus_reservations<'a>(&self, worker: WorkerKey, mut free: FreeResources<'a>) -> FreeResources<'a> {
         self.reservations
             .iter()
             .filter(|reservation| reservation.worker == worker)
@@ -238,7 +239,12 @@ impl Farm {
         for attempt in unsent.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             worker.running.remove(&attempt);
             let reason = format!("worker {} has changed before it got the job", worker.id);
-            self.out.notice(FarmNotice::Lost { attempt, worker: worker.id.clone(), reason, loss: Loss::TakenAway });
+            self.out.notice(FarmNotice::Lost {
+                attempt,
+                worker: worker.id.clone(),
+                reason,
+                loss: AttemptLoss::Preempted,
+            });
         }
     }
 
@@ -376,7 +382,7 @@ impl Farm {
             // A draining worker reports zero slots, so assume that it has enough.
             let slots = worker.native().map(|native| native.slots).filter(|slots| *slots > 0).unwrap_or(u32::MAX);
             counts.new_enough += u64::from(worker.resources().is_some());
-            counts.large_enough += u64::from(Room::new(slots, worker.resources()).fits(demand.needs));
+            counts.large_enough += u64::from(FreeResources::new(slots, worker.resources()).fits(demand.needs));
             counts.available += u64::from(worker.could_take(demand));
         }
         counts

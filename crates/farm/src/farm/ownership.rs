@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_loans::whole::LendCandidate;
-use mutirao_state_machine::attempts::Loss;
-use mutirao_state_machine::links::Links;
+use mutirao_state_machine::attempts::AttemptLoss;
+use mutirao_state_machine::links::LinkTable;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -271,7 +271,7 @@ impl Farm {
                 self.send_stop(key, attempt.clone(), reason.to_owned());
             }
             let reason = format!("worker {id}: {reason}");
-            self.out.notice(FarmNotice::Lost { attempt, worker: id.clone(), reason, loss: Loss::TakenAway });
+            self.out.notice(FarmNotice::Lost { attempt, worker: id.clone(), reason, loss: AttemptLoss::Preempted });
         }
         self.reindex(key);
     }
@@ -297,7 +297,7 @@ impl Farm {
     }
 
     /// This master's own workers, as candidates for whole-worker loans.
-    pub fn lending_candidates(&self, links: &Links) -> impl Iterator<Item = LendCandidate> {
+    pub fn lending_candidates(&self, links: &LinkTable) -> impl Iterator<Item = LendCandidate> {
         let own = self.workers.values().filter(|worker| worker.owner.is_none());
         let own = own.filter(|worker| worker.third_party().is_none_or(|it| !it.is_poll_only));
         own.map(|worker| {

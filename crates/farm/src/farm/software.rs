@@ -1,7 +1,7 @@
 //! Checks the software installed on workers against job requirements.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::Needs;
 use mutirao_wire::software::{misfit, usual_python};
 
@@ -31,7 +31,7 @@ impl Farm {
     pub fn default_pythons(&self, needs: &Needs) -> SortedSet<String> {
         let version = |worker: &FarmWorker| {
             let slots = worker.native().map(|native| native.slots).filter(|slots| *slots > 0).unwrap_or(u32::MAX);
-            if Room::new(slots, worker.resources()).fits(needs) {
+            if FreeResources::new(slots, worker.resources()).fits(needs) {
                 usual_python(worker.resources()?, false)
             } else {
                 None

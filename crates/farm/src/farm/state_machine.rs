@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
@@ -107,7 +107,7 @@ impl Farm {
             name: identity.name.clone(),
             timeout: config.timeout,
             failover: config.peers.iter().take(16).cloned().collect(),
-            is_exposed: config.is_open(),
+            is_exposed: config.is_exposed(),
             workers: SortedMap::new(),
             by_id: SortedMap::new(),
             by_link: SortedMap::new(),
@@ -324,7 +324,7 @@ impl Farm {
             let attempt = order.attempt.clone();
             let worker = picked.id.clone();
             let reason = "the worker had no free slot".to_owned();
-            self.out.notice(FarmNotice::Lost { attempt, worker, reason, loss: Loss::TakenAway });
+            self.out.notice(FarmNotice::Lost { attempt, worker, reason, loss: AttemptLoss::Preempted });
             return None;
         }
         picked.last_job_seq = self.dispatch_seq;
@@ -566,7 +566,7 @@ impl StateMachine for Farm {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.advance(now);
         let keys: Vec<WorkerKey> = self.workers.keys().copied().collect();
         for key in keys {

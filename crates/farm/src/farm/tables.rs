@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
@@ -178,12 +178,12 @@ impl Farm {
         }
         let loss = match event {
             // A borrowed worker has left as ordered.
-            _ if worker.owner.is_some() && worker.is_leaving() => Loss::TakenAway,
-            Some(EventKind::WorkerLeft) => Loss::HandedBack,
+            _ if worker.owner.is_some() && worker.is_leaving() => AttemptLoss::Preempted,
+            Some(EventKind::WorkerLeft) => AttemptLoss::HandedBack,
             _ => worker.loss_if_down(),
         };
         for (attempt, running) in worker.running.iter().filter(|(_, running)| !running.unwanted) {
-            let loss = if running.gate.is_some() { Loss::TakenAway } else { loss };
+            let loss = if running.gate.is_some() { AttemptLoss::Preempted } else { loss };
             let reason = format!("worker {}: {reason}", worker.id);
             let worker = worker.id.clone();
             self.out.notice(FarmNotice::Lost { attempt: attempt.clone(), worker, reason, loss });

@@ -15,7 +15,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
@@ -293,7 +293,7 @@ impl Farm {
                 attempt,
                 worker: id.clone(),
                 reason: reason.clone(),
-                loss: Loss::Alone,
+                loss: AttemptLoss::WorkerDiedAlone,
             });
         }
     }

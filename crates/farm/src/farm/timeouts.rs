@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::Config;
-use mutirao_state_machine::worker_timing::pace;
+use mutirao_state_machine::worker_timing::keepalive_interval;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, EventKind, Message};
 
@@ -38,7 +38,7 @@ impl Farm {
         if let Some(link) = worker.link {
             let detail = format!(
                 "this worker was dropped: {reason}; connect again, and send ALIVE at least every {} s",
-                Seconds(pace(self.timeout))
+                Seconds(keepalive_interval(self.timeout))
             );
             // Set `RETRY`, or a worker that mistakes this for the answer to its ALIVE would stop reconnecting.
             let error = ErrorAnswer { retry: true, ..ErrorAnswer::new("WORKER", ErrorCode::Lost, detail) };

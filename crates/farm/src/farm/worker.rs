@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::attempts::{Gate, Loss, Process};
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, WorkerProcessHistory};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
@@ -70,7 +70,7 @@ pub(super) struct AssignedAttempt {
     /// The result is no longer wanted, but a third-party worker cannot be told to stop.
     pub(super) unwanted: bool,
     /// The conditions that the assignment is waiting for. `None` once it has been sent.
-    pub(super) gate: Option<Gate>,
+    pub(super) gate: Option<DispatchGate>,
     /// The attempt belongs to another master.
     pub(super) is_guest: bool,
     /// The user who submitted the job, if the worker needs to know.
@@ -129,7 +129,7 @@ pub(super) struct PendingWelcome {
     pub(super) jobs: SortedSet<Attempt>,
     /// On a new link, whether the worker is the same process as before, has restarted, or has worked for another
     /// master.
-    pub(super) resumed: Option<Process>,
+    pub(super) resumed: Option<WorkerProcessHistory>,
     /// The claimed attempts that the node has not accepted or rejected yet.
     pub(super) claims: SortedSet<Attempt>,
     pub(super) drop: Vec<Attempt>,
@@ -301,12 +301,12 @@ impl FarmWorker {
     /// Whether an assignment is waiting only for its attempt number to be persisted. A move command must not overtake
     /// it.
     pub(super) fn awaits_disk(&self) -> bool {
-        self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.is_alone))
+        self.running.values().any(|running| running.gate.is_some_and(|gate| !gate.must_run_alone))
     }
 
     /// The kind of loss that the worker's started attempts would suffer if it went down now.
-    pub(super) fn loss_if_down(&self) -> Loss {
-        Loss::among(self.running.values().filter(|running| running.gate.is_none()).count())
+    pub(super) fn loss_if_down(&self) -> AttemptLoss {
+        AttemptLoss::from_worker_death(self.running.values().filter(|running| running.gate.is_none()).count())
     }
 
     /// The number of a native worker's slots that are neither in use nor offered to a borrower.

@@ -1,7 +1,7 @@
 //! The leader's state for one incarnation of a worker that reports its app instances.
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;
@@ -28,8 +28,8 @@ impl ReportingWorker {
     }
 
     /// The worker's total resources.
-    pub(super) fn total_resources(&self) -> Room<'_> {
-        Room::new(self.sync.slots, self.sync.stock.as_ref())
+    pub(super) fn total_resources(&self) -> FreeResources<'_> {
+        FreeResources::new(self.sync.slots, self.sync.stock.as_ref())
     }
 
     /// Why the worker must give up all its instances of an app, as text to follow its name.

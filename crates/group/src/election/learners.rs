@@ -1,12 +1,12 @@
 //! Keeps the cost of an idle group independent of its size.
 //!
-//! In a group of more than [`FEW_MASTERS`], up-to-date learners get heartbeats in rotation and need no timer, and
+//! In a group of more than [`FULL_MESH_LIMIT`], up-to-date learners get heartbeats in rotation and need no timer, and
 //! voters get heartbeats half as often. Election timeouts are unchanged and entries are still sent to everyone
 //! immediately, so elections and commits are as fast as in a small group.
 
 use std::time::Duration;
 
-use mutirao_state_machine::FEW_MASTERS;
+use mutirao_state_machine::FULL_MESH_LIMIT;
 use mutirao_wire::RaftId;
 use mutirao_wire::time::Time;
 use raft::eraftpb::MessageType;
@@ -41,7 +41,7 @@ impl RaftEngine {
     }
 
     fn is_large(&self) -> bool {
-        self.current_members().voters.len() + self.current_members().learners.len() > FEW_MASTERS
+        self.current_members().voters.len() + self.current_members().learners.len() > FULL_MESH_LIMIT
     }
 
     /// Drops the queued heartbeats that learners do not need.

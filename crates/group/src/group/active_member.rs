@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::masters::View;
-use mutirao_state_machine::{FEW_MASTERS, LinkId, Membership};
+use mutirao_state_machine::masters::RegistryView;
+use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId, Membership};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 
@@ -134,7 +134,7 @@ impl ActiveMember {
         let count = self.ledger.members().count();
         let is_complete =
             |sets: VoterSets| sets.voters.len() == MAX_VOTERS && sets.learners.len() + MAX_VOTERS == count;
-        count > FEW_MASTERS
+        count > FULL_MESH_LIMIT
             && is_complete(self.engine.view().members)
             && self.raft_status.leader.is_some()
             && self.duplicate_until.is_none()
@@ -201,7 +201,7 @@ impl ActiveMember {
     }
 
     /// The health of each member, as input for the leader's voter policy.
-    pub(super) fn member_states(&self, view: &View) -> Vec<MemberHealth> {
+    pub(super) fn member_states(&self, view: &RegistryView) -> Vec<MemberHealth> {
         let progress = self.engine.progress();
         let log = self.engine.view();
         let own = self.membership.raft_id;
@@ -223,7 +223,7 @@ impl ActiveMember {
     }
 
     /// The status of a member, as shown to users.
-    pub(super) fn status(&self, raft_id: RaftId, view: &View, own: &ServerId) -> Status {
+    pub(super) fn status(&self, raft_id: RaftId, view: &RegistryView, own: &ServerId) -> Status {
         let Some(member) = self.ledger.member(raft_id) else { return Status::Unknown };
         if raft_id == self.membership.raft_id || member.server_id == *own {
             return if raft_id == self.membership.raft_id { Status::Alive } else { Status::Timeout };

@@ -162,7 +162,7 @@ impl ConsensusGroup {
     fn challenge_own_duplicates(&mut self, now: Time) {
         let Some(active) = &mut self.active else { return };
         let me = OwnIdentity { membership: &active.membership, server_id: &self.own.server_id, run: &self.run };
-        for link in &self.view.doubles {
+        for link in &self.view.self_links {
             if active.proofs.identity(*link).is_some() {
                 active.proofs.on_link_closed(*link);
             }

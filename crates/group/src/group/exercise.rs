@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LogLevel;
-use mutirao_state_machine::masters::{Contact, Responder, Sight, View};
+use mutirao_state_machine::masters::{MasterView, PeerContact, RegistryView, Responder};
 use mutirao_wire::exercise::ExerciseAnswer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, ErrorCode, LedgerItem, RaftId};
@@ -74,8 +74,8 @@ impl ExerciseReview {
         self.answer(address).is_some_and(|answer| answer.exercise && answer.group == group)
     }
 
-    fn cannot_answer(&self, contact: &Contact) -> bool {
-        contact.responder == Responder::Foreign || self.inquiries.get(&contact.address).is_some_and(|it| it.is_older)
+    fn cannot_answer(&self, contact: &PeerContact) -> bool {
+        contact.responder == Responder::ThirdParty || self.inquiries.get(&contact.address).is_some_and(|it| it.is_older)
     }
 
     /// Whether the master at this address has answered that it is not in the group.
@@ -89,7 +89,7 @@ impl ExerciseReview {
         })
     }
 
-    fn may_be_member(&self, active: &ActiveMember, contact: &Contact) -> bool {
+    fn may_be_member(&self, active: &ActiveMember, contact: &PeerContact) -> bool {
         if self.answer(&contact.address).is_some() {
             return !self.is_outsider(active, &contact.address);
         }
@@ -101,14 +101,14 @@ impl ExerciseReview {
     }
 
     /// Returns `view` without the ignored leaderless masters.
-    pub(super) fn filtered(&self, view: &View) -> View {
+    pub(super) fn filtered(&self, view: &RegistryView) -> RegistryView {
         let mut filtered = view.clone();
         filtered.masters.retain(|master| !(self.ignored.contains(&master.address) && is_leaderless(view, master)));
         filtered
     }
 }
 
-fn is_leaderless(view: &View, master: &Sight) -> bool {
+fn is_leaderless(view: &RegistryView, master: &MasterView) -> bool {
     master.alive && master.presence.group_id.is_some() && !can_admit(view, master)
 }
 
@@ -143,7 +143,7 @@ impl ConsensusGroup {
         // The last voter of an old local experiment has a quorum by itself, but would never join another group.
         let is_left_over = active.last_seen.is_empty() && active.ledger.next_raft_id() > RaftId(2) && self.is_local();
         let is_in_other =
-            |it: &Sight| it.presence.group_id.as_ref().is_some_and(|id| *id != active.membership.group_id);
+            |it: &MasterView| it.presence.group_id.as_ref().is_some_and(|id| *id != active.membership.group_id);
         self.missing_voters(now).is_some() || is_left_over && self.view.masters.iter().any(is_in_other)
     }
 
@@ -154,7 +154,7 @@ impl ConsensusGroup {
 
     /// Call this after each [`ConsensusGroup::poll_peers`]. `contacts` is `None` unless this master [is
     /// stuck](ConsensusGroup::is_stuck) and an exercise.
-    pub fn review_exercise(&mut self, contacts: Option<&[Contact]>, now: Time) {
+    pub fn review_exercise(&mut self, contacts: Option<&[PeerContact]>, now: Time) {
         let review = self.review.take();
         let Some(contacts) = contacts else { return };
         let mut review = review.unwrap_or_else(|| ExerciseReview {
@@ -169,7 +169,7 @@ impl ConsensusGroup {
         }
         self.inquire(&mut review, contacts, now);
         let exercises = contacts.iter().filter(|it| review.is_exercise(&it.address, &self.own.group));
-        let (partners, others): (Vec<&Contact>, Vec<&Contact>) = exercises.partition(|it| it.is_named);
+        let (partners, others): (Vec<&PeerContact>, Vec<&PeerContact>) = exercises.partition(|it| it.is_configured);
         // Members of an old group may still connect. Ignore them, so that the current peers can form a group.
         let can_found = partners.iter().any(|it| it.responder == Responder::Master(None));
         review.ignored = if can_found { others.iter().map(|it| it.address.clone()).collect() } else { Vec::new() };
@@ -190,14 +190,14 @@ impl ConsensusGroup {
     }
 
     /// Queries the masters that answer heartbeats, unless they are all in this group.
-    fn inquire(&mut self, review: &mut ExerciseReview, contacts: &[Contact], now: Time) {
+    fn inquire(&mut self, review: &mut ExerciseReview, contacts: &[PeerContact], now: Time) {
         let masters = || contacts.iter().filter(|it| matches!(it.responder, Responder::Master(_)));
         let own_group = self.active.as_ref().map(|active| Responder::Master(Some(active.membership.group_id.clone())));
         if masters().all(|it| Some(&it.responder) == own_group.as_ref()) {
             return review.inquiries.clear();
         }
         review.inquiries.retain(|address, _| masters().any(|it| it.address == *address));
-        for Contact { address, .. } in masters() {
+        for PeerContact { address, .. } in masters() {
             let inquiry = review.inquiries.entry(address.clone()).or_default();
             if inquiry.due <= now {
                 inquiry.due = Time::FAR;
@@ -207,12 +207,12 @@ impl ConsensusGroup {
     }
 
     /// Why the group should be set aside, or `None` if it should stay.
-    fn why_obsolete(&self, review: &ExerciseReview, contacts: &[Contact]) -> Option<String> {
+    fn why_obsolete(&self, review: &ExerciseReview, contacts: &[PeerContact]) -> Option<String> {
         let active = self.active.as_ref()?;
-        let named = || contacts.iter().filter(|it| it.is_named);
+        let named = || contacts.iter().filter(|it| it.is_configured);
         let has_partner = named().any(|it| review.is_exercise(&it.address, &self.own.group));
         // Another member may hold user data that has not been replicated to this one.
-        let has_data = |it: &Contact| review.answer(&it.address).is_some_and(|answer| !answer.exercise);
+        let has_data = |it: &PeerContact| review.answer(&it.address).is_some_and(|answer| !answer.exercise);
         if contacts.iter().any(|it| has_data(it) && review.may_be_member(active, it)) {
             return None;
         }
@@ -236,7 +236,7 @@ impl ConsensusGroup {
             Some(Body::Error(error)) if error.code == ErrorCode::NoGroup => {
                 let master =
                     self.view.masters.iter().find(|master| master.alive && master.address == *address).cloned();
-                master.map(|Sight { server_id, group, .. }| ExerciseAnswer {
+                master.map(|MasterView { server_id, group, .. }| ExerciseAnswer {
                     server_id,
                     group,
                     group_id: None,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::masters::{Implementation, Participation, Sight, View};
+use mutirao_state_machine::masters::{Implementation, MasterView, Participation, RegistryView};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{GroupId, GroupPresence, ServerId};
@@ -72,20 +72,21 @@ impl GroupSearch {
     }
 
     /// The ALIVE masters with the same group name that are in a group or looking for one.
-    fn participants<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
-        let is_active =
-            |master: &Sight| Participation::of(&master.server_id, &master.presence) == Participation::Active;
+    fn participants<'a>(&'a self, view: &'a RegistryView) -> impl Iterator<Item = &'a MasterView> {
+        let is_active = |master: &MasterView| {
+            Participation::from_presence(&master.server_id, &master.presence) == Participation::Active
+        };
         view.masters.iter().filter(move |master| master.alive && master.group == self.group && is_active(master))
     }
 
     /// The participants that the search waits for.
-    fn awaited<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
+    fn awaited<'a>(&'a self, view: &'a RegistryView) -> impl Iterator<Item = &'a MasterView> {
         self.participants(view).filter(|master| !self.is_overdue(master))
     }
 
     /// The third-party masters whose timeout has expired, but which nominate the same founder as this node.
-    fn supporters<'a>(&'a self, view: &'a View) -> impl Iterator<Item = &'a Sight> {
-        let agrees = |Sight { presence, .. }: &Sight| {
+    fn supporters<'a>(&'a self, view: &'a RegistryView) -> impl Iterator<Item = &'a MasterView> {
+        let agrees = |MasterView { presence, .. }: &MasterView| {
             presence.founder.is_some()
                 && presence.founder == self.nominee.0
                 && presence.sees >= self.expect.unwrap_or(0).into()
@@ -93,12 +94,12 @@ impl GroupSearch {
         self.participants(view).filter(move |master| self.is_overdue(master) && agrees(master))
     }
 
-    fn is_overdue(&self, master: &Sight) -> bool {
+    fn is_overdue(&self, master: &MasterView) -> bool {
         self.third_parties.get(&master.server_id) == Some(&None)
     }
 
     /// Starts and expires the timeout of each third-party master. A restart does not reset it.
-    fn update_third_party_timeouts(&mut self, view: &View, now: Time) {
+    fn update_third_party_timeouts(&mut self, view: &RegistryView, now: Time) {
         self.third_parties
             .retain(|id, _| view.master(id).is_some_and(|it| it.implementation != Implementation::Native));
         for master in view.masters.iter().filter(|master| master.implementation == Implementation::ThirdParty) {
@@ -109,7 +110,7 @@ impl GroupSearch {
 
     /// The group information to send in heartbeats during the search. A node that stays out of groups nominates another
     /// as founder.
-    pub(super) fn presence(&self, view: &View, stays_out: bool) -> GroupPresence {
+    pub(super) fn presence(&self, view: &RegistryView, stays_out: bool) -> GroupPresence {
         let sees = 1 + self.awaited(view).chain(self.supporters(view)).count() as u64;
         let others =
             self.awaited(view).filter(|master| master.presence.group_id.is_none()).map(|master| &master.server_id);
@@ -120,7 +121,7 @@ impl GroupSearch {
     /// Nominates the master with the smallest visible id as founder. The previous nominee may have founded a group
     /// without this node's knowledge, so the nomination changes only once that master has disappeared, has a group or
     /// nominates another, or after a timeout.
-    fn choose_founder(&mut self, view: &View, now: Time) {
+    fn choose_founder(&mut self, view: &RegistryView, now: Time) {
         let without = self.awaited(view).filter(|master| master.presence.group_id.is_none());
         let best = without.map(|master| &master.server_id).chain([&self.own_id]).min().unwrap_or(&self.own_id).clone();
         let before = self.nominee.0.as_ref();
@@ -138,14 +139,14 @@ impl GroupSearch {
     }
 
     /// Decides what to do next. `left_group` is never rejoined.
-    pub(super) fn next_step(&mut self, view: &View, left_group: Option<&GroupId>, now: Time) -> FoundingStep {
+    pub(super) fn next_step(&mut self, view: &RegistryView, left_group: Option<&GroupId>, now: Time) -> FoundingStep {
         self.update_third_party_timeouts(view, now);
         if let Some(join) = self.join(view, left_group) {
             self.nominee = (None, now);
             return join;
         }
         self.choose_founder(view, now);
-        let seen: Vec<&Sight> = self.awaited(view).filter(|master| master.presence.group_id.is_none()).collect();
+        let seen: Vec<&MasterView> = self.awaited(view).filter(|master| master.presence.group_id.is_none()).collect();
         let sees = 1 + seen.len() + self.supporters(view).count();
         if let Some(expect) = self.expect {
             let waits = format!("waits for {expect} masters to see each other, as set by --expect");
@@ -153,7 +154,8 @@ impl GroupSearch {
             if sees < expect as usize {
                 return FoundingStep::Wait(format!("{waits}; this node sees {sees}; {remedy}"));
             }
-            if let Some(Sight { name, presence, .. }) = seen.iter().find(|it| it.presence.sees < u64::from(expect)) {
+            if let Some(MasterView { name, presence, .. }) = seen.iter().find(|it| it.presence.sees < u64::from(expect))
+            {
                 return FoundingStep::Wait(format!("{waits}; {name} sees only {}; {remedy}", presence.sees));
             }
         }
@@ -178,8 +180,8 @@ impl GroupSearch {
     }
 
     /// Chooses the group with the most members, breaking ties by the smallest id.
-    fn join(&self, view: &View, left_group: Option<&GroupId>) -> Option<FoundingStep> {
-        let mut groups: SortedMap<&GroupId, Vec<&Sight>> = SortedMap::new();
+    fn join(&self, view: &RegistryView, left_group: Option<&GroupId>) -> Option<FoundingStep> {
+        let mut groups: SortedMap<&GroupId, Vec<&MasterView>> = SortedMap::new();
         for master in self.awaited(view) {
             if let Some(group_id) = master.presence.group_id.as_ref().filter(|id| Some(*id) != left_group) {
                 groups.entry(group_id).or_default().push(master);
@@ -188,7 +190,7 @@ impl GroupSearch {
         let (group_id, members) = groups.iter().max_by_key(|(id, members)| (members.len(), std::cmp::Reverse(**id)))?;
         let others = groups.keys().filter(|other| *other != group_id).map(|other| (*other).clone()).collect();
         let leader = members.iter().find_map(|member| member.presence.leader.as_ref());
-        let leads = |master: &&&Sight| Some(&master.server_id) == leader;
+        let leads = |master: &&&MasterView| Some(&master.server_id) == leader;
         let link = members.iter().find(leads).and_then(|master| master.link);
         match link.or_else(|| members.iter().find_map(|master| master.link)) {
             Some(link) => Some(FoundingStep::Join { group_id: (*group_id).clone(), link, others }),
@@ -213,8 +215,8 @@ mod tests {
         GroupSearch::new(id(nth), "default".to_owned(), expect, TIMEOUT, Time::ZERO)
     }
 
-    fn master_view(nth: usize, presence: GroupPresence) -> Sight {
-        Sight {
+    fn master_view(nth: usize, presence: GroupPresence) -> MasterView {
+        MasterView {
             server_id: id(nth),
             name: format!("m{nth}"),
             address: "127.0.0.1:9101".parse().unwrap(),
@@ -237,13 +239,13 @@ mod tests {
 
     #[test]
     fn a_master_without_peers_founds_a_group_at_once() {
-        let verdict = search(1, None).next_step(&View::default(), None, Time::ZERO);
+        let verdict = search(1, None).next_step(&RegistryView::default(), None, Time::ZERO);
         assert_eq!(verdict, FoundingStep::Found { with: vec![] });
     }
 
     #[test]
     fn silent_peers_are_awaited_only_until_the_timeout() {
-        let view = View { unanswered: 1, ..View::default() };
+        let view = RegistryView { unanswered: 1, ..RegistryView::default() };
         assert!(matches!(search(1, None).next_step(&view, None, Time::ZERO), FoundingStep::Wait(_)));
         assert!(matches!(search(1, None).next_step(&view, None, Time::ZERO + TIMEOUT), FoundingStep::Found { .. }));
     }
@@ -251,44 +253,46 @@ mod tests {
     #[test]
     fn the_smallest_id_founds_once_all_visible_masters_nominate_it() {
         let later = Time::ZERO + TIMEOUT;
-        let dissenting_view = View {
+        let dissenting_view = RegistryView {
             masters: vec![master_view(2, nominates(1, 2)), master_view(3, nominates(2, 2))],
             unanswered: 0,
-            ..View::default()
+            ..RegistryView::default()
         };
         assert!(matches!(search(1, None).next_step(&dissenting_view, None, later), FoundingStep::Wait(_)));
-        let willing = View {
+        let willing = RegistryView {
             masters: vec![master_view(2, nominates(1, 3)), master_view(3, nominates(1, 3))],
             unanswered: 0,
-            ..View::default()
+            ..RegistryView::default()
         };
         assert_eq!(
             search(1, None).next_step(&willing, None, Time::ZERO),
             FoundingStep::Found { with: vec![id(2), id(3)] }
         );
         // A master with a larger id never founds a group while it sees a smaller one, however long it waits.
-        let small = View { masters: vec![master_view(1, nominates(1, 2))], unanswered: 0, ..View::default() };
+        let small =
+            RegistryView { masters: vec![master_view(1, nominates(1, 2))], unanswered: 0, ..RegistryView::default() };
         assert!(matches!(search(2, None).next_step(&small, None, later), FoundingStep::Wait(_)));
     }
 
     #[test]
     fn expect_waits_until_that_many_masters_see_each_other() {
         let later = Time::ZERO + TIMEOUT * 100;
-        let two = View { masters: vec![master_view(2, nominates(1, 2))], unanswered: 0, ..View::default() };
+        let two =
+            RegistryView { masters: vec![master_view(2, nominates(1, 2))], unanswered: 0, ..RegistryView::default() };
         assert!(
             matches!(search(1, Some(3)).next_step(&two, None, later), FoundingStep::Wait(why) if why.contains("sees 2"))
         );
-        let blind = View {
+        let blind = RegistryView {
             masters: vec![master_view(2, nominates(1, 2)), master_view(3, nominates(1, 3))],
             unanswered: 0,
-            ..View::default()
+            ..RegistryView::default()
         };
         let verdict = search(1, Some(3)).next_step(&blind, None, later);
         assert!(matches!(verdict, FoundingStep::Wait(why) if why.contains("m2 sees only 2") && why.contains("--peer")));
-        let three = View {
+        let three = RegistryView {
             masters: vec![master_view(2, nominates(1, 3)), master_view(3, nominates(1, 3))],
             unanswered: 1,
-            ..View::default()
+            ..RegistryView::default()
         };
         assert!(matches!(search(1, Some(3)).next_step(&three, None, Time::ZERO), FoundingStep::Found { .. }));
     }
@@ -301,7 +305,7 @@ mod tests {
             master_view(2, of_group(group, Some(2))),
             master_view(3, nominates(1, 1)),
         ];
-        let view = View { masters, unanswered: 5, ..View::default() };
+        let view = RegistryView { masters, unanswered: 5, ..RegistryView::default() };
         let FoundingStep::Join { group_id, link, others } = search(4, None).next_step(&view, None, Time::ZERO) else {
             panic!()
         };
@@ -318,7 +322,7 @@ mod tests {
             master_view(2, of_group("00000000-bbbb", None)),
             master_view(3, of_group("00000000-bbbb", None)),
         ];
-        let view = View { masters, unanswered: 0, ..View::default() };
+        let view = RegistryView { masters, unanswered: 0, ..RegistryView::default() };
         let FoundingStep::Join { group_id, others, .. } = search(4, None).next_step(&view, None, Time::ZERO) else {
             panic!()
         };
@@ -330,16 +334,16 @@ mod tests {
     fn masters_with_another_group_name_are_ignored() {
         let mut other = master_view(1, of_group("00000000-aaaa", None));
         other.group = "lab".to_owned();
-        let view = View { masters: vec![other], unanswered: 0, ..View::default() };
+        let view = RegistryView { masters: vec![other], unanswered: 0, ..RegistryView::default() };
         assert_eq!(search(2, None).next_step(&view, None, Time::ZERO), FoundingStep::Found { with: vec![] });
     }
 
-    fn view_of(masters: Vec<Sight>) -> View {
-        View { masters, ..View::default() }
+    fn view_of(masters: Vec<MasterView>) -> RegistryView {
+        RegistryView { masters, ..RegistryView::default() }
     }
 
-    fn third_party(nth: usize, presence: GroupPresence) -> Sight {
-        Sight { implementation: Implementation::ThirdParty, ..master_view(nth, presence) }
+    fn third_party(nth: usize, presence: GroupPresence) -> MasterView {
+        MasterView { implementation: Implementation::ThirdParty, ..master_view(nth, presence) }
     }
 
     #[test]
@@ -355,7 +359,7 @@ mod tests {
         for claim in [nominates(1, 1), of_group("00000000-aaaa", Some(1))] {
             for implementation in [Implementation::ThirdParty, Implementation::Unknown, Implementation::Native] {
                 let view = view_of(vec![
-                    Sight { implementation, ..master_view(1, claim.clone()) },
+                    MasterView { implementation, ..master_view(1, claim.clone()) },
                     master_view(3, nominates(2, 2)),
                 ]);
                 let mut search = search(2, None);
@@ -393,7 +397,7 @@ mod tests {
                 }
                 for nth in [observer, other] {
                     let masters = (0..3).filter_map(|peer| Some(master_view(peer, seen[nth][peer].clone()?))).collect();
-                    let view = View { masters, unanswered: 0, ..View::default() };
+                    let view = RegistryView { masters, unanswered: 0, ..RegistryView::default() };
                     if presences[nth].group_id.is_none() {
                         let verdict = searches[nth].next_step(&view, None, Time::ZERO + TIMEOUT);
                         presences[nth] = searches[nth].presence(&view, false);

@@ -6,7 +6,7 @@
 use mutirao_sorted::Order;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::masters::View;
+use mutirao_state_machine::masters::RegistryView;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Adoption, Body, Command, ErrorCode, LentWorker, LoanAction, LoanDone, LoanId, LoanRecord, Orphan,
@@ -98,7 +98,7 @@ fn assign_orphans(
     orphans: &[&Orphan],
     host: &ServerId,
     ledger: &Ledger,
-    view: &View,
+    view: &RegistryView,
     own_id: &ServerId,
 ) -> Vec<Adoption> {
     // Waiting jobs, workers and id of each member.
@@ -136,7 +136,7 @@ fn assign_orphans(
 
 #[cfg(test)]
 mod tests {
-    use mutirao_state_machine::masters::Sight;
+    use mutirao_state_machine::masters::MasterView;
     use mutirao_wire::{GroupId, GroupPresence, LedgerEntry, LedgerItem, NewMember};
 
     use super::*;
@@ -164,8 +164,8 @@ mod tests {
         ledger
     }
 
-    fn master_view(nth: u64, alive: bool, load: (u64, u64)) -> Sight {
-        Sight {
+    fn master_view(nth: u64, alive: bool, load: (u64, u64)) -> MasterView {
+        MasterView {
             implementation: mutirao_state_machine::masters::Implementation::Native,
             server_id: server(nth),
             name: format!("m{nth}"),
@@ -183,7 +183,7 @@ mod tests {
         (0..count).map(|nth| Orphan { worker: worker(nth), owner: server(owner), generation: 0 }).collect()
     }
 
-    fn adoption_counts(view: &View, members: u64, orphans: &[Orphan]) -> Vec<u64> {
+    fn adoption_counts(view: &RegistryView, members: u64, orphans: &[Orphan]) -> Vec<u64> {
         let orphans: Vec<&Orphan> = orphans.iter().collect();
         let adoptions = assign_orphans(&orphans, &server(9), &ledger(members), view, &server(1));
         (1..=members).map(|nth| adoptions.iter().filter(|it| it.owner == server(nth)).count() as u64).collect()
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn orphans_go_to_the_longest_queue_per_worker_or_else_to_the_fewest_workers() {
         let masters = vec![master_view(2, true, (0, 4)), master_view(3, true, (0, 1)), master_view(4, false, (0, 0))];
-        let view = View { masters, own_load: (0, 1), ..View::default() };
+        let view = RegistryView { masters, own_load: (0, 1), ..RegistryView::default() };
         assert_eq!(
             adoption_counts(&view, 4, &orphans(2, 4)),
             [1, 0, 1, 0],
@@ -204,13 +204,14 @@ mod tests {
             "assignments count at once: five, five and four workers"
         );
         let masters = vec![master_view(2, true, (200, 4)), master_view(3, true, (3, 1))];
-        let view = View { masters, own_load: (0, 0), ..View::default() };
+        let view = RegistryView { masters, own_load: (0, 0), ..RegistryView::default() };
         assert_eq!(adoption_counts(&view, 4, &orphans(3, 4)), [0, 3, 0, 0]);
     }
 
     #[test]
     fn orphans_do_not_count_as_workers_of_their_host() {
-        let view = View { masters: vec![master_view(2, true, (0, 4))], own_load: (0, 0), ..View::default() };
+        let view =
+            RegistryView { masters: vec![master_view(2, true, (0, 4))], own_load: (0, 0), ..RegistryView::default() };
         let orphans = orphans(4, 3);
         let orphans: Vec<&Orphan> = orphans.iter().collect();
         let adoptions = assign_orphans(&orphans, &server(2), &ledger(3), &view, &server(1));
@@ -219,7 +220,8 @@ mod tests {
 
     #[test]
     fn only_a_live_master_other_than_the_owner_adopts() {
-        let view = View { masters: vec![master_view(2, false, (0, 0))], own_load: (0, 0), ..View::default() };
+        let view =
+            RegistryView { masters: vec![master_view(2, false, (0, 0))], own_load: (0, 0), ..RegistryView::default() };
         let orphans = orphans(1, 1);
         assert_eq!(adoption_counts(&view, 2, &orphans), [0, 0], "this node is the owner, and the other is gone");
     }

@@ -41,7 +41,7 @@ mod voters;
 
 use std::time::Duration;
 
-use mutirao_state_machine::config::within;
+use mutirao_state_machine::config::check_range;
 use mutirao_state_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
@@ -73,10 +73,10 @@ impl Default for AgreementConfig {
 impl AgreementConfig {
     /// Checks that the settings are within their ranges. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
-        within("expect", self.expect.unwrap_or(1) as usize, 1..=mutirao_wire::MAX_VOTERS, "1 to 5 masters")?;
-        within("election", self.election, Duration::from_millis(20)..=Duration::from_secs(60), "20 ms to 60 s")?;
+        check_range("expect", self.expect.unwrap_or(1) as usize, 1..=mutirao_wire::MAX_VOTERS, "1 to 5 masters")?;
+        check_range("election", self.election, Duration::from_millis(20)..=Duration::from_secs(60), "20 ms to 60 s")?;
         let expected = format!("5 ms to a third of the election time-out of {:?}", self.election);
-        within("group-heartbeat", self.heartbeat, Duration::from_millis(5)..=self.election / 3, &expected)
+        check_range("group-heartbeat", self.heartbeat, Duration::from_millis(5)..=self.election / 3, &expected)
     }
 }
 

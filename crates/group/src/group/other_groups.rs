@@ -4,14 +4,14 @@
 //! A master never leaves its group for a leaderless one, because that could not admit it.
 
 use mutirao_state_machine::LogLevel;
-use mutirao_state_machine::masters::{Implementation, Sight, View};
+use mutirao_state_machine::masters::{Implementation, MasterView, RegistryView};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, EventKind};
 
 use super::state_machine::ConsensusGroup;
 
 /// Whether `master`'s group can admit a new member, judging by its heartbeats.
-pub(super) fn can_admit(view: &View, master: &Sight) -> bool {
+pub(super) fn can_admit(view: &RegistryView, master: &MasterView) -> bool {
     let mut members = view.masters.iter().filter(|peer| peer.presence.group_id == master.presence.group_id);
     master.presence.sees <= 1 || members.any(|peer| peer.alive && peer.presence.leader.is_some())
 }
@@ -41,7 +41,7 @@ impl ConsensusGroup {
             return;
         }
         active.other_groups.insert(other.clone(), (first_seen, Some(can_admit)));
-        let Sight { name, address, .. } = peer;
+        let MasterView { name, address, .. } = peer;
         let here = format!(" --to {}", self.own.address.for_this_machine());
         let advice = if can_admit {
             format!("To give up this node's settings and locks for those of {name}: `node member join {address}{here}`")

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::masters::View;
+use mutirao_state_machine::masters::RegistryView;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{
-    FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
+    FULL_MESH_LIMIT, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
 };
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -52,7 +52,7 @@ pub struct ConsensusGroup {
     /// A random id that distinguishes this process from others using the same server id.
     pub(super) run: String,
     pub(super) rng: Rng,
-    pub(super) view: View,
+    pub(super) view: RegistryView,
     pub(super) search: GroupSearch,
     /// The group that this node was told to leave. It does not rejoin it by itself.
     pub(super) left_group: Option<GroupId>,
@@ -128,7 +128,7 @@ impl ConsensusGroup {
             entropy,
             run,
             rng: Rng::new(seed),
-            view: View::default(),
+            view: RegistryView::default(),
             search,
             left_group: None,
             leaving: false,
@@ -300,7 +300,7 @@ impl ConsensusGroup {
     }
 
     /// Runs the periodic peer check: searches for a group or, as a member, authenticates links and manages the voters.
-    pub fn poll_peers(&mut self, view: View, address: Address, now: Time) {
+    pub fn poll_peers(&mut self, view: RegistryView, address: Address, now: Time) {
         self.poll_at = now + POLL_INTERVAL;
         self.view = view;
         self.own.address = address;
@@ -346,7 +346,7 @@ impl ConsensusGroup {
             || current.founder != self.presence.founder
             // Ignore changes above this count: no master waits for them, and each new member would trigger heartbeats
             // between all pairs.
-|| current.sees.min(FEW_MASTERS as u64) != self.presence.sees.min(FEW_MASTERS as u64);
+|| current.sees.min(FULL_MESH_LIMIT as u64) != self.presence.sees.min(FULL_MESH_LIMIT as u64);
         if has_changed {
             self.out.notice(GroupNotice::SendHeartbeat);
         }
@@ -737,7 +737,7 @@ impl StateMachine for ConsensusGroup {
         self.apply_raft_actions(now);
     }
 
-    fn excuse(&mut self, lost: Duration, _now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, _now: Time) {
         if let Some(active) = &mut self.active {
             active.engine.record_delay(lost);
             active.policy.compensate_for_suspend(lost);

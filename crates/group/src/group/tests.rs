@@ -1,7 +1,7 @@
 //! Tests of edge cases in a group member's lifecycle.
 
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::masters::{Sight, View};
+use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{GroupWrite, Membership, Output, StateMachine, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -54,10 +54,10 @@ fn stored(raft_id: u64) -> StoredGroup {
 }
 
 /// A registry view with one other master, which belongs to the group `group_id`.
-fn view(group_id: &str, sees: u64) -> View {
+fn view(group_id: &str, sees: u64) -> RegistryView {
     let presence =
         GroupPresence { group_id: Some(id(group_id)), sees, leader: Some(master(3)), ..GroupPresence::default() };
-    let peer = Sight {
+    let peer = MasterView {
         server_id: master(3),
         name: "m3".to_owned(),
         address: "10.0.0.3:9101".parse().unwrap(),
@@ -68,10 +68,10 @@ fn view(group_id: &str, sees: u64) -> View {
         load: (0, 0),
         implementation: mutirao_state_machine::masters::Implementation::Native,
     };
-    View { masters: vec![peer], unanswered: 0, ..View::default() }
+    RegistryView { masters: vec![peer], unanswered: 0, ..RegistryView::default() }
 }
 
-fn poll(group: &mut ConsensusGroup, view: View, ms: u64) {
+fn poll(group: &mut ConsensusGroup, view: RegistryView, ms: u64) {
     group.poll_peers(view, "10.0.0.2:9101".parse().unwrap(), at(ms));
 }
 
@@ -86,14 +86,14 @@ fn a_joiner_that_loses_all_peers_has_no_overdue_deadline() {
     assert!(
         drain(&mut group).iter().any(|effect| matches!(effect, GroupEffect::Output(Output::Send { link: OTHER, .. })))
     );
-    poll(&mut group, View { unanswered: 1, ..View::default() }, 5000);
+    poll(&mut group, RegistryView { unanswered: 1, ..RegistryView::default() }, 5000);
     assert!(group.deadline().is_some_and(|due| due > at(5000)), "{:?}", group.deadline());
 }
 
 #[test]
 fn founding_a_group_takes_a_single_write() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
-    poll(&mut group, View::default(), 0);
+    poll(&mut group, RegistryView::default(), 0);
     let writes: Vec<GroupWrite> = drain(&mut group)
         .into_iter()
         .filter_map(|effect| match effect {
@@ -155,7 +155,7 @@ fn second_of_two(votes: bool, commands: Vec<Command>) -> ConsensusGroup {
 #[test]
 fn only_a_master_without_peers_abandons_a_pair_and_only_if_it_is_provably_unused() {
     let stays = |mut group: ConsensusGroup| {
-        poll(&mut group, View::default(), 5000);
+        poll(&mut group, RegistryView::default(), 5000);
         let reply = Reply { link: LinkId(4), id: None, turn: None };
         group.on_request(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
         group.view_as_member().is_some_and(|view| view.group_id == id("aaaaaaaa"))
@@ -175,7 +175,7 @@ fn only_a_master_without_peers_abandons_a_pair_and_only_if_it_is_provably_unused
 #[test]
 fn separate_groups_are_reported_late_with_a_command_that_can_work() {
     let mut group = second_of_two(true, vec![]);
-    let effects_after_poll = |group: &mut ConsensusGroup, view: &View, ms| {
+    let effects_after_poll = |group: &mut ConsensusGroup, view: &RegistryView, ms| {
         poll(group, view.clone(), ms);
         format!("{:?}", drain(group))
     };
@@ -234,7 +234,7 @@ fn a_leader_with_unapplied_entries_reports_no_grant_as_ended() {
     while group.role() != GroupRole::Leader {
         write_all(&mut group, &unwritten, now);
         now = group.deadline().unwrap_or(now).max(now + Duration::from_millis(1));
-        group.poll_peers(View::default(), "10.0.0.2:9101".parse().unwrap(), now);
+        group.poll_peers(RegistryView::default(), "10.0.0.2:9101".parse().unwrap(), now);
         group.tick(now);
         unwritten = drain(&mut group);
     }
@@ -324,7 +324,7 @@ fn a_wait_that_times_out_on_a_free_lease_does_not_report_it_as_held() {
 #[test]
 fn a_slow_disk_is_reported_to_waiting_clients() {
     let mut group = group(StoredGroup::fresh(id("00000002")));
-    poll(&mut group, View::default(), 0);
+    poll(&mut group, RegistryView::default(), 0);
     drain(&mut group);
     let ask = Body::Settings(Box::new(SettingsQuery {
         name: Some("capacity".to_owned()),

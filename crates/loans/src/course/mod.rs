@@ -18,7 +18,7 @@ use std::time::Duration;
 
 pub use dialect_probes::DialectProbes;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::requests::Requests;
+use mutirao_state_machine::requests::RequestTracker;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
@@ -197,7 +197,7 @@ pub struct CourseProtocol {
     /// Deferred effects, each with the number of the change that must be persisted first.
     held: VecDeque<(u64, Effect<CourseNotice>)>,
     replies: replies::ReplyCache,
-    requests: Requests<CourseRequestPurpose>,
+    requests: RequestTracker<CourseRequestPurpose>,
     next_check: Option<Time>,
     out: Outbox<CourseNotice>,
 }
@@ -225,7 +225,7 @@ impl CourseProtocol {
             stored: 0,
             store_at: Time::ZERO,
             held: VecDeque::new(),
-            requests: Requests::new(requests::POLICY),
+            requests: RequestTracker::new(requests::POLICY),
             next_check: None,
             out: Outbox::default(),
         }
@@ -343,7 +343,7 @@ impl StateMachine for CourseProtocol {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.sessions.values_mut().for_each(|session| session.last_seen = (session.last_seen + lost).min(now));
     }
 

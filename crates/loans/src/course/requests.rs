@@ -2,7 +2,7 @@
 //! response, and produces exactly one [`CourseNotice::Outcome`].
 
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Outcome, Policy, Request};
+use mutirao_state_machine::requests::{OutboundRequest, RequestOutcome, RequestPolicy};
 use mutirao_state_machine::{Effect, Input, Output, StateMachine};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
@@ -12,7 +12,8 @@ use uuid::Uuid;
 use super::{CourseNotice, CourseProtocol, CourseRequester, MAX_SENDS, REQUEST_TIMEOUT, trace};
 use crate::whole::LoanRequestToken;
 
-pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Course, shares: false, patience: Some(REQUEST_TIMEOUT) };
+pub(super) const POLICY: RequestPolicy =
+    RequestPolicy { owner: LinkOwner::Course, shares_connections: false, timeout: Some(REQUEST_TIMEOUT) };
 
 /// Why a request is sent.
 #[derive(Debug)]
@@ -36,9 +37,9 @@ impl CourseProtocol {
     pub fn send_request(&mut self, to: Address, request: Envelope, purpose: CourseRequestPurpose, now: Time) {
         // An unanswered confirmation is not retried: the protocol queries the loan's status instead.
         let is_sent_once = matches!(request.payload, Payload::Confirm { .. } | Payload::Report(_));
-        let repeats = if is_sent_once { 0 } else { MAX_SENDS - 1 };
+        let retries = if is_sent_once { 0 } else { MAX_SENDS - 1 };
         let needs_answer = !matches!(purpose, CourseRequestPurpose::Report);
-        self.requests.send(to, Request { message: request.into(), purpose, repeats, needs_answer }, now);
+        self.requests.send(to, OutboundRequest { message: request.into(), purpose, retries, needs_answer }, now);
         self.forward_request_effects(now);
     }
 
@@ -50,17 +51,17 @@ impl CourseProtocol {
     /// Handles an input about a link of [`LinkOwner::Course`].
     pub fn on_request_input(&mut self, input: Input, now: Time) {
         match input {
-            Input::LinkOpened { link, .. } => self.requests.opened(link),
+            Input::LinkOpened { link, .. } => self.requests.on_opened(link),
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } => {
-                self.requests.ended(link, &reason, now);
+                self.requests.on_closed(link, &reason, now);
             }
             Input::Message { link, message: Message { body: Body::Course(answer), .. } }
-                if self.requests.is_dialled(link) =>
+                if self.requests.owns_link(link) =>
             {
                 self.out.push(trace("received", &answer));
                 // Each connection carries only one request, so a wrong `request_id` is harmless.
                 if !matches!(answer.payload, Payload::Heartbeat { .. }) {
-                    self.requests.answered(link, Message::plain(Body::Course(answer)), now);
+                    self.requests.on_answer(link, Message::plain(Body::Course(answer)), now);
                 }
             }
             _ => {}
@@ -81,7 +82,7 @@ impl CourseProtocol {
                     self.schedule_check(now);
                 }
                 Effect::Close { link } => self.emit_after_persist(Effect::Output(Output::Close { link })),
-                Effect::Notice(Outcome { request, answer }) => {
+                Effect::Notice(RequestOutcome { request, answer }) => {
                     let answer = match answer {
                         Ok(Body::Course(answer)) => Ok(Box::new(answer.payload)),
                         Ok(_) => unreachable!("only envelopes are taken as answers"),

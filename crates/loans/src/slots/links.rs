@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::PATIENCE;
+use mutirao_state_machine::requests::REQUEST_TIMEOUT;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Backoff, Seconds, Time};
@@ -220,7 +220,7 @@ impl SlotLinks {
             link,
             SlotLink { side, outbound_address, partner: None, last_received: now, last_sent: now, is_watched: false },
         );
-        self.out.output(Output::Open { link, address: address.clone(), within: PATIENCE });
+        self.out.output(Output::Open { link, address: address.clone(), within: REQUEST_TIMEOUT });
     }
 
     /// When this master may next connect to `address` as a borrower. `None` if it already has a link.
@@ -386,7 +386,7 @@ impl SlotLinks {
             && let Some(target) = self.targets.get_mut(&(side, address.clone()))
         {
             // Reset the backoff only after a link that stayed up for a while.
-            if partner.is_some() && now.since(target.retry_at) > PATIENCE {
+            if partner.is_some() && now.since(target.retry_at) > REQUEST_TIMEOUT {
                 target.failures = 0;
             }
             target.link = None;
@@ -467,7 +467,7 @@ impl SlotLink {
 
     fn times_out_at(&self, timeout: Duration) -> Time {
         match (&self.partner, self.is_watched) {
-            (None, _) => self.last_received + 2 * PATIENCE,
+            (None, _) => self.last_received + 2 * REQUEST_TIMEOUT,
             (Some(_), true) => self.last_received + timeout,
             (Some(_), false) => self.last_received + 3 * IDLE_KEEPALIVE_INTERVAL,
         }

@@ -59,7 +59,7 @@ pub use config::{LendingRule, NeighbourConfig, NeighbourGrant, SlotConfig, SlotP
 pub use credit::CreditAccount;
 pub use lender::{GuestOrigin, SpareWorker};
 pub use links::{FileRoute, KnownPeerInfo, LenderCandidate};
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::setup::Origin;
@@ -124,7 +124,7 @@ pub enum SlotNotice {
     /// A loan has begun or ended. The node publishes the event.
     Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String },
     /// An attempt on a borrowed slot has ended without a result.
-    Lost { attempt: Attempt, reason: String, loss: Loss },
+    Lost { attempt: Attempt, reason: String, loss: AttemptLoss },
     /// Output from an attempt on a borrowed slot. Acknowledge it with TAKEN on this link.
     Output(LinkId, JobOutput),
     /// A progress report from an attempt on a borrowed slot.

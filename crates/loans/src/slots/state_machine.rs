@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
@@ -25,7 +25,7 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SlotLoans {
     pub(super) policy: SlotPolicy,
-    pub(super) grace_policy: Patience,
+    pub(super) grace_policy: GracePolicy,
     pub(super) links: SlotLinks,
     pub(super) shortage: ShortageTracker,
     pub(super) borrowing: SlotBorrower,
@@ -46,7 +46,7 @@ impl SlotLoans {
         }
         SlotLoans {
             policy,
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             due: links.deadline(),
             links,
             shortage: ShortageTracker::default(),
@@ -66,7 +66,7 @@ impl SlotLoans {
     }
 
     /// Sets how long attempts survive an unreachable partner or worker. Call it before anything else.
-    pub fn set_grace_policy(&mut self, grace_policy: Patience) {
+    pub fn set_grace_policy(&mut self, grace_policy: GracePolicy) {
         self.grace_policy = grace_policy;
     }
 
@@ -311,7 +311,7 @@ impl StateMachine for SlotLoans {
         self.loan_table.tick(&mut self.links.out, now);
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.links.compensate_for_suspend(lost, now);
         self.shortage.compensate_for_suspend(lost);
         self.borrowing.compensate_for_suspend(lost);

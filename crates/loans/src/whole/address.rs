@@ -15,14 +15,14 @@ use std::net::IpAddr;
 
 use mutirao_wire::{Address, Host, LoanRequest};
 
-use super::Neighbour;
+use super::LoanPeer;
 
 /// The address to which workers lent to this borrower should connect. `None` if the request has none and no peer is
 /// known at its host.
 pub fn borrower_address(
     request: &LoanRequest,
     from: IpAddr,
-    known: Option<&Neighbour>,
+    known: Option<&LoanPeer>,
     trusted: &[Address],
     own_port: u16,
 ) -> Option<Address> {
@@ -88,8 +88,8 @@ mod tests {
         }
     }
 
-    fn peer_at(at: &str) -> Neighbour {
-        Neighbour {
+    fn peer_at(at: &str) -> LoanPeer {
+        LoanPeer {
             peer: ServerId::new("A").unwrap(),
             name: "a".into(),
             address: address(at),
@@ -100,7 +100,7 @@ mod tests {
             score: 0,
             member: false,
             services: Vec::new(),
-            asks_back: false,
+            expects_release: false,
         }
     }
 

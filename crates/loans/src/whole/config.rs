@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::ConfigError;
-use mutirao_state_machine::config::within;
+use mutirao_state_machine::config::check_range;
 
 /// Who may borrow workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -80,9 +80,9 @@ impl LoanConfig {
     /// Checks that all settings are in range. The error names the first one that is not.
     pub fn check(&self) -> Result<(), ConfigError> {
         let workers =
-            |setting, value, least| within(setting, value, least..=20_000, &format!("{least} to 20000 workers"));
+            |setting, value, least| check_range(setting, value, least..=20_000, &format!("{least} to 20000 workers"));
         let hour = Duration::from_secs(3600);
-        let span = |setting, value, least| within(setting, value, least..=hour, &format!("{least:?} to 1 h"));
+        let span = |setting, value, least| check_range(setting, value, least..=hour, &format!("{least:?} to 1 h"));
         workers("keep", self.keep, 0)?;
         workers("cap", self.cap.unwrap_or(1), 1)?;
         span("cooldown", self.cooldown, Duration::ZERO)?;

@@ -116,10 +116,10 @@ impl LoanContext {
         self.record(about.into(), text, true);
     }
 
-    fn record(&mut self, about: String, text: String, folds: bool) {
+    fn record(&mut self, about: String, text: String, coalesces: bool) {
         let subject = format!("decided about {about}");
         self.out.log_limited(LogLevel::Debug, &subject, format!("{subject}: {text}"));
-        self.out.push(LoanEffect::Decision { about, text, folds });
+        self.out.push(LoanEffect::Decision { about, text, coalesces });
     }
 
     pub(super) fn trace_sent(&mut self, kind: &'static str, request_id: Option<&RequestId>, peer: &str) {

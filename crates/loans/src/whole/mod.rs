@@ -84,7 +84,7 @@ pub use config::{Lend, LoanConfig};
 pub use lender::WorkerOffer;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::masters::Neighbour;
+use mutirao_state_machine::masters::LoanPeer;
 use mutirao_wire::slots::Side;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
@@ -282,7 +282,7 @@ pub struct IncomingLoanRequest {
     /// The requesting peer: the one authenticated on the link, or the one that `master_id` names if the link comes from
     /// an address known for that peer. An unknown native master is treated as third-party, because its renewals could
     /// not be verified.
-    pub known: Option<Neighbour>,
+    pub known: Option<LoanPeer>,
     /// Addresses of configured peers and members. If the request names a host, that host must be the connection's or
     /// one of these.
     pub trusted: Vec<Address>,
@@ -404,7 +404,7 @@ pub enum LoanNotice {
 
 impl LoanParty {
     /// The peer as the other party of a loan.
-    fn from_peer(peer: &Neighbour) -> LoanParty {
+    fn from_peer(peer: &LoanPeer) -> LoanParty {
         LoanParty { peer: peer.peer.clone(), address: Some(peer.address.clone()) }
     }
 }

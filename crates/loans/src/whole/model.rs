@@ -27,8 +27,8 @@ use mutirao_wire::{
 use stateright::{Checker, Model, Property};
 
 use super::{
-    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanRequestToken,
-    LocalMasterInfo, Neighbour, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
+    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanPeer, LoanRequestToken,
+    LocalMasterInfo, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
 };
 
 /// The model's clock is fixed at this time.
@@ -169,9 +169,9 @@ fn identity(master: usize) -> LocalMasterInfo {
     LocalMasterInfo { server_id: id(name), name: name.to_lowercase(), group: "g".to_owned(), address }
 }
 
-fn peer(master: usize) -> Neighbour {
+fn peer(master: usize) -> LoanPeer {
     let own = identity(master);
-    Neighbour {
+    LoanPeer {
         peer: own.server_id,
         name: own.name,
         address: own.address,
@@ -182,7 +182,7 @@ fn peer(master: usize) -> Neighbour {
         score: 0,
         member: true,
         services: Vec::new(),
-        asks_back: false,
+        expects_release: false,
     }
 }
 

@@ -123,7 +123,7 @@ impl StateMachine for WorkerLoans {
     /// Adjusts the deadlines after this process was suspended for `lost`. Leases of borrowed workers kept running, so
     /// expired ones end immediately. Response timeouts are extended by `lost`, and leases of lent workers are not
     /// shortened.
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.lender.compensate_for_suspend(lost);
         self.shift_borrower_deadlines(lost, now);
     }

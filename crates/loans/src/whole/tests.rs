@@ -21,8 +21,8 @@ use mutirao_wire::{
 };
 
 use super::{
-    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanParty,
-    LoanRequestToken, LocalMasterInfo, Neighbour, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
+    ArrivingWorker, IncomingLoanRequest, LendCandidate, LoanConfig, LoanEffect, LoanNotice, LoanParty, LoanPeer,
+    LoanRequestToken, LocalMasterInfo, ProposalFailure, ProposalId, Saturation, ServiceDemand, WorkerLoans,
 };
 
 fn id(text: &str) -> ServerId {
@@ -54,9 +54,9 @@ fn reply(link: u64, request_id: &str) -> Reply {
     Reply { link: LinkId(link), id: RequestId::new(request_id), turn: None }
 }
 
-pub(super) fn loan_peer(name: &str, port: u16) -> Neighbour {
+pub(super) fn loan_peer(name: &str, port: u16) -> LoanPeer {
     let own = identity(name, port);
-    Neighbour {
+    LoanPeer {
         peer: own.server_id,
         name: own.name,
         address: own.address,
@@ -67,7 +67,7 @@ pub(super) fn loan_peer(name: &str, port: u16) -> Neighbour {
         score: u64::from(port),
         member: true,
         services: Vec::new(),
-        asks_back: false,
+        expects_release: false,
     }
 }
 

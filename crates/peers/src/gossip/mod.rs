@@ -29,7 +29,7 @@ use std::time::Duration;
 
 pub use members::{GossipMember, MemberTable};
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::requests::Unanswered;
+use mutirao_state_machine::requests::RequestFailure;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::{Config, Effect, Outbox, StateMachine};
 use mutirao_wire::gossip::{Bits, Packet, Profile, Request, State, ValueNote};
@@ -185,13 +185,13 @@ impl Gossip {
     }
 
     /// Handles the outcome of a [`GossipNotice::SendRequest`].
-    pub fn on_answer(&mut self, to: &Address, purpose: GossipPurpose, answer: Result<Body, Unanswered>, now: Time) {
+    pub fn on_answer(&mut self, to: &Address, purpose: GossipPurpose, answer: Result<Body, RequestFailure>, now: Time) {
         self.advance(now);
         match (purpose, answer) {
             (GossipPurpose::Pull, Ok(Body::GossipPage(page))) => self.on_page(to, *page),
             (GossipPurpose::Pull, _) => self.end_pull(to),
             (GossipPurpose::Probe(number), Ok(Body::GossipAck(ack))) => self.on_tcp_ack(number, *ack),
-            (GossipPurpose::Probe(number), Err(Unanswered::Refused)) => self.fail_probe(number, State::Refused),
+            (GossipPurpose::Probe(number), Err(RequestFailure::Refused)) => self.fail_probe(number, State::Refused),
             (GossipPurpose::Reconnect(id), Ok(Body::GossipAck(ack))) if ack.from == id => self.pull(to.clone()),
             (GossipPurpose::Reconnect(id), Ok(Body::GossipAck(ack))) => self.report_unknown_node(to, &id, ack.from),
             _ => {}

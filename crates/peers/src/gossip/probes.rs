@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::FEW_MASTERS;
+use mutirao_state_machine::FULL_MESH_LIMIT;
 use mutirao_wire::ServerId;
 use mutirao_wire::gossip::{Kind, Packet, Rumor, State};
 use mutirao_wire::time::{Time, micros};
@@ -138,7 +138,7 @@ impl Gossip {
     fn is_stable(&self) -> bool {
         let is_idle =
             self.deadlines.is_empty() && self.probes.unverified.is_empty() && self.rumors.deadline().is_none();
-        is_idle && self.members.live() > FEW_MASTERS && !self.is_repairing()
+        is_idle && self.members.live() > FULL_MESH_LIMIT && !self.is_repairing()
     }
 
     fn begin_period(&mut self) {

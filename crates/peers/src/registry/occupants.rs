@@ -8,7 +8,7 @@
 //!
 //! An operator-configured address has no occupant until a master has answered there.
 
-use mutirao_state_machine::masters::{Contact, Occupant, Responder};
+use mutirao_state_machine::masters::{ExpectedMaster, PeerContact, Responder};
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Presence, Role, ServerId, Status};
@@ -29,13 +29,13 @@ impl Registry {
     pub fn watch_member(&mut self, address: &Address, group: &str, now: Time) {
         let key = self.ensure_configured(address, now);
         if self.peers.get(&key).is_some_and(|peer| !peer.is_named && peer.occupant.is_none()) {
-            self.set_occupant(key, Some(Occupant { server_id: None, group: group.to_owned() }));
+            self.set_occupant(key, Some(ExpectedMaster { server_id: None, group: group.to_owned() }));
         }
         self.tick(now);
     }
 
     /// Restores the occupants from the previous run, dropping those of addresses that are no longer configured.
-    pub fn restore_occupants(&mut self, stored: Vec<(Address, Occupant)>) {
+    pub fn restore_occupants(&mut self, stored: Vec<(Address, ExpectedMaster)>) {
         for (address, occupant) in stored {
             match self.peers.values_mut().find(|peer| peer.address == address) {
                 Some(peer) => peer.occupant = Some(occupant),
@@ -45,7 +45,7 @@ impl Registry {
     }
 
     /// Returns the expected master at each operator-configured address, if any has changed since the last call.
-    pub fn poll_occupants(&mut self) -> Option<Vec<(Address, Occupant)>> {
+    pub fn poll_occupants(&mut self) -> Option<Vec<(Address, ExpectedMaster)>> {
         if !std::mem::take(&mut self.has_unstored_occupants) {
             return None;
         }
@@ -54,19 +54,19 @@ impl Registry {
     }
 
     /// Lists the node that answers at each address, including refused masters. `named` comes from `--peer`.
-    pub fn contacts(&self, named: &[Address]) -> Vec<Contact> {
-        let contact = |peer: &RegistryPeer| Contact {
+    pub fn contacts(&self, named: &[Address]) -> Vec<PeerContact> {
+        let contact = |peer: &RegistryPeer| PeerContact {
             address: peer.address.clone(),
-            is_named: named.contains(&peer.address),
+            is_configured: named.contains(&peer.address),
             server_id: peer.server_id.clone().or_else(|| peer.occupant.as_ref()?.server_id.clone()),
             responder: match &peer.presence {
                 _ if peer.refusal.is_some() => Responder::Master(None),
                 _ if peer.status != Status::Alive => Responder::Nobody,
                 // A third-party voter may be a member of the group.
-                Some(it) if peer.is_third_party() && it.group_presence.group_id.is_none() => Responder::Foreign,
+                Some(it) if peer.is_third_party() && it.group_presence.group_id.is_none() => Responder::ThirdParty,
                 Some(it) if it.role == Role::Master => Responder::Master(it.group_presence.group_id.clone()),
                 Some(_) => Responder::Nobody,
-                None => Responder::Foreign,
+                None => Responder::ThirdParty,
             },
         };
         self.peers.values().filter(|peer| !peer.is_self).map(contact).collect()
@@ -102,7 +102,7 @@ impl Registry {
     /// Accepts the master that answered at this address as its occupant, and reconnects soon.
     pub fn accept(&mut self, address: &Address, presence: &Presence, now: Time) {
         let Some(key) = self.find(|peer| peer.address == *address) else { return };
-        self.set_occupant(key, Some(Occupant::of(presence)));
+        self.set_occupant(key, Some(ExpectedMaster::from_presence(presence)));
         self.with_row(key, |peer, _| peer.heartbeat.reconnect_soon(now));
     }
 
@@ -126,7 +126,7 @@ impl Registry {
     pub(super) fn identify(&mut self, key: PeerRowId, server_id: &ServerId, presence: Option<&Presence>, now: Time) {
         let Some(peer) = self.peers.get(&key) else { return };
         let occupant = match presence {
-            Some(presence) if presence.role == Role::Master => Some(Occupant::of(presence)),
+            Some(presence) if presence.role == Role::Master => Some(ExpectedMaster::from_presence(presence)),
             // The responder is a worker, which may serve another cluster, so keep hiding this node's role from it.
             Some(_) => return,
             // A third-party classroom program belongs to no cluster.
@@ -141,7 +141,7 @@ impl Registry {
         });
     }
 
-    pub(super) fn set_occupant(&mut self, key: PeerRowId, occupant: Option<Occupant>) {
+    pub(super) fn set_occupant(&mut self, key: PeerRowId, occupant: Option<ExpectedMaster>) {
         let Some(peer) = self.peers.get_mut(&key).filter(|_| self.is_master) else { return };
         self.has_unstored_occupants |= peer.is_named && peer.occupant != occupant;
         peer.occupant = occupant;

@@ -1,7 +1,7 @@
 //! Read-only views of the registry for client redirects, the consensus group, loans and users.
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_state_machine::masters::{Sight, View};
+use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{LinkId, masters};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Learnt, NodeEntry, Presence, Role, Score, ServerId, Status};
@@ -83,14 +83,14 @@ impl Registry {
 
     /// The consensus group's view: one entry per native master, and the number of configured peers that have not
     /// answered.
-    pub fn group_view(&self) -> View {
-        let mut masters: SortedMap<&ServerId, Sight> = SortedMap::new();
+    pub fn group_view(&self) -> RegistryView {
+        let mut masters: SortedMap<&ServerId, MasterView> = SortedMap::new();
         for peer in self.peers.values().filter(|peer| !peer.is_self) {
             let (Some(server_id), Some(presence)) = (&peer.server_id, &peer.presence) else { continue };
             if presence.role != Role::Master {
                 continue;
             }
-            let master = Sight {
+            let master = MasterView {
                 server_id: server_id.clone(),
                 name: presence.name.clone(),
                 address: peer.address.clone(),
@@ -102,25 +102,25 @@ impl Registry {
                 implementation: peer.probes.implementation,
             };
             // If several rows have the same id, prefer one that is ALIVE and has a link.
-            let rank = |master: &Sight| (master.alive, master.link.is_some());
+            let rank = |master: &MasterView| (master.alive, master.link.is_some());
             if masters.get(server_id).is_none_or(|known| rank(known) < rank(&master)) {
                 masters.insert(server_id, master);
             }
         }
         let configured = self.peers.values().filter(|peer| peer.learnt == Learnt::Configured && !peer.is_self);
         let duplicates = self.peers.values().filter(|peer| peer.is_self);
-        View {
+        RegistryView {
             masters: masters.into_values().collect(),
-            doubles: duplicates.filter_map(|peer| peer.heartbeat.open_link()).collect(),
+            self_links: duplicates.filter_map(|peer| peer.heartbeat.open_link()).collect(),
             unanswered: configured.filter(|peer| peer.last_seen.is_none()).count(),
-            ..View::default()
+            ..RegistryView::default()
         }
     }
 
     /// The other known masters, native and third-party, one entry per id. `member` is set if the master reports a
     /// group.
-    pub fn loan_peers(&self) -> Vec<masters::Neighbour> {
-        let mut found: SortedMap<&ServerId, masters::Neighbour> = SortedMap::new();
+    pub fn loan_peers(&self) -> Vec<masters::LoanPeer> {
+        let mut found: SortedMap<&ServerId, masters::LoanPeer> = SortedMap::new();
         let unanswered: SortedMap<&Address, ServerId> = (self.peers.values())
             .filter(|peer| peer.answers_no_heartbeat())
             .filter_map(|peer| Some((&peer.address, ServerId::new(peer.address.to_string())?)))
@@ -132,7 +132,7 @@ impl Registry {
             if presence.is_some_and(|presence| presence.role != Role::Master) {
                 continue;
             }
-            let master = masters::Neighbour {
+            let master = masters::LoanPeer {
                 peer: server_id.clone(),
                 name: presence.map_or_else(|| server_id.as_str().to_owned(), |presence| presence.name.clone()),
                 address: peer.address.clone(),
@@ -143,9 +143,9 @@ impl Registry {
                 score: peer.score().0,
                 member: presence.is_some_and(|presence| presence.group_presence.group_id.is_some()),
                 services: presence.iter().flat_map(|it| &it.services).map(|offer| offer.name.clone()).collect(),
-                asks_back: false,
+                expects_release: false,
             };
-            let rank = |master: &masters::Neighbour| (master.alive, master.link.is_some());
+            let rank = |master: &masters::LoanPeer| (master.alive, master.link.is_some());
             if found.get(server_id).is_none_or(|known| rank(known) < rank(&master)) {
                 found.insert(server_id, master);
             }

@@ -326,7 +326,7 @@ impl StateMachine for SharedValues {
         self.replication.ready_by.take_if(|due| *due <= now);
     }
 
-    fn excuse(&mut self, lost: Duration, _: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, _: Time) {
         self.replication.ready_by = self.replication.ready_by.map(|due| due + lost);
     }
 

@@ -3,7 +3,7 @@
 //! Service names come from clients, so only the first [`MAX_SERVICES`] are counted separately, for the lifetime of the
 //! node. All further services share one row.
 
-use mutirao_state_machine::attempts::Reach;
+use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
@@ -75,7 +75,7 @@ impl Queue {
     ) -> JobClassId {
         let class = self.classes.acquire(service, method, options, needs, time);
         if self.classes.is_used_once(class) {
-            for scope in Reach::ALL {
+            for scope in PlacementScope::ALL {
                 self.table.by_service.assign(class.workload().class(scope), self.classes.service(class));
             }
         }

@@ -1,8 +1,8 @@
 //! Decides whether a failure was caused by the job or by its worker, and where the job may run next.
 //!
 //! Only failures caused by the job use up attempts. After any other failure, the job moves to a ready queue with a
-//! different [`Reach`], so that it does not block the jobs behind it. `placement_stats` decides which workers each
-//! scope may use.
+//! different [`PlacementScope`], so that it does not block the jobs behind it. `placement_stats` decides which workers
+//! each scope may use.
 //!
 //! A job whose failure is *undecided* keeps the outcome of its attempt. If no other worker does better, it finishes
 //! with that outcome without running again. After a restart of this master it is simply rerun.
@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::attempts::{Filter, Loss, Reach};
+use mutirao_state_machine::attempts::{AttemptLoss, PlacementScope, WorkerFilter};
 use mutirao_state_machine::refusals::last_error;
 use mutirao_state_machine::{JobNumber, LogLevel, Outcome};
 use mutirao_wire::cause::Cause;
@@ -104,16 +104,16 @@ impl Job {
 impl Queue {
     /// The filter for the workers that may run jobs of a class. `None` if all may.
     #[inline]
-    pub fn worker_filter(&self, class: JobClassId) -> Option<Filter<'_>> {
+    pub fn worker_filter(&self, class: JobClassId) -> Option<WorkerFilter<'_>> {
         let placement = self.classes.placement(class);
         let is_selective = placement.has_failures || !placement.uploads.excluded_workers.is_empty();
-        is_selective.then(|| Filter { admission: placement, reach: class.scope() })
+        is_selective.then(|| WorkerFilter { policy: placement, scope: class.scope() })
     }
 
     /// Records that a job of this class has just been assigned to `worker`.
     #[inline]
     pub fn on_placed(&mut self, class: JobClassId, worker: &ServerId, is_borrowed: impl FnOnce() -> bool) {
-        if class.scope() == Reach::Undecided {
+        if class.scope() == PlacementScope::AfterFailure {
             self.classes.placement_mut(class).record_trial(worker, is_borrowed());
         }
     }
@@ -209,7 +209,7 @@ impl Queue {
                     format!("on worker {}: {error}", site.label()),
                     now,
                 );
-                self.set_scope(number, Reach::Undecided);
+                self.set_scope(number, PlacementScope::AfterFailure);
                 return FinishResult::Recorded(number);
             }
         }
@@ -223,7 +223,7 @@ impl Queue {
                 format!("on worker {}: {error}", site.label()),
                 now,
             );
-            self.set_scope(number, Reach::Home);
+            self.set_scope(number, PlacementScope::LocalOnly);
             return FinishResult::Recorded(number);
         }
         let finish = self.finish_with_cause(attempt, site.worker, outcome, cause, now);
@@ -262,7 +262,7 @@ impl Queue {
             format!("on worker {}: {error}", site.label()),
             now,
         );
-        self.set_scope(number, Reach::Home);
+        self.set_scope(number, PlacementScope::LocalOnly);
         Some(FinishResult::Recorded(number))
     }
 
@@ -322,7 +322,7 @@ impl Queue {
         self.record_failure(job.class, site, (fault, &error), Duration::ZERO, now);
         let why = format!("{} handed it back, which does not count: {error}", site.label());
         self.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
-        self.set_scope(number, Reach::Unstarted);
+        self.set_scope(number, PlacementScope::AfterStartFailure);
     }
 
     fn record_failure(
@@ -352,7 +352,7 @@ impl Queue {
     pub fn on_guest_lost(
         &mut self,
         attempt: &Attempt,
-        loss: Loss,
+        loss: AttemptLoss,
         reason: &str,
         others: &AlternativeWorkers,
         now: Time,
@@ -361,13 +361,13 @@ impl Queue {
         if self.running_attempt(number).is_none_or(|(nth, _)| nth != attempt.attempt) {
             return;
         }
-        if matches!(loss, Loss::Vanished | Loss::Shared | Loss::Alone) {
+        if matches!(loss, AttemptLoss::LenderLost | AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone) {
             self.record_unreachable(number, now);
         }
         if self.replace_guest(number, now) {
             return;
         }
-        let is_lender_lost = loss == Loss::Vanished && !self.attribute_loss_to_outage(number);
+        let is_lender_lost = loss == AttemptLoss::LenderLost && !self.attribute_loss_to_outage(number);
         let Some(job) = self.table.get(number) else { return };
         let can_run_locally = self.can_run_locally(job.class, others);
         // An attempt that is still fetching its inputs has lost no work, and cannot have crashed a machine.
@@ -382,7 +382,7 @@ impl Queue {
             counted.unwrap_or(0)
         };
         let lost_lenders = if is_lender_lost && has_started { count(|it| &mut it.lost_lenders) } else { 0 };
-        let recalls = if loss == Loss::Recalled && loses_work { count(|it| &mut it.recalls) } else { 0 };
+        let recalls = if loss == AttemptLoss::Recalled && loses_work { count(|it| &mut it.recalls) } else { 0 };
         if lost_lenders >= MAX_LOST_LENDERS && !can_run_locally {
             self.record_span(number, AttemptState::Lost, now);
             let why = format!(
@@ -394,7 +394,7 @@ impl Queue {
         }
         self.on_attempt_lost(attempt, loss, reason, now);
         if can_run_locally && (lost_lenders >= MAX_LOST_LENDERS || recalls >= MAX_RECALLS) {
-            self.set_scope(number, Reach::Home);
+            self.set_scope(number, PlacementScope::LocalOnly);
         } else if let Some(earlier) = recalls.checked_sub(MAX_RECALLS) {
             self.remove_from_index(number);
             self.table.change(number, |job| {
@@ -405,7 +405,7 @@ impl Queue {
                 )));
             });
             self.add_to_index(number);
-        } else if matches!(loss, Loss::Shared | Loss::Alone)
+        } else if matches!(loss, AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone)
             && self.table.get(number).is_some_and(|job| job.worker_losses > 0)
         {
             self.keep_last_attempt_local(number, others);
@@ -435,12 +435,12 @@ impl Queue {
         let is_last =
             |job: &Job| job.attempt.saturating_add(1) >= job.attempt_limit() && self.can_run_locally(job.class, others);
         if self.table.get(number).is_some_and(is_last) {
-            self.set_scope(number, Reach::Home);
+            self.set_scope(number, PlacementScope::LocalOnly);
         }
     }
 
     /// Moves a waiting job to the ready queue with this placement scope. Other jobs are left unchanged.
-    pub(super) fn set_scope(&mut self, number: JobNumber, scope: Reach) {
+    pub(super) fn set_scope(&mut self, number: JobNumber, scope: PlacementScope) {
         let Some(job) = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued | JobState::Delayed))
         else {
             return;
@@ -503,11 +503,11 @@ impl Queue {
         if !self.classes.has_unfinished_jobs(workload) {
             return false;
         }
-        let class = workload.class(Reach::Anywhere);
+        let class = workload.class(PlacementScope::Anywhere);
         let others = others_of(self, class);
         // Replication or an operator may have changed a job since its failure.
         let mut has_undecided = false;
-        while !has_undecided && let [first] = self.waiting_in_scope(workload, Reach::Undecided, 1)[..] {
+        while !has_undecided && let [first] = self.waiting_in_scope(workload, PlacementScope::AfterFailure, 1)[..] {
             let undecided =
                 self.table.get(first).and_then(|job| job.undecided().filter(|it| it.attempt == job.attempt));
             match undecided
@@ -518,7 +518,7 @@ impl Queue {
                     self.classes.placement_mut(class).mark_undecided(&worker);
                     has_undecided = true;
                 }
-                None => self.set_scope(first, Reach::Anywhere),
+                None => self.set_scope(first, PlacementScope::Anywhere),
             }
         }
         let placement = self.classes.placement_mut(class);
@@ -527,22 +527,25 @@ impl Queue {
             ReviewContext { running, local_workers: &others.local, may_borrow: others.may_borrow, has_undecided };
         let cleared = placement.review(&context, now);
         if !self.can_run_locally(class, &others) {
-            for number in self.waiting_in_scope(workload, Reach::Home, usize::MAX) {
-                self.set_scope(number, Reach::Anywhere);
+            for number in self.waiting_in_scope(workload, PlacementScope::LocalOnly, usize::MAX) {
+                self.set_scope(number, PlacementScope::Anywhere);
             }
         }
         self.blame_jobs(workload, &cleared, now);
-        is_pending || !self.waiting_in_scope(workload, Reach::Home, 1).is_empty()
+        is_pending || !self.waiting_in_scope(workload, PlacementScope::LocalOnly, 1).is_empty()
     }
 
-    fn waiting_in_scope(&self, workload: WorkloadId, scope: Reach, limit: usize) -> Vec<JobNumber> {
+    fn waiting_in_scope(&self, workload: WorkloadId, scope: PlacementScope, limit: usize) -> Vec<JobNumber> {
         self.ready_queues.most_urgent(workload.class(scope), limit)
     }
 
     /// Attributes the undecided failures on these workers to the jobs themselves.
     pub(super) fn blame_jobs(&mut self, workload: WorkloadId, workers: &[ServerId], now: Time) {
-        for number in self.waiting_in_scope(workload, Reach::Undecided, if workers.is_empty() { 0 } else { usize::MAX })
-        {
+        for number in self.waiting_in_scope(
+            workload,
+            PlacementScope::AfterFailure,
+            if workers.is_empty() { 0 } else { usize::MAX },
+        ) {
             let taken = self.table.change(number, |job| {
                 let undecided =
                     job.undecided().filter(|it| it.attempt == job.attempt && workers.contains(&it.worker))?.clone();
@@ -606,7 +609,7 @@ impl Queue {
     ) -> Option<String> {
         let placement = self.classes.placement(class);
         let failure = placement.common_failure(workers)?;
-        let applies = placement.is_batch || class.scope() == Reach::Unstarted;
+        let applies = placement.is_batch || class.scope() == PlacementScope::AfterStartFailure;
         (applies && (failure.kind != FailureKind::Ambiguous || has_worker()))
             .then(|| format!("the jobs of {} fail there: {}", self.classes.describe(class), failure.error))
     }

@@ -5,7 +5,7 @@
 //! declare their memory get no estimate.
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::Estimates;
+use mutirao_state_machine::attempts::MemoryEstimates;
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::usage::Usage;
@@ -82,12 +82,12 @@ impl Job {
     }
 }
 
-impl Estimates for Queue {
-    fn of_attempt(&self, attempt: &Attempt) -> u64 {
+impl MemoryEstimates for Queue {
+    fn for_attempt(&self, attempt: &Attempt) -> u64 {
         self.number(&attempt.job_id).map_or(0, |number| self.memory_estimate(number))
     }
 
-    fn of_job(&self, job: JobNumber) -> u64 {
+    fn for_job(&self, job: JobNumber) -> u64 {
         self.memory_estimate(job)
     }
 
@@ -95,7 +95,7 @@ impl Estimates for Queue {
         self.memory_ceiling(self.table.get(job)?.class, worker)
     }
 
-    fn is_retry(&self, job: JobNumber) -> bool {
+    fn is_oom_retry(&self, job: JobNumber) -> bool {
         self.table.get(job).and_then(Job::oom_retry).is_some()
     }
 }
@@ -156,13 +156,13 @@ impl Queue {
 
     /// The memory estimates that the farm needs to place a job. `None` if estimates cannot delay this job.
     #[inline]
-    pub fn estimates_for(&self, number: JobNumber) -> Option<(JobNumber, &dyn Estimates)> {
+    pub fn estimates_for(&self, number: JobNumber) -> Option<(JobNumber, &dyn MemoryEstimates)> {
         let is_declared = || self.table.get(number).is_some_and(|job| self.needs_of(job.class).memory().is_some());
         (self.classes.has_estimates && (self.memory_estimate(number) > 0 || is_declared())).then_some((number, self))
     }
 
     /// The memory estimates for the next waiting job of a class.
-    pub fn estimates_for_class(&self, class: JobClassId) -> Option<(JobNumber, &dyn Estimates)> {
+    pub fn estimates_for_class(&self, class: JobClassId) -> Option<(JobNumber, &dyn MemoryEstimates)> {
         self.estimates_for(*self.ready_queues.most_urgent(class, 1).first()?)
     }
 

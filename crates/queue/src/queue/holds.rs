@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::attempts::Process;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::attempts::WorkerProcessHistory;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{JobStatus, JobView, ServerId};
 
@@ -146,11 +146,11 @@ impl Queue {
 
     /// In a lab, the worker for which a job is held back. Replication reports such a job as still running.
     pub(super) fn awaited_worker(&self, number: JobNumber) -> Option<&ServerId> {
-        if self.grace_policy == Patience::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
+        if self.grace_policy == GracePolicy::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
     }
 
     /// Releases the jobs still held for a worker, once it has reconnected and claimed its running attempts.
-    pub fn on_worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) -> bool {
+    pub fn on_worker_returned(&mut self, worker: &ServerId, process: WorkerProcessHistory, now: Time) -> bool {
         let Some(numbers) = self.holds.by_worker.get(worker).cloned() else { return false };
         for number in numbers {
             self.release(number, Some(process), now);
@@ -165,16 +165,18 @@ impl Queue {
 
     /// Releases a held job, so that any worker can run it. If its worker has returned, `process` says whether that was
     /// restarted.
-    pub(super) fn release(&mut self, number: JobNumber, process: Option<Process>, now: Time) {
+    pub(super) fn release(&mut self, number: JobNumber, process: Option<WorkerProcessHistory>, now: Time) {
         let Some(HeldJob { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
         if self.awaited_worker(number).is_some() {
             self.mark_for_replication(number);
         }
-        let is_lab = self.grace_policy == Patience::Growing;
+        let is_lab = self.grace_policy == GracePolicy::Growing;
         let why = match (&worker, process) {
-            (Some(worker), Some(Process::New)) if is_lab => format!("worker {worker} was restarted"),
+            (Some(worker), Some(WorkerProcessHistory::New)) if is_lab => format!("worker {worker} was restarted"),
             (Some(worker), None) if is_lab => format!("worker {worker} has not come back in time"),
-            (Some(worker), Some(Process::New)) => format!("worker {worker} and this master were both restarted"),
+            (Some(worker), Some(WorkerProcessHistory::New)) => {
+                format!("worker {worker} and this master were both restarted")
+            }
             (Some(worker), Some(_)) => format!("worker {worker} is back without it"),
             (Some(worker), None) => format!("worker {worker} has not come back in time after a restart of this master"),
             (None, _) => "no worker has come back with it".to_owned(),
@@ -188,14 +190,17 @@ impl Queue {
         self.add_to_index(number);
         let text = format!("job {} is not held back any longer: {why}", self.id(number));
         self.out.log(LogLevel::Debug, text);
-        let Some(worker) = worker.filter(|_| process != Some(Process::Same)) else { return };
+        let Some(worker) = worker.filter(|_| process != Some(WorkerProcessHistory::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
         // A power cut during the first attempt must not bury a job, however few attempts it has. `nth` includes
         // uncounted attempts, because the log does not record why they were not counted, and a job that crashes its
         // machine must eventually stop.
-        let tolerated =
-            if process == Some(Process::New) { 1 } else { job.attempts.saturating_add(EXTRA_ATTEMPTS_IF_MISSING) };
+        let tolerated = if process == Some(WorkerProcessHistory::New) {
+            1
+        } else {
+            job.attempts.saturating_add(EXTRA_ATTEMPTS_IF_MISSING)
+        };
         let is_shared = nth <= tolerated || self.holds.multi_job_workers.contains(&worker);
         self.resume(number, nth, &worker, now);
         self.fail(number, nth, AttemptFailure::Lost { is_shared }, why, now);
@@ -210,7 +215,7 @@ impl Queue {
             Some(worker) => format!("worker {worker}, which has"),
             None => "a worker that has".to_owned(),
         };
-        let when = if self.grace_policy == Patience::Growing { "yet" } else { "since the restart" };
+        let when = if self.grace_policy == GracePolicy::Growing { "yet" } else { "since the restart" };
         view.reason = Some(format!(
             "waits: its attempt {} may still run on {location} not come back {when}; held for at most {remaining} s more",
             job.attempt,
@@ -238,7 +243,7 @@ impl Queue {
         for number in due {
             self.table.change_untracked(number, |job| job.is_worker_stored = true);
             self.send_unawaited(number, WriteKind::Hint, now);
-            if self.grace_policy == Patience::Growing {
+            if self.grace_policy == GracePolicy::Growing {
                 // The job's backup needs the attempt's age to know how long to wait.
                 self.mark_for_replication(number);
             }

@@ -1,10 +1,10 @@
 //! Job classes: the attributes that many jobs share are interned under a small id.
 //!
 //! Jobs belong to the same *workload* if they agree in service, method, queue, batch, user, needs and locality. A
-//! workload has one *job class*, and therefore one ready queue, for each [`Reach`].
+//! workload has one *job class*, and therefore one ready queue, for each [`PlacementScope`].
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::Reach;
+use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::time_left::TimeNeed;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
@@ -19,7 +19,7 @@ pub struct JobClassId(u32);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct WorkloadId(u32);
 
-const SCOPE_COUNT: u32 = Reach::ALL.len() as u32;
+const SCOPE_COUNT: u32 = PlacementScope::ALL.len() as u32;
 
 impl JobClassId {
     /// The index of this class in per-class tables.
@@ -39,14 +39,14 @@ impl JobClassId {
 
     /// Which workers the jobs of this class may use.
     #[inline]
-    pub const fn scope(self) -> Reach {
-        Reach::ALL[(self.0 % SCOPE_COUNT) as usize]
+    pub const fn scope(self) -> PlacementScope {
+        PlacementScope::ALL[(self.0 % SCOPE_COUNT) as usize]
     }
 }
 
 impl WorkloadId {
     #[inline]
-    pub(super) const fn class(self, scope: Reach) -> JobClassId {
+    pub(super) const fn class(self, scope: PlacementScope) -> JobClassId {
         JobClassId(self.0 * SCOPE_COUNT + scope as u32)
     }
 }
@@ -125,7 +125,7 @@ impl JobClasses {
     ) -> Option<JobClassId> {
         let workload =
             self.workloads.get(service)?.get(&WorkloadKey::new(method.clone(), options, needs.clone(), time))?;
-        Some(workload.class(Reach::Anywhere))
+        Some(workload.class(PlacementScope::Anywhere))
     }
 
     /// Returns the class for a new job with these attributes, and increments its reference count.
@@ -145,7 +145,7 @@ impl JobClasses {
             self.last_used = self.find_or_add(service, key);
         }
         self.entries[self.last_used.0 as usize].ref_count += 1;
-        self.last_used.class(Reach::Anywhere)
+        self.last_used.class(PlacementScope::Anywhere)
     }
 
     fn find_or_add(&mut self, service: ServiceName, key: WorkloadKey) -> WorkloadId {
@@ -230,7 +230,7 @@ impl JobClasses {
 
     /// Whether the jobs of a class must run on this master's own workers.
     pub(super) fn is_local(&self, class: JobClassId) -> bool {
-        self.entry(class).key.is_local || class.scope() == Reach::Home
+        self.entry(class).key.is_local || class.scope() == PlacementScope::LocalOnly
     }
 
     /// The resource requirements of a class that is in use.
@@ -275,7 +275,7 @@ impl JobClasses {
     /// One job class of each workload that has failed on some worker.
     pub(super) fn with_failures(&self) -> impl Iterator<Item = JobClassId> {
         let failed = (0..).zip(&self.entries).filter(|(_, entry)| entry.placement.has_failures);
-        failed.map(|(workload, _)| WorkloadId(workload).class(Reach::Anywhere))
+        failed.map(|(workload, _)| WorkloadId(workload).class(PlacementScope::Anywhere))
     }
 
     /// Formats a class's service and method as `service.method`.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, Ticket,
 };
@@ -351,7 +351,7 @@ impl QueueModel {
                     let view = number.and_then(|number| self.queue.view(number, self.now, false));
                     let runs = view.filter(|it| it.status == JobStatus::Running && it.attempt == attempt.attempt);
                     if let Some(view) = runs {
-                        self.queue.on_attempt_lost(&attempt, Loss::TakenAway, "wanted elsewhere", self.now);
+                        self.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "wanted elsewhere", self.now);
                         let number = number.expect("it was looked at");
                         let after = self.queue.view(number, self.now, false).expect("it is not lost");
                         assert!(!after.status.is_ended(), "no fault of the job: {view:?} {after:?}");
@@ -363,7 +363,7 @@ impl QueueModel {
             }
             QueueOp::Lost { nth } => {
                 if let Some((attempt, _)) = self.attempt(nth, false) {
-                    self.queue.on_attempt_lost(&attempt, Loss::Alone, "gone", self.now);
+                    self.queue.on_attempt_lost(&attempt, AttemptLoss::WorkerDiedAlone, "gone", self.now);
                 }
             }
             QueueOp::Claim { nth, other } => {

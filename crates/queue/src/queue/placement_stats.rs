@@ -19,7 +19,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::{Admission, Reach};
+use mutirao_state_machine::attempts::{PlacementPolicy, PlacementScope};
 use mutirao_wire::ServerId;
 use mutirao_wire::time::{Backoff, Time};
 
@@ -184,15 +184,15 @@ pub(super) struct PlacementStats {
     active_at: Time,
 }
 
-impl Admission for PlacementStats {
-    fn admits(&self, scope: Reach, worker: &ServerId, is_borrowed: bool) -> bool {
+impl PlacementPolicy for PlacementStats {
+    fn admits(&self, scope: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
         let failure = self.failure_on(worker);
         match scope {
             _ if failure.is_some_and(|it| it.is_avoided) => false,
-            Reach::Anywhere => !self.uploads.excluded_workers.contains(worker),
-            Reach::Home => true,
-            Reach::Unstarted => failure.is_none_or(|it| it.paused_until.is_none()),
-            Reach::Undecided => self.can_diagnose(worker, is_borrowed),
+            PlacementScope::Anywhere => !self.uploads.excluded_workers.contains(worker),
+            PlacementScope::LocalOnly => true,
+            PlacementScope::AfterStartFailure => failure.is_none_or(|it| it.paused_until.is_none()),
+            PlacementScope::AfterFailure => self.can_diagnose(worker, is_borrowed),
         }
     }
 }
@@ -327,7 +327,7 @@ impl PlacementStats {
         &mut self,
         site: &FailureSite<'_>,
         (fault, error): (FailureKind, &str),
-        scope: Reach,
+        scope: PlacementScope,
         took: Duration,
         now: Time,
     ) -> bool {
@@ -356,7 +356,7 @@ impl PlacementStats {
         failure.failed_at = now;
         failure.is_suspect |= is_ambiguous;
         // A job that cannot start anywhere must not get workers avoided each time it is retried.
-        let extends_streak = is_ambiguous || scope != Reach::Unstarted;
+        let extends_streak = is_ambiguous || scope != PlacementScope::AfterStartFailure;
         failure.streak = failure.streak.saturating_add(extends_streak.into());
         let is_failing = failure.streak >= AVOID_THRESHOLD;
         if is_ambiguous && if is_batch { may_relapse && failure.streak >= RELAPSE_THRESHOLD } else { is_failing } {

@@ -71,7 +71,12 @@ mod tests {
         queue.on_progress(partial_output(&attempt, "first"), now);
         queue.on_progress(partial_output(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
         assert_eq!(result(&queue), None, "a running job has no result");
-        queue.on_attempt_lost(&attempt, mutirao_state_machine::attempts::Loss::Alone, "its worker is gone", now);
+        queue.on_attempt_lost(
+            &attempt,
+            mutirao_state_machine::attempts::AttemptLoss::WorkerDiedAlone,
+            "its worker is gone",
+            now,
+        );
         assert_eq!(result(&queue), Some(Json::string("first")));
         queue.on_progress(partial_output(&attempt, "first and last"), now);
         assert_eq!(result(&queue), Some(Json::string("first and last")));

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{JobEnd, JobNumber, Lineage, StoredState};
+use mutirao_state_machine::{JobEnd, JobNumber, RestoreHistory, StoredState};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -36,7 +36,7 @@ pub(super) struct ReplicaTables {
     pub(super) parked: SortedMap<JobNumber, (SignedTime, Option<ServerId>)>,
     /// The numbers of jobs that succeeded and failed (NOK or BURIED) on another master.
     pub(super) ended_elsewhere: (u64, u64),
-    pub(super) restore_history: Lineage,
+    pub(super) restore_history: RestoreHistory,
     /// Whether jobs are parked because this master has no contact with a majority of its group.
     is_cut_off: bool,
 }
@@ -123,13 +123,13 @@ impl Queue {
     }
 
     /// Sets the store's restore history, which shows whether jobs may be missing. Call it before the first input.
-    pub fn set_restore_history(&mut self, restore_history: Lineage) {
+    pub fn set_restore_history(&mut self, restore_history: RestoreHistory) {
         self.replicas.restore_history = restore_history;
     }
 
     /// Whether a job may be missing because this master's stored state predates it, rather than because it was removed.
     pub(crate) fn may_have_lost(&self, id: &JobId) -> bool {
-        let Lineage { restored, highest, .. } = self.replicas.restore_history;
+        let RestoreHistory { restored, highest, .. } = self.replicas.restore_history;
         match self.ids.number_of(id) {
             // A rollback to a snapshot can only be detected from ids that the stored state has never issued.
             Some(number) => number.boot() < restored || (number.boot() != self.boot() && Some(number) > highest),
@@ -485,7 +485,7 @@ mod tests {
     #[test]
     fn a_job_from_before_a_restore_skips_the_numbers_that_it_may_have_used_and_keeps_its_attempts() {
         let (mut queue, number, worker) = queue();
-        queue.set_restore_history(Lineage { restored: 150, ..Lineage::default() });
+        queue.set_restore_history(RestoreHistory { restored: 150, ..RestoreHistory::default() });
         assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
         let view = queue.view(number, NOW, false).unwrap();
         assert_eq!((view.attempt, view.reason.unwrap().as_str()), (151, "1 attempt failed; the last: it crashed"));
@@ -551,7 +551,7 @@ mod tests {
     #[test]
     fn a_restored_master_rejects_an_attempt_whose_outputs_may_be_on_its_lost_disk() {
         let (mut queue, job) = restarted(1, None, begun(1, "w"));
-        queue.set_restore_history(Lineage { restored: 9, ..Lineage::default() });
+        queue.set_restore_history(RestoreHistory { restored: 9, ..RestoreHistory::default() });
         assert_eq!(accepts_attempt((queue, job), 1), (false, false));
     }
 
@@ -561,9 +561,13 @@ mod tests {
         let lost = |queue: &Queue| {
             ["m-2-5", "m-2-6", "m-7-0", "m-9-0", "other-1-0"].map(|id| queue.may_have_lost(&JobId::new(id).unwrap()))
         };
-        queue.set_restore_history(Lineage { highest: JobNumber::new(2, 5), ..Lineage::default() });
+        queue.set_restore_history(RestoreHistory { highest: JobNumber::new(2, 5), ..RestoreHistory::default() });
         assert_eq!(lost(&queue), [false, true, true, false, false]);
-        queue.set_restore_history(Lineage { restored: 7, highest: JobNumber::new(8, 0), ..Lineage::default() });
+        queue.set_restore_history(RestoreHistory {
+            restored: 7,
+            highest: JobNumber::new(8, 0),
+            ..RestoreHistory::default()
+        });
         assert_eq!(lost(&queue), [true, true, false, false, true]);
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::attempts::Reach;
+use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobStatus, ServerId};
@@ -125,7 +125,7 @@ impl Queue {
         let placement = self.classes.placement(class);
         let set = self.options_of(first).and_then(|options| options.files.as_ref());
         let is_unknown = placement.uploads.successes == 0 && set.is_some_and(|set| !is_optional(set.as_str()));
-        placement.is_batch && class.scope() == Reach::Anywhere && (is_unknown || placement.uploads.bytes > 0)
+        placement.is_batch && class.scope() == PlacementScope::Anywhere && (is_unknown || placement.uploads.bytes > 0)
     }
 
     fn too_slow_for(&self, class: JobClassId, free: &[(ServerId, u32)], quiet_for: Duration) -> Vec<ServerId> {

@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::Reach;
+use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::slots::{SPECULATIVE_STEP, isolated_method};
 use mutirao_wire::time::Time;
@@ -164,7 +164,7 @@ impl Queue {
             // The sandbox may have caused the failure.
             let why = "neither a lender nor a speculative attempt has finished it, which does not count";
             self.fail(number, nth, AttemptFailure::Preempted, why.to_owned(), now);
-            self.set_scope(number, Reach::Home);
+            self.set_scope(number, PlacementScope::LocalOnly);
         }
         is_ok.then(|| Attempt { job_id: attempt.job_id.clone(), attempt: nth })
     }
@@ -249,7 +249,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_state_machine::attempts::Loss;
+    use mutirao_state_machine::attempts::AttemptLoss;
     use mutirao_state_machine::{Outcome, QueueConfig, StateMachine};
     use mutirao_wire::{Durability, Json, ServiceName, Submit};
 
@@ -293,7 +293,7 @@ mod tests {
     fn a_speculative_attempt_outlives_a_lost_guest_and_its_failure_does_not_count() {
         let (mut queue, number, guest) = with_guest(2);
         let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
-        queue.on_guest_lost(&guest, Loss::Vanished, "gone", &AlternativeWorkers::default(), NOW);
+        queue.on_guest_lost(&guest, AttemptLoss::LenderLost, "gone", &AlternativeWorkers::default(), NOW);
         assert_eq!(queue.running_attempt(number), Some((1, &id("own"))));
         assert_eq!(queue.preempt_speculative(|_, _| true), None);
         queue.on_speculation_ended(&attempt, &id("own"), false, NOW);

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::Gate;
+use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_state_machine::{JobNumber, JobWrite, Output};
 use mutirao_wire::command::{has_room_for_files, with_default_locale, with_one_thread};
 use mutirao_wire::files::is_optional;
@@ -207,8 +207,9 @@ impl Queue {
     /// The conditions that the assignment of a newly started job must wait for. If its start is not durable yet,
     /// [`QueueNotice::Stored`] follows.
     #[inline]
-    pub fn start_gate(&self, number: JobNumber) -> Gate {
-        let gate = |job: &Job| Gate { is_unstored: job.assignment.is_unstored(), is_alone: job.is_exclusive() };
+    pub fn start_gate(&self, number: JobNumber) -> DispatchGate {
+        let gate =
+            |job: &Job| DispatchGate { is_unstored: job.assignment.is_unstored(), must_run_alone: job.is_exclusive() };
         self.table.get(number).map(gate).unwrap_or_default()
     }
 

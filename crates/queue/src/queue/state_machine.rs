@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::{Loss, Reach};
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::attempts::{AttemptLoss, PlacementScope};
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::cause::Cause;
@@ -68,7 +68,7 @@ pub struct Queue {
     pub(super) retention: RetentionIndex,
     pub(super) disk: WriteTracker,
     pub(super) holds: HeldJobs,
-    pub(crate) grace_policy: Patience,
+    pub(crate) grace_policy: GracePolicy,
     pub(super) gates: super::dependencies::DependencyGates,
     pub(super) batches: super::batches::BatchTable,
     pub(super) starts: StartReservations,
@@ -103,7 +103,7 @@ impl Queue {
             retention: RetentionIndex::default(),
             disk: WriteTracker::default(),
             holds: HeldJobs::default(),
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             gates: Default::default(),
             batches: Default::default(),
             starts: StartReservations::default(),
@@ -288,7 +288,7 @@ impl Queue {
     /// Requeues a finished job, which must already have been removed from its index.
     pub(super) fn requeue(&mut self, number: JobNumber, now: Time) {
         let Some(job) = self.table.get(number) else { return };
-        let class = job.class.workload().class(Reach::Anywhere);
+        let class = job.class.workload().class(PlacementScope::Anywhere);
         self.classes.placement_mut(class).prepare_for_job(now);
         self.count_open_job(class);
         self.table.change(number, |job| {
@@ -462,15 +462,21 @@ impl Queue {
 
     /// Handles an attempt that ended without a result. The job is requeued immediately, or buried if it has no attempts
     /// left. Does nothing unless the attempt is running.
-    pub fn on_attempt_lost(&mut self, attempt: &Attempt, loss: Loss, reason: &str, now: Time) {
+    pub fn on_attempt_lost(&mut self, attempt: &Attempt, loss: AttemptLoss, reason: &str, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let runs = |job: &&Job| job.running().is_some_and(|(nth, _)| nth == attempt.attempt);
         let Some(job) = self.table.get(number).filter(runs) else { return };
         let failure = match loss {
-            Loss::TimeUp { has_outlasted } => return self.on_worker_expired(number, attempt, has_outlasted, now),
-            Loss::HandedBack if job.uncounted >= MAX_HANDED_BACK => AttemptFailure::TimedOut,
-            Loss::HandedBack | Loss::TakenAway | Loss::Recalled | Loss::Vanished => AttemptFailure::Preempted,
-            Loss::Shared | Loss::Alone => AttemptFailure::Lost { is_shared: loss == Loss::Shared },
+            AttemptLoss::TimeUp { has_outlasted } => {
+                return self.on_worker_expired(number, attempt, has_outlasted, now);
+            }
+            AttemptLoss::HandedBack if job.uncounted >= MAX_HANDED_BACK => AttemptFailure::TimedOut,
+            AttemptLoss::HandedBack | AttemptLoss::Preempted | AttemptLoss::Recalled | AttemptLoss::LenderLost => {
+                AttemptFailure::Preempted
+            }
+            AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone => {
+                AttemptFailure::Lost { is_shared: loss == AttemptLoss::WorkerDiedShared }
+            }
         };
         self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
     }
@@ -506,7 +512,7 @@ impl Queue {
         }
         if let Some(job) = self.table.get(number) {
             index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, job);
-            if job.class.scope() != Reach::Anywhere {
+            if job.class.scope() != PlacementScope::Anywhere {
                 self.reviews.request(job.class.workload());
             }
         }
@@ -601,7 +607,7 @@ impl Queue {
         self.end_speculation(number);
         let Some(job) = self.table.get(number) else { return };
         let is_preempted = matches!(failure, AttemptFailure::Preempted | AttemptFailure::WorkerSuspected);
-        let is_trial = job.class.scope() == Reach::Undecided;
+        let is_trial = job.class.scope() == PlacementScope::AfterFailure;
         let limit = job.attempt_limit();
         // Losing a worker buries the job only if nothing else could have caused the loss.
         let is_uncounted =
@@ -666,7 +672,7 @@ impl Queue {
         });
         self.add_to_index(number);
         if is_trial {
-            self.set_scope(number, Reach::Anywhere);
+            self.set_scope(number, PlacementScope::Anywhere);
         }
         self.save(number, now);
     }
@@ -805,7 +811,7 @@ impl StateMachine for Queue {
         }
     }
 
-    fn excuse(&mut self, lost: Duration, _now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, _now: Time) {
         self.disk.compensate_for_suspend(lost);
     }
 

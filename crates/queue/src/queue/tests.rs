@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState,
     Ticket,

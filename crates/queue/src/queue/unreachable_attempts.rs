@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::attempts::Process;
-use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_state_machine::attempts::WorkerProcessHistory;
+use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_wire::slots::SPECULATIVE_STEP;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::AttemptState;
@@ -76,7 +76,7 @@ impl Job {
 
 impl Queue {
     /// Sets the grace policy for unreachable attempts. Call it before the first [`Queue::restore`].
-    pub fn set_grace_policy(&mut self, policy: Patience) {
+    pub fn set_grace_policy(&mut self, policy: GracePolicy) {
         self.grace_policy = policy;
     }
 
@@ -102,7 +102,7 @@ impl Queue {
             return false;
         }
         let age = self.record_unreachable(number, now).saturating_sub(silence);
-        let remaining = self.grace_policy.before_repeating(age).saturating_sub(silence);
+        let remaining = self.grace_policy.rerun_after(age).saturating_sub(silence);
         if remaining.is_zero() {
             return false;
         }
@@ -113,7 +113,7 @@ impl Queue {
 
     /// Records a job's running attempt as unreachable. Returns its age, or zero if it is not tracked.
     pub(super) fn record_unreachable(&mut self, number: JobNumber, now: Time) -> Duration {
-        if self.grace_policy == Patience::Strict || self.is_fetching(number) {
+        if self.grace_policy == GracePolicy::Strict || self.is_fetching(number) {
             return Duration::ZERO;
         }
         let note = |job: &mut Job| {
@@ -137,7 +137,7 @@ impl Queue {
     ) -> Duration {
         let Some(worker) = ServerId::new(worker) else { return Duration::ZERO };
         // Running attempts in a restored backup are long out of date.
-        if self.grace_policy == Patience::Strict || job.attempt < self.first_unused_attempt(number, job) {
+        if self.grace_policy == GracePolicy::Strict || job.attempt < self.first_unused_attempt(number, job) {
             return Duration::ZERO;
         }
         // The log does not record why attempts were uncounted. Estimate the outage losses, so that a job that crashes
@@ -145,7 +145,7 @@ impl Queue {
         job.retry_history_mut().outages.outage_losses =
             if job.has_checkpoint() { job.uncounted / MAX_OUTAGE_LOSSES } else { job.uncounted };
         job.add_unreachable(job.attempt, worker, begun, now.since(begun));
-        self.grace_policy.before_repeating(now.since(begun))
+        self.grace_policy.rerun_after(now.since(begun))
     }
 
     /// Counts a lost attempt of a job. Returns whether the loss is attributed to an outage.
@@ -155,7 +155,7 @@ impl Queue {
             *outage_losses = outage_losses.saturating_add(1);
             *outage_losses <= MAX_OUTAGE_LOSSES && job.uncounted < MAX_HANDED_BACK
         };
-        self.grace_policy == Patience::Growing && self.table.change(number, count) == Some(true)
+        self.grace_policy == GracePolicy::Growing && self.table.change(number, count) == Some(true)
     }
 
     /// Stops waiting for an attempt from before a restart, because its lender has abandoned it.
@@ -163,7 +163,7 @@ impl Queue {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let is_last = self.table.get(number).is_some_and(|job| job.attempt == attempt.attempt);
         if is_last && self.awaited_worker(number) == Some(worker) {
-            self.release(number, Some(Process::Same), now);
+            self.release(number, Some(WorkerProcessHistory::Same), now);
         }
     }
 
@@ -175,7 +175,7 @@ impl Queue {
         if let JobState::Running(run) = &job.state {
             // A machine that was unreachable for a long time may have been suspended, in which case the replacement has
             // made more progress.
-            let is_ahead = SignedTime::at(now).since(run.started) > unreachable.age.max(LONGEST);
+            let is_ahead = SignedTime::at(now).since(run.started) > unreachable.age.max(MAX_GRACE);
             if run.started < unreachable.started_at || is_ahead {
                 return false;
             }

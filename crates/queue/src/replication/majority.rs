@@ -8,7 +8,7 @@
 //! state or times out.
 
 use mutirao_state_machine::JobNumber;
-use mutirao_state_machine::requests::PATIENCE;
+use mutirao_state_machine::requests::REQUEST_TIMEOUT;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
@@ -58,7 +58,7 @@ impl Replicator {
 
     fn rejoin(&mut self, queue: &mut Queue, now: Time) {
         // Allow time for a request sent during the partition to time out, since it blocks the next one.
-        self.majority.rejoin_deadline = Some(now + PATIENCE + self.timeout);
+        self.majority.rejoin_deadline = Some(now + REQUEST_TIMEOUT + self.timeout);
         for job in self.jobs.values_mut() {
             job.awaits_report = job.primary.is_some() || !job.backups.is_empty() || job.is_unclaimed;
         }

@@ -391,7 +391,7 @@ impl Replicator {
             && let Some(unresponsive) = self.partners.get(master).filter(|partner| partner.is_lost)
         {
             let until = unresponsive.last_seen
-                + queue.grace_policy.before_repeating(*age + unresponsive.last_seen.since(*observed_at));
+                + queue.grace_policy.rerun_after(*age + unresponsive.last_seen.since(*observed_at));
             if self.now < until {
                 self.grace_deadlines.insert(number, until);
                 return queue.park(number, Some(master));
@@ -469,7 +469,7 @@ impl StateMachine for Replicator {
         self.out.notice(ReplicationNotice::Due);
     }
 
-    fn excuse(&mut self, lost: Duration, now: Time) {
+    fn compensate_for_suspend(&mut self, lost: Duration, now: Time) {
         self.partners.values_mut().for_each(|partner| partner.last_seen = (partner.last_seen + lost).min(now));
         self.startup_deadline = self.startup_deadline.map(|until| until + lost);
         self.majority.rejoin_deadline = self.majority.rejoin_deadline.map(|until| until + lost);

@@ -87,7 +87,7 @@ impl Reactor {
     /// Checks whether a peer reached over loopback is also open to other machines, and tells the core.
     fn check_local_peer(&self, opened: &Input) {
         let Input::LinkOpened { link, remote, .. } = opened else { return };
-        if LinkOwner::Registry.owns(*link) && remote.ip().is_loopback() && self.core.view().config().is_open() {
+        if LinkOwner::Registry.owns(*link) && remote.ip().is_loopback() && self.core.view().config().is_exposed() {
             let port = remote.port();
             self.scheduler.in_background(
                 move || Ok(open_ports::is_open(port) == Some(false)),

@@ -149,7 +149,7 @@ impl Observers {
         watcher.registry(node.identity(), &node.load(), node.group_standing(), &nodes);
         // Skip enough intervals that an idle node shows as many rows per second in a large cluster as in a small one.
         self.registry_skips =
-            if is_idle_in_large_cluster(node) { nodes.len() / mutirao_state_machine::FEW_MASTERS } else { 0 };
+            if is_idle_in_large_cluster(node) { nodes.len() / mutirao_state_machine::FULL_MESH_LIMIT } else { 0 };
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mio::Events;
 use mutirao_core::CoreInput;
 use mutirao_os::wall_clock;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Command, Input};
 use mutirao_wire::time::Time;
 
@@ -67,7 +67,7 @@ impl Reactor {
         access.batch_names.is_lab = protocols.is_lab;
         let mut files = TransferState::new(&storage, &settings.config, &protocols, &scheduler.mailbox);
         if protocols.is_lab {
-            files.grace_policy = Patience::Growing;
+            files.grace_policy = GracePolicy::Growing;
         }
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;

@@ -69,7 +69,7 @@ use mutirao_files::{Object, Recent};
 use mutirao_os::wall_clock;
 use mutirao_service::setup::SetupCache;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Cipher, DataDir};
@@ -208,7 +208,7 @@ pub(super) struct TransferState {
     /// On a worker: the masters at which a thread keeps a link parked for `LOOK`.
     parked_at: Vec<Address>,
     /// How long transfers wait for an unresponsive master.
-    pub(super) grace_policy: Patience,
+    pub(super) grace_policy: GracePolicy,
     /// On a worker: how many runs may still save a checkpoint.
     saving: usize,
     max_stop_within: Duration,
@@ -327,7 +327,7 @@ impl TransferState {
             stopped: cancelled::StoppedAttempts::default(),
             worker_links: SortedMap::new(),
             parked_at: Vec::new(),
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             saving: 0,
             max_stop_within: protocols.max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
             check_inputs_at: Time::FAR,

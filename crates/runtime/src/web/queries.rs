@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_auth::{Rights, forbidden};
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
+use mutirao_state_machine::requests::{OutboundRequest, RequestFailure, RequestOutcome, RequestPolicy, RequestTracker};
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
@@ -43,7 +43,7 @@ pub(crate) enum QueryPurpose {
 }
 
 pub(crate) struct MasterQueries {
-    requests: Requests<QueryPurpose>,
+    requests: RequestTracker<QueryPurpose>,
     pub(super) peer_polls: PeerPolls,
     /// The number of requests sent so far.
     count: u64,
@@ -51,8 +51,9 @@ pub(crate) struct MasterQueries {
 
 impl Default for MasterQueries {
     fn default() -> MasterQueries {
-        let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_TIMEOUT) };
-        MasterQueries { requests: Requests::new(policy), peer_polls: PeerPolls::default(), count: 0 }
+        let policy =
+            RequestPolicy { owner: LinkOwner::EventLoop, shares_connections: true, timeout: Some(ANSWER_TIMEOUT) };
+        MasterQueries { requests: RequestTracker::new(policy), peer_polls: PeerPolls::default(), count: 0 }
     }
 }
 
@@ -61,7 +62,7 @@ impl MasterQueries {
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
         let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(ID_PREFIX)?.parse::<u64>().ok());
         if number.is_some() {
-            self.requests.answered(link, Message { id: message.id.clone(), body: message.body.bare().clone() }, now);
+            self.requests.on_answer(link, Message { id: message.id.clone(), body: message.body.bare().clone() }, now);
         }
         number.is_some()
     }
@@ -81,18 +82,22 @@ impl MasterQueries {
     pub(crate) fn expect(&mut self, link: LinkId, body: Body, purpose: QueryPurpose, now: Time) -> Message {
         self.count += 1;
         let message = Message { id: RequestId::new(format!("{ID_PREFIX}{}", self.count)), body };
-        self.requests.expect(link, Request::new(message.clone(), purpose), now);
+        self.requests.expect(link, OutboundRequest::new(message.clone(), purpose), now);
         message
     }
 
     /// Fails a query because there is no link to its master.
     pub(crate) fn fail(&mut self, body: Body, purpose: QueryPurpose) {
-        self.requests.fail(Request::new(Message::plain(body), purpose), Unanswered::Failed, "there is no link");
+        self.requests.fail(
+            OutboundRequest::new(Message::plain(body), purpose),
+            RequestFailure::Failed,
+            "there is no link",
+        );
     }
 
     /// Fails all queries pending on a link that has closed.
     pub(crate) fn on_link_closed(&mut self, link: LinkId, now: Time) {
-        self.requests.ended(link, "the link has ended", now);
+        self.requests.on_closed(link, "the link has ended", now);
     }
 
     /// Takes the completed queries, each with its response or failure reason.
@@ -100,7 +105,7 @@ impl MasterQueries {
         self.requests.tick(now);
         let mut ended = Vec::new();
         while let Some(effect) = self.requests.poll_effect() {
-            if let Effect::Notice(Outcome { request, answer }) = effect {
+            if let Effect::Notice(RequestOutcome { request, answer }) = effect {
                 ended.push((request.purpose, answer.map_err(|(_, reason)| reason)));
             }
         }

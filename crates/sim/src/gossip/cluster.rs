@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mutirao_peers::gossip::{Gossip, GossipMember, GossipNotice, GossipPurpose, MemberTable};
 use mutirao_state_machine::Config;
-use mutirao_state_machine::requests::{PATIENCE, Unanswered};
+use mutirao_state_machine::requests::{REQUEST_TIMEOUT, RequestFailure};
 use mutirao_state_machine::rng::Rng;
 use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, Request, State};
 use mutirao_wire::time::Time;
@@ -42,7 +42,7 @@ enum GossipEvent {
     Tick,
     Datagram(Box<Packet>),
     Request { from: usize, request: Box<Request>, purpose: GossipPurpose },
-    Outcome { from: usize, purpose: GossipPurpose, answer: Result<Box<Body>, Unanswered> },
+    Outcome { from: usize, purpose: GossipPurpose, answer: Result<Box<Body>, RequestFailure> },
 }
 
 /// Counters summed over all nodes.
@@ -208,16 +208,21 @@ impl GossipCluster {
         // The initial retransmission timeouts of the two handshake segments, the request and the answer.
         for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
             delay += self.latency();
-            while delay < PATIENCE && self.rng.below(100) < self.loss_percent {
+            while delay < REQUEST_TIMEOUT && self.rng.below(100) < self.loss_percent {
                 delay += timeout;
                 timeout *= 2;
             }
         }
-        let sleeps = matches!(self.nodes[to].state, GossipNodeState::SuspendedUntil(end) if end > self.now + PATIENCE);
-        if delay < PATIENCE && self.reaches(from, to) && !sleeps {
+        let sleeps =
+            matches!(self.nodes[to].state, GossipNodeState::SuspendedUntil(end) if end > self.now + REQUEST_TIMEOUT);
+        if delay < REQUEST_TIMEOUT && self.reaches(from, to) && !sleeps {
             self.schedule(delay, to, GossipEvent::Request { from, request: Box::new(request), purpose });
         } else {
-            self.schedule(PATIENCE, from, GossipEvent::Outcome { from: to, purpose, answer: Err(Unanswered::Failed) });
+            self.schedule(
+                REQUEST_TIMEOUT,
+                from,
+                GossipEvent::Outcome { from: to, purpose, answer: Err(RequestFailure::Failed) },
+            );
         }
     }
 
@@ -245,8 +250,11 @@ impl GossipCluster {
                 state @ (GossipNodeState::Killed | GossipNodeState::Unplugged),
                 GossipEvent::Request { from, purpose, .. },
             ) => {
-                let answer =
-                    Err(if state == GossipNodeState::Killed { Unanswered::Refused } else { Unanswered::Failed });
+                let answer = Err(if state == GossipNodeState::Killed {
+                    RequestFailure::Refused
+                } else {
+                    RequestFailure::Failed
+                });
                 self.schedule(Duration::ZERO, from, GossipEvent::Outcome { from: at, purpose, answer });
             }
             (GossipNodeState::Killed | GossipNodeState::Unplugged, _) => {}

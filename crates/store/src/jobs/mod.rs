@@ -48,7 +48,7 @@ use std::path::Path;
 
 pub use boot::mark_caught_up;
 pub(super) use boot::{BOOT, file_identity, remove_witnesses};
-use mutirao_state_machine::{Lineage, StoredJob, StoredState, Ticket};
+use mutirao_state_machine::{RestoreHistory, StoredJob, StoredState, Ticket};
 use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;
@@ -103,7 +103,7 @@ pub struct JobStore {
     /// The job log, or `None` if nothing is persisted.
     log: Option<JobLog<FileDisk>>,
     barrier: DowngradeBarrier,
-    restore_history: Lineage,
+    restore_history: RestoreHistory,
 }
 
 impl fmt::Debug for JobStore {
@@ -146,10 +146,10 @@ impl JobStore {
     ) -> Result<(JobStore, Recovered), StateError> {
         let now = writer::now();
         let last = boot::read(dir)?;
-        let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, Lineage), StateError> {
+        let count_start = |highest, has_newer| -> Result<(DowngradeBarrier, RestoreHistory), StateError> {
             let start = boot::advance(dir, last.as_ref(), has_newer, now)?;
             let restore_history =
-                Lineage { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
+                RestoreHistory { restored: start.restored, highest, is_catching_up: boot::is_catching_up(dir) };
             Ok((DowngradeBarrier { dir: dir.clone(), start }, restore_history))
         };
         if durability == Durability::Memory {
@@ -185,7 +185,7 @@ impl JobStore {
 
     /// Whether and when the state was restored from a copy, as detected at this start.
     #[doc(hidden)]
-    pub fn restore_history(&self) -> Lineage {
+    pub fn restore_history(&self) -> RestoreHistory {
         self.restore_history
     }
 

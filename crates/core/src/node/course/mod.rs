@@ -57,7 +57,7 @@ impl Node {
             return;
         }
         let requester =
-            CourseRequester::new(self.outbox.links.take(link, None), self.dialects().own_party(), &envelope);
+            CourseRequester::new(self.outbox.links.take_reply(link, None), self.dialects().own_party(), &envelope);
         if let Unreadable { code, detail, .. } = &envelope.payload {
             return self.course.answer(requester, Payload::error(code, detail), now);
         }

@@ -1,7 +1,7 @@
 //! Tests of third-party classroom workers, covering each variant of their protocol.
 
 use mutirao_state_machine::Output;
-use mutirao_state_machine::links::Links;
+use mutirao_state_machine::links::LinkTable;
 
 use super::*;
 use crate::farm::{MAX_DORMANT_PER_HOST, PUSH_AFTER_IDLE, PUSH_DELAY, REPORT_TIMEOUT};
@@ -136,7 +136,7 @@ fn a_report_without_a_job_means_that_the_worker_did_not_understand_a_line() {
     let mut harness = FarmHarness::new();
     assert_eq!(sent_bodies(&harness.alive(0, "W")), [Some(&Body::NoTask)]);
     assert_eq!(sent_bodies(&harness.status(0, None, None, false)), [None]);
-    assert!(harness.farm.lending_candidates(&Links::default()).any(|own| own.idle), "it can still be lent");
+    assert!(harness.farm.lending_candidates(&LinkTable::default()).any(|own| own.idle), "it can still be lent");
     assert_eq!(sent_bodies(&harness.alive(0, "W")), [None], "it is not told NO_TASK again");
     harness.wait(PUSH_DELAY);
     assert!(harness.assign(assignment("j", "query", CPF)).is_some());

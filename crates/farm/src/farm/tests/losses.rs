@@ -1,10 +1,10 @@
 //! Tests of what happens to attempts when a worker goes down, and of gated assignments.
 
-use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
 
 use super::*;
 
-fn losses(effects: &[FarmEffect]) -> Vec<(&str, Loss)> {
+fn losses(effects: &[FarmEffect]) -> Vec<(&str, AttemptLoss)> {
     let mut losses = Vec::new();
     for effect in effects {
         if let FarmEffect::Notice(FarmNotice::Lost { attempt, loss, .. }) = effect {
@@ -29,7 +29,7 @@ fn working(jobs: &[&str]) -> FarmHarness {
     harness
 }
 
-fn assign_gated(harness: &mut FarmHarness, job: &str, gate: Gate) -> Vec<FarmEffect> {
+fn assign_gated(harness: &mut FarmHarness, job: &str, gate: DispatchGate) -> Vec<FarmEffect> {
     let key = harness.farm.key_of(&id("N")).unwrap();
     harness.farm.assign_gated(
         key,
@@ -43,7 +43,7 @@ fn assign_gated(harness: &mut FarmHarness, job: &str, gate: Gate) -> Vec<FarmEff
 
 #[test]
 fn a_restarted_worker_is_not_resent_its_earlier_attempts() {
-    for (jobs, loss) in [(&["a"][..], Loss::Alone), (&["a", "b"], Loss::Shared)] {
+    for (jobs, loss) in [(&["a"][..], AttemptLoss::WorkerDiedAlone), (&["a", "b"], AttemptLoss::WorkerDiedShared)] {
         let mut harness = working(jobs);
         harness.last_master = None;
         let effects = harness.native(2, "N", 4, &["primes"], &[]);
@@ -56,16 +56,19 @@ fn a_restarted_worker_is_not_resent_its_earlier_attempts() {
 fn a_worker_that_leaves_hands_its_attempts_back() {
     let mut harness = working(&["a"]);
     harness.farm.on_leave(&id("N"), harness.now);
-    assert_eq!(losses(&harness.effects()), [("a", Loss::HandedBack)]);
+    assert_eq!(losses(&harness.effects()), [("a", AttemptLoss::HandedBack)]);
 }
 
 #[test]
 fn an_assignment_waits_until_it_is_stored_and_survives_a_worker_restart_before_it_is_sent() {
     let mut harness = working(&["a"]);
-    assert_eq!(assignments(&assign_gated(&mut harness, "b", Gate { is_unstored: true, is_alone: false })), 0);
+    assert_eq!(
+        assignments(&assign_gated(&mut harness, "b", DispatchGate { is_unstored: true, must_run_alone: false })),
+        0
+    );
     harness.last_master = None;
     let effects = harness.native(2, "N", 4, &["primes"], &[]);
-    assert_eq!((losses(&effects), assignments(&effects)), (vec![("a", Loss::Alone)], 0));
+    assert_eq!((losses(&effects), assignments(&effects)), (vec![("a", AttemptLoss::WorkerDiedAlone)], 0));
     harness.farm.on_start_stored(&id("N"), &attempt("b", 1), harness.now);
     assert_eq!(assignments(&harness.effects()), 1);
 }
@@ -73,7 +76,10 @@ fn an_assignment_waits_until_it_is_stored_and_survives_a_worker_restart_before_i
 #[test]
 fn an_exclusive_attempt_waits_for_running_ones_and_blocks_new_ones() {
     let mut harness = working(&["a"]);
-    assert_eq!(assignments(&assign_gated(&mut harness, "b", Gate { is_unstored: false, is_alone: true })), 0);
+    assert_eq!(
+        assignments(&assign_gated(&mut harness, "b", DispatchGate { is_unstored: false, must_run_alone: true })),
+        0
+    );
     assert_eq!(harness.assign(assignment("c", "primes", "1")), None);
     harness.status(0, Some("N"), Some(attempt("a", 1)), true);
     assert_eq!(assignments(&harness.end()), 1);
@@ -85,11 +91,11 @@ fn an_exclusive_attempt_waits_for_running_ones_and_blocks_new_ones() {
 #[test]
 fn a_gated_assignment_is_not_sent_to_a_worker_that_was_drained_meanwhile() {
     let mut harness = working(&[]);
-    assign_gated(&mut harness, "a", Gate { is_unstored: true, is_alone: false });
+    assign_gated(&mut harness, "a", DispatchGate { is_unstored: true, must_run_alone: false });
     harness.farm.set_drained(&id("N"), true);
     harness.farm.on_start_stored(&id("N"), &attempt("a", 1), harness.now);
     let effects = harness.effects();
-    assert_eq!((losses(&effects), assignments(&effects)), (vec![("a", Loss::TakenAway)], 0));
+    assert_eq!((losses(&effects), assignments(&effects)), (vec![("a", AttemptLoss::Preempted)], 0));
 }
 
 #[test]
@@ -97,15 +103,15 @@ fn a_gated_assignment_is_not_sent_to_a_worker_that_was_downgraded() {
     let mut harness = working(&[]);
     let key = harness.farm.key_of(&id("N")).unwrap();
     harness.farm.workers.get_mut(&key).unwrap().native_mut().unwrap().resources = Some(Box::default());
-    assign_gated(&mut harness, "a", Gate { is_unstored: true, is_alone: false });
-    assert_eq!(losses(&harness.native(2, "N", 4, &["primes"], &[])), [("a", Loss::TakenAway)]);
+    assign_gated(&mut harness, "a", DispatchGate { is_unstored: true, must_run_alone: false });
+    assert_eq!(losses(&harness.native(2, "N", 4, &["primes"], &[])), [("a", AttemptLoss::Preempted)]);
 }
 
 #[test]
 fn a_move_command_does_not_overtake_a_gated_assignment_when_the_worker_registers_again() {
     let moves = |effects: &[FarmEffect]| format!("{effects:?}").matches("WorkerMove").count();
     let mut harness = working(&[]);
-    assign_gated(&mut harness, "a", Gate { is_unstored: true, is_alone: false });
+    assign_gated(&mut harness, "a", DispatchGate { is_unstored: true, must_run_alone: false });
     let epoch = mutirao_wire::Epoch { generation: 0, counter: 1 };
     harness.farm.send_to_host(&id("N"), epoch, (id("B"), "10.0.0.2:9101".parse().unwrap()), harness.now);
     assert_eq!(moves(&harness.native(2, "N", 4, &["primes"], &[])), 0);

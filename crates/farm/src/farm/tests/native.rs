@@ -1,7 +1,7 @@
 //! Tests of native workers: slots, reconnection, calls, quarantine and scaling.
 
 use mutirao_state_machine::StateMachine;
-use mutirao_state_machine::links::Links;
+use mutirao_state_machine::links::LinkTable;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};
 
@@ -276,7 +276,7 @@ fn time_spent_suspended_does_not_count_towards_worker_timeouts() {
     let mut harness = FarmHarness::new();
     harness.native(0, "N", 1, &["primes"], &[]);
     harness.now = harness.now + TIMEOUT * 3;
-    harness.farm.excuse(TIMEOUT * 3, harness.now);
+    harness.farm.compensate_for_suspend(TIMEOUT * 3, harness.now);
     harness.farm.tick(harness.now);
     assert_eq!(harness.farm.worker_count(), 1);
     assert_eq!(harness.farm.deadline(), Some(harness.now + lost_after(TIMEOUT)));
@@ -601,7 +601,7 @@ fn a_disabled_borrowed_worker_gets_work_again_once_it_belongs_to_this_master() {
         harness.effects();
         assert_eq!(harness.farm.reserved_workers().count(), 0);
         assert!(
-            harness.farm.lending_candidates(&Links::default()).next().is_some_and(|own| own.idle && !own.promised),
+            harness.farm.lending_candidates(&LinkTable::default()).next().is_some_and(|own| own.idle && !own.promised),
             "rebound: {rebound}, sent home: {sent_home}"
         );
     }

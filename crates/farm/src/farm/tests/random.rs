@@ -168,7 +168,7 @@ impl NodeModel {
                 self.calls.remove(&call);
                 self.harness.farm.stop_call(&call);
             }
-            FarmInput::Suspend => self.harness.farm.excuse(Duration::from_secs(5), now),
+            FarmInput::Suspend => self.harness.farm.compensate_for_suspend(Duration::from_secs(5), now),
             FarmInput::Wait { ms } => self.harness.wait(Duration::from_millis(ms)),
         }
         self.process_effects(keep);

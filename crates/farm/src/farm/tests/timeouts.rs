@@ -1,6 +1,6 @@
 //! Tests of native workers that stop sending, whether they are programs or people typing the protocol by hand.
 
-use mutirao_state_machine::worker_timing::{lost_after, pace};
+use mutirao_state_machine::worker_timing::{keepalive_interval, lost_after};
 use mutirao_wire::ErrorCode;
 
 use super::super::timeouts::{INTERACTIVE_TIMEOUT, RECHECK_INTERVAL};
@@ -42,7 +42,7 @@ fn a_silent_worker_loses_its_job_once_another_worker_offers_the_service() {
 #[test]
 fn a_worker_that_stops_its_heartbeats_is_told_why_it_is_dropped() {
     let mut harness = with_interactive_worker();
-    harness.wait(pace(TIMEOUT));
+    harness.wait(keepalive_interval(TIMEOUT));
     harness.native(0, "N", 1, &["greet"], &[]);
     harness.wait(lost_after(TIMEOUT));
     let effects = harness.effects();

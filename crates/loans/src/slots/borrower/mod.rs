@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_state_machine::attempts::{Gate, Loss};
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
@@ -61,7 +61,7 @@ impl SlotOffer {
 }
 
 /// A `RUN` that is waiting for a disk write: its link, the assignment, the job's user, and the write.
-type UnsentRun = (LinkId, JobOrder, Option<String>, Gate);
+type UnsentRun = (LinkId, JobOrder, Option<String>, DispatchGate);
 
 /// An attempt on a borrowed slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -88,7 +88,7 @@ struct LenderState {
     give_up_at: Option<Time>,
     /// When the link was lost. `None` if the attempts get only the normal timeout.
     silent_since: Option<Time>,
-    grace_policy: Patience,
+    grace_policy: GracePolicy,
     /// The number of attempts running at this lender.
     running: usize,
 }
@@ -148,7 +148,7 @@ impl SlotBorrower {
     /// Limits the wait for the matching lenders to `until`.
     pub(super) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, until: Time) {
         for lender in self.lenders.values_mut().filter(|lender| matches(&lender.partner.id)) {
-            lender.grace_policy = Patience::Strict;
+            lender.grace_policy = GracePolicy::Strict;
             lender.give_up_at = lender.give_up_at.min(Some(until));
         }
     }
@@ -159,7 +159,7 @@ impl SlotBorrower {
             return SortedMap::new();
         };
         let end = |borrowed: &BorrowedAttempt| {
-            *since + grace_policy.before_repeating(borrowed.prior_runtime + since.since(borrowed.started_at))
+            *since + grace_policy.rerun_after(borrowed.prior_runtime + since.since(borrowed.started_at))
         };
         let attempts = self.running.iter().filter(|(_, borrowed)| borrowed.lender == *id && now < end(borrowed));
         attempts.map(|(attempt, borrowed)| (attempt.clone(), end(borrowed))).collect()
@@ -214,7 +214,7 @@ impl SlotLoans {
         self.borrowing.offers.retain(|offer| offer.lender != *id);
         let lender = self.borrowing.lenders.get_mut(id).expect("it has a link");
         lender.session = None;
-        if lender.grace_policy == Patience::Growing {
+        if lender.grace_policy == GracePolicy::Growing {
             lender.silent_since.get_or_insert(now);
         }
         lender.give_up_at.get_or_insert(now + lost_after(self.links.hello.timeout));
@@ -340,7 +340,7 @@ impl SlotLoans {
         let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
         for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
             let was_sent = self.end_attempt(&attempt, false, now).is_some_and(|it| it.unsent.is_none());
-            let loss = if was_sent { Loss::Vanished } else { Loss::TakenAway };
+            let loss = if was_sent { AttemptLoss::LenderLost } else { AttemptLoss::Preempted };
             self.links.out.notice(SlotNotice::Lost { attempt, reason: reason.clone(), loss });
         }
     }
@@ -393,7 +393,7 @@ impl SlotLoans {
             );
         }
         if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {
-            if self.grace_policy == Patience::Growing {
+            if self.grace_policy == GracePolicy::Growing {
                 self.links.out.notice(SlotNotice::Abandoned { worker, attempt });
             }
             return;
@@ -416,14 +416,14 @@ impl SlotLoans {
             Ending::Lost => SlotNotice::Lost {
                 attempt,
                 reason: format!("{name} of {lender_name} is lost: {}", detail_quoted()),
-                loss: if retry { Loss::Shared } else { Loss::Alone },
+                loss: if retry { AttemptLoss::WorkerDiedShared } else { AttemptLoss::WorkerDiedAlone },
             },
             Ending::Unfit => SlotNotice::Unfit { worker, attempt, cause, detail },
             Ending::Returned => {
                 let reason =
                     format!("{name} of {lender_name} handed it back, which does not count: {}", detail_quoted());
-                let loss = if cause == Cause::Recalled { Loss::Recalled } else { Loss::TakenAway };
-                SlotNotice::Lost { attempt, reason, loss: Loss::by_end(cause).unwrap_or(loss) }
+                let loss = if cause == Cause::Recalled { AttemptLoss::Recalled } else { AttemptLoss::Preempted };
+                SlotNotice::Lost { attempt, reason, loss: AttemptLoss::from_time_limit(cause).unwrap_or(loss) }
             }
         };
         self.links.out.notice(notice);
@@ -444,7 +444,14 @@ impl SlotLoans {
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker. If `gate` says that the
     /// attempt is not persisted yet, the RUN is sent by [`SlotLoans::on_attempt_stored`].
-    pub fn run(&mut self, ready_queue: ReadyQueueInfo, mut order: JobOrder, user: Option<&str>, gate: Gate, now: Time) {
+    pub fn run(
+        &mut self,
+        ready_queue: ReadyQueueInfo,
+        mut order: JobOrder,
+        user: Option<&str>,
+        gate: DispatchGate,
+        now: Time,
+    ) {
         let Some(offer) = self.borrowing.offers.front_mut() else { return };
         let id = offer.lender.clone();
         let worker = offer.slots.worker.clone();
@@ -452,7 +459,7 @@ impl SlotLoans {
         offer.slots.count -= 1;
         if offer.slots.count == 0 {
             self.borrowing.offers.pop_front();
-        } else if gate.is_alone {
+        } else if gate.must_run_alone {
             self.decline();
         }
         let link = self.borrowing.link_of(&id).expect("offers end with their link");
@@ -498,7 +505,7 @@ impl SlotLoans {
         let worker = borrowed.worker.clone();
         self.links.send(
             link,
-            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, needs, user, order },
+            SlotMessage::Run { worker, received: session.stored, is_alone: gate.must_run_alone, needs, user, order },
             now,
         );
         // A WANT may have been sent meanwhile, and the lender subtracts this RUN from it.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_wire::slots::{MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Needs, ServerId};
@@ -90,8 +90,8 @@ impl SlotLoans {
 
     /// In a lab, stays connected to all masters for a while, because one of them may report a lost attempt.
     pub fn watch_for_lost_attempts(&mut self, now: Time) {
-        if self.grace_policy == Patience::Growing {
-            self.borrowing.search.recovery_until = now + LONGEST;
+        if self.grace_policy == GracePolicy::Growing {
+            self.borrowing.search.recovery_until = now + MAX_GRACE;
             self.borrowing.search.due.get_or_insert(now + RETRY_INTERVAL);
         }
     }

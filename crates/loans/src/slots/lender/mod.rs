@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::Loss;
-use mutirao_state_machine::patience::Patience;
+use mutirao_state_machine::attempts::AttemptLoss;
+use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
@@ -33,7 +33,7 @@ pub use worker_policy::GuestOrigin;
 
 use super::links::SlotPartner;
 use super::{FileRoute, ReadyQueueInfo, SlotLoans, SlotNotice};
-use mutirao_state_machine::unread::Unread;
+use mutirao_state_machine::unacked_output::UnackedOutput;
 
 /// How long after a guest is stopped its result may still arrive.
 const LATE_RESULT_WINDOW: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ struct GuestAttempt {
     /// When the guest is abandoned, if its worker is unresponsive or has not reconnected since this master restarted.
     awaited_until: Option<Time>,
     /// The kind of loss to report at `awaited_until`, if the worker is unresponsive.
-    loss: Option<Loss>,
+    loss: Option<AttemptLoss>,
     /// The entry shown to this master's users, for a neighbour's job. Its duration covers only the time before
     /// `started_at`.
     view: Option<Box<GuestView>>,
@@ -90,7 +90,7 @@ struct BorrowerState {
     link: Option<LinkId>,
     /// When the borrower's guests are stopped. `Some` while it is disconnected.
     give_up_at: Option<Time>,
-    grace_policy: Patience,
+    grace_policy: GracePolicy,
     wants: Vec<Want>,
     shares: SortedMap<ServerId, WorkerShare>,
     /// The total of `offered` over all `shares`. `running` is summed likewise.
@@ -118,7 +118,7 @@ struct BorrowerState {
     sent: usize,
     /// The number of results acknowledged on the current link.
     confirmed: u64,
-    unacked_output: Unread,
+    unacked_output: UnackedOutput,
     /// The turn in which the borrower last got a slot.
     last_turn: u64,
     /// Whether the borrower has run a guest since it last held no slots.
@@ -219,7 +219,7 @@ impl SlotLoans {
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
         // In a lab, a listed attempt supersedes its replacement, so a finished one is listed only if it has a result.
-        let is_listed = |ending| self.grace_policy == Patience::Strict || matches!(ending, Ending::Ok | Ending::Nok);
+        let is_listed = |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, Ending::Ok | Ending::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
         let ended = ended.map(|(ended, name)| (&ended.attempt, &ended.worker, name));
         for (attempt, worker, name) in running.chain(ended) {
@@ -317,7 +317,7 @@ impl SlotLoans {
 
     fn forward_output_ack(&mut self, id: &ServerId, taken: OutputTaken) {
         let Some(borrower) = self.lending.borrowers.get_mut(id) else { return };
-        borrower.unacked_output.taken(&taken);
+        borrower.unacked_output.acknowledge(&taken);
         let runs_attempt = |worker: &&ServerId| {
             let guest = self.lending.guests.get(&(taken.attempt.clone(), (*worker).clone()));
             guest.is_some_and(|guest| guest.borrower == *id)
@@ -456,11 +456,15 @@ impl SlotLoans {
     }
 
     /// Handles a guest that ended without a result.
-    pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: Loss, now: Time) {
+    pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: AttemptLoss, now: Time) {
         let key = (attempt, worker.clone());
-        let ending = if matches!(loss, Loss::Shared | Loss::Alone) { Ending::Lost } else { Ending::Returned };
+        let ending = if matches!(loss, AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone) {
+            Ending::Lost
+        } else {
+            Ending::Returned
+        };
         let mut ended = outcomes::without_result(key.clone(), ending, Cause::Other, reason);
-        ended.retry = loss == Loss::Shared;
+        ended.retry = loss == AttemptLoss::WorkerDiedShared;
         self.end_guest(&key, Some(ended), now);
     }
 
@@ -469,7 +473,7 @@ impl SlotLoans {
         let key = (Attempt { job_id: output.job_id.clone(), attempt: output.attempt }, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return false };
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
-        borrower.unacked_output.keep(output);
+        borrower.unacked_output.push(output);
         if let Some(link) = borrower.link {
             self.links.send(link, SlotMessage::Output(output.clone()), now);
         }
@@ -608,7 +612,7 @@ impl BorrowerState {
             partner,
             link: None,
             give_up_at: None,
-            grace_policy: Patience::Strict,
+            grace_policy: GracePolicy::Strict,
             wants: Vec::new(),
             shares: SortedMap::new(),
             offered: 0,
@@ -624,7 +628,7 @@ impl BorrowerState {
             results: VecDeque::new(),
             sent: 0,
             confirmed: 0,
-            unacked_output: Unread::default(),
+            unacked_output: UnackedOutput::default(),
             last_turn: 0,
             has_run: false,
             cooldown_until: now,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{CIRCLE, Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
 use mutirao_wire::software::{python_of_circles, usual_python};
@@ -41,9 +41,9 @@ pub struct SpareWorker<'a> {
     pub worker: &'a ServerId,
     pub name: &'a str,
     /// The resources that are neither in use nor reserved.
-    pub free: Room<'a>,
+    pub free: FreeResources<'a>,
     /// The worker's total resources, as if it were idle.
-    pub total: Room<'a>,
+    pub total: FreeResources<'a>,
     pub services: &'a [ServiceOffer],
     /// The cores that are left for further sandboxed guests.
     pub cores: u32,
@@ -85,7 +85,7 @@ impl BorrowerState {
 
     /// The `python3` version that the borrower's commands get on this worker.
     fn python_on(&self, spare: &SpareWorker<'_>) -> Option<String> {
-        let resources = spare.total.whole_stock()?;
+        let resources = spare.total.total_resources()?;
         if self.is_untrusted_on(spare) {
             return python_of_circles(resources);
         }
@@ -439,7 +439,7 @@ impl SlotLoans {
                 count: 1,
                 is_isolated: borrower.is_isolated_on(spare),
                 python: borrower.python_on(spare),
-                time: spare.total.whole_stock().and_then(|resources| resources.time),
+                time: spare.total.total_resources().and_then(|resources| resources.time),
                 methods: borrower
                     .servable_requests(spare, &needs, &self.links.hello)
                     .map(|want| want.method.clone())
@@ -461,9 +461,9 @@ impl SlotLoans {
     }
 
     /// Whether a borrower's job fits into the capacity that earlier holds leave on a worker.
-    fn fits_beside_holds(&self, worker: &ServerId, mut free: Room<'_>, id: &ServerId, needs: &Needs) -> bool {
+    fn fits_beside_holds(&self, worker: &ServerId, mut free: FreeResources<'_>, id: &ServerId, needs: &Needs) -> bool {
         let earlier = self.lending.holds.iter().take_while(|hold| !hold.is_for(id, needs));
-        earlier.filter(|hold| hold.worker == *worker).for_each(|hold| free.hold(&hold.needs));
+        earlier.filter(|hold| hold.worker == *worker).for_each(|hold| free.reserve(&hold.needs));
         free.fits(needs)
     }
 
@@ -496,7 +496,7 @@ impl SlotLoans {
     fn next_borrower<'a>(
         &self,
         spare: &SpareWorker<'_>,
-        free: Room<'_>,
+        free: FreeResources<'_>,
         later: &[SpareWorker<'_>],
         eligible: &'a [ServerId],
         now: Time,

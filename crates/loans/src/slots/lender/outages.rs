@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::Loss;
-use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_state_machine::attempts::AttemptLoss;
+use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
@@ -42,15 +42,15 @@ impl SlotLoans {
         &mut self,
         worker: &ServerId,
         attempt: &Attempt,
-        loss: Loss,
+        loss: AttemptLoss,
         silence: Duration,
         now: Time,
     ) -> bool {
         let Some(guest) = self.lending.guests.get_mut(&(attempt.clone(), worker.clone())) else { return false };
-        if self.grace_policy == Patience::Strict || guest.is_fetching {
+        if self.grace_policy == GracePolicy::Strict || guest.is_fetching {
             return false;
         }
-        let wait = self.grace_policy.before_repeating(guest.age(now).saturating_sub(silence));
+        let wait = self.grace_policy.rerun_after(guest.age(now).saturating_sub(silence));
         guest.awaited_until = Some(now + wait.saturating_sub(silence));
         guest.loss = Some(loss);
         self.expire_awaited_guests(None, now);
@@ -59,12 +59,12 @@ impl SlotLoans {
     }
 
     /// Reports an awaited guest as lost.
-    pub(super) fn report_lost(&mut self, key: GuestKey, loss: Loss, now: Time) {
+    pub(super) fn report_lost(&mut self, key: GuestKey, loss: AttemptLoss, now: Time) {
         let guest = self.lending.guests[&key].clone();
         let borrower = &self.lending.borrowers[&guest.borrower];
         let worker_name = borrower.shares[&key.1].worker_name.clone();
         let lost = LostGuest { guest, borrower: borrower.partner.clone(), worker_name, since: now };
-        self.lending.lost_guests.retain(|_, other| now < other.since + LONGEST);
+        self.lending.lost_guests.retain(|_, other| now < other.since + MAX_GRACE);
         self.lending.lost_guests.insert(key.clone(), lost);
         self.guest_lost(&key.1, key.0, "it fell silent, and has not come back with the job", loss, now);
     }
@@ -93,13 +93,13 @@ impl SlotLoans {
         let guests = self.lending.guests.values().filter(|guest| guest.borrower == *id);
         let oldest = guests.map(|guest| guest.age(now)).max();
         if let Some((borrower, age)) = self.lending.borrowers.get_mut(id).zip(oldest) {
-            borrower.give_up_at = borrower.give_up_at.max(Some(now + borrower.grace_policy.before_stopping(age)));
+            borrower.give_up_at = borrower.give_up_at.max(Some(now + borrower.grace_policy.stop_after(age)));
         }
     }
 
     /// Stops the guests of a borrower whose grace period has expired.
     pub(super) fn give_up_borrower(&mut self, id: &ServerId, now: Time) {
-        let keeps_results = self.lending.borrowers[id].grace_policy == Patience::Growing;
+        let keeps_results = self.lending.borrowers[id].grace_policy == GracePolicy::Growing;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == *id);
         for key in guests.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             let reason = "the master of the job cannot be reached".to_owned();
@@ -111,7 +111,7 @@ impl SlotLoans {
         }
         match self.lending.borrowers.get_mut(id) {
             Some(borrower) if keeps_results && !borrower.results.is_empty() => {
-                borrower.grace_policy = Patience::Strict;
+                borrower.grace_policy = GracePolicy::Strict;
                 borrower.give_up_at = Some(now + RESULT_RETENTION);
             }
             _ => _ = self.lending.borrowers.remove(id),
@@ -121,12 +121,12 @@ impl SlotLoans {
     /// Ends the extended grace period of the matching partners, which were rejected rather than unreachable. Without a
     /// link, their work ends after the normal timeout.
     pub(in crate::slots) fn shorten_grace_period(&mut self, matches: &dyn Fn(&ServerId) -> bool, now: Time) {
-        if self.grace_policy == Patience::Strict {
+        if self.grace_policy == GracePolicy::Strict {
             return;
         }
         let until = now + lost_after(self.links.hello.timeout);
         for borrower in self.lending.borrowers.values_mut().filter(|borrower| matches(&borrower.partner.id)) {
-            borrower.grace_policy = Patience::Strict;
+            borrower.grace_policy = GracePolicy::Strict;
             borrower.give_up_at = borrower.give_up_at.min(Some(until));
         }
         self.lending.lost_guests.retain(|_, lost| !matches(&lost.borrower.id));

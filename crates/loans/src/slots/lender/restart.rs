@@ -83,8 +83,7 @@ impl SlotLoans {
                 self.lending.borrowers.entry(stored.borrower.clone()).or_insert(BorrowerState::new(partner, now));
             let age = stored.age.unwrap_or_default();
             borrower.grace_policy = self.grace_policy;
-            borrower.give_up_at =
-                borrower.give_up_at.max(Some(until.max(now + self.grace_policy.before_stopping(age))));
+            borrower.give_up_at = borrower.give_up_at.max(Some(until.max(now + self.grace_policy.stop_after(age))));
             let key = (stored.attempt, stored.worker);
             if let Some(ended) = stored.ended {
                 borrower.results.push_back((ended, stored.name));
@@ -97,7 +96,7 @@ impl SlotLoans {
                     needs: stored.needs,
                     is_fetching: false,
                     prior_runtime: age,
-                    awaited_until: Some(until.max(now + self.grace_policy.before_repeating(age))),
+                    awaited_until: Some(until.max(now + self.grace_policy.rerun_after(age))),
                     loss: None,
                     view: stored.shown.map(Box::new),
                 };

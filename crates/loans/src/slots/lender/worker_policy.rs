@@ -26,7 +26,7 @@ impl SpareWorker<'_> {
     }
 
     fn trusts(&self, circle: &str) -> bool {
-        self.total.whole_stock().is_some_and(|resources| resources.trusts(circle))
+        self.total.total_resources().is_some_and(|resources| resources.trusts(circle))
     }
 
     /// Whether a borrower from `circle` may use a service on this worker. Always true outside circles.
@@ -35,7 +35,7 @@ impl SpareWorker<'_> {
     }
 
     fn lend_slots(&self) -> Option<u32> {
-        self.total.whole_stock()?.lend_slots
+        self.total.total_resources()?.lend_slots
     }
 
     /// Whether the worker's lending policy allows such a job while it has no other guest.
@@ -113,7 +113,7 @@ fn refusal(circle: Option<&str>, want: &Want, any_capable: &dyn Fn(SparePredicat
 
 #[cfg(test)]
 mod tests {
-    use mutirao_state_machine::room::Room;
+    use mutirao_state_machine::free_resources::FreeResources;
     use mutirao_wire::needs::Stock;
     use mutirao_wire::{ServerId, ServiceName, ServiceOffer};
 
@@ -123,7 +123,7 @@ mod tests {
     fn a_circle_needs_a_worker_that_trusts_it_or_can_withhold_its_grants() {
         let name = |text: &str| ServiceName::new(text).unwrap();
         let resources = Stock { trusted_circles: vec!["physics".into()], ..Stock::default() };
-        let free = Room::new(1, Some(&resources));
+        let free = FreeResources::new(1, Some(&resources));
         let worker = ServerId::new("w").unwrap();
         let admits = |method: &str, service: &str| {
             let services = [ServiceOffer { name: name("shell"), methods: vec![name(method)], idempotent: Vec::new() }];

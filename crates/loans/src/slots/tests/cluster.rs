@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::{Gate, Loss};
-use mutirao_state_machine::room::Room;
+use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
+use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
@@ -222,7 +222,7 @@ impl SlotTestCluster {
         let worker_id = worker.id.clone();
         for attempt in std::mem::take(&mut worker.running) {
             match it.slots.is_guest(&worker_id, &attempt) {
-                true => it.slots.guest_lost(&worker_id, attempt, "it is lost", Loss::Alone, self.now),
+                true => it.slots.guest_lost(&worker_id, attempt, "it is lost", AttemptLoss::WorkerDiedAlone, self.now),
                 false => it.requeue(&attempt, "it is lost".to_owned(), true),
             }
         }
@@ -440,7 +440,7 @@ impl SlotTestMaster {
             match self.jobs.iter_mut().find(fits) {
                 Some(job) => {
                     let order = job.start(offer.worker());
-                    self.slots.run(job.ready_queue.clone(), order, None, Gate::default(), now);
+                    self.slots.run(job.ready_queue.clone(), order, None, DispatchGate::default(), now);
                 }
                 None => self.slots.decline(),
             }
@@ -460,8 +460,8 @@ impl SlotTestMaster {
             let spares = free.map(|it| SpareWorker {
                 worker: &it.id,
                 name: it.id.as_str(),
-                free: Room::new(it.free(), None),
-                total: Room::new(it.slots, None),
+                free: FreeResources::new(it.free(), None),
+                total: FreeResources::new(it.slots, None),
                 services: &it.services,
                 cores: u32::MAX,
             });
@@ -525,7 +525,9 @@ impl SlotTestMaster {
                 self.avoided.push((ready_queue, worker));
                 self.requeue(&attempt, detail, false);
             }
-            SlotNotice::Lost { attempt, reason, loss } => self.requeue(&attempt, reason, loss == Loss::Alone),
+            SlotNotice::Lost { attempt, reason, loss } => {
+                self.requeue(&attempt, reason, loss == AttemptLoss::WorkerDiedAlone)
+            }
             SlotNotice::GuestEnded(_) | SlotNotice::Abandoned { .. } | SlotNotice::InboundNeighbour { .. } => {}
             SlotNotice::OutputAck { .. }
             | SlotNotice::Output(..)

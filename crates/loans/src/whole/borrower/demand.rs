@@ -3,7 +3,7 @@
 use mutirao_sorted::SortedSet;
 use mutirao_wire::ServiceName;
 
-use crate::whole::{MAX_LOANS, Neighbour, Saturation, ServiceDemand, THIRD_PARTY_SERVICE};
+use crate::whole::{LoanPeer, MAX_LOANS, Saturation, ServiceDemand, THIRD_PARTY_SERVICE};
 
 /// The services that a worker or a peer offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) enum OfferedServices<'a> {
 
 impl OfferedServices<'_> {
     /// The services that a peer's workers offer.
-    pub(super) fn from_peer(peer: &Neighbour) -> OfferedServices<'_> {
+    pub(super) fn from_peer(peer: &LoanPeer) -> OfferedServices<'_> {
         match peer.services.as_slice() {
             [] if !peer.native => OfferedServices::ThirdParty,
             [] => OfferedServices::Anything,

@@ -28,7 +28,7 @@ use super::workers::{BorrowStage, IncomingLoan};
 use super::{MAX_LEGACY_PEERS, WorkerBorrower};
 use crate::whole::context::{format_seconds, format_workers};
 use crate::whole::deadlines::remove_where;
-use crate::whole::{LoanNotice, LoanParty, LoanRequestToken, MAX_PROMISED, MAX_ROUND, Neighbour, WorkerLoans};
+use crate::whole::{LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_PROMISED, MAX_ROUND, WorkerLoans};
 
 /// The delay after a round, which gives the load time to reflect the newly borrowed workers.
 const ROUND_DELAY: Duration = Duration::from_secs(2);
@@ -71,7 +71,7 @@ impl RequestForm {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RequestRound {
     /// The peers that are still to be asked, best first.
-    queue: VecDeque<Neighbour>,
+    queue: VecDeque<LoanPeer>,
     /// Whether there are more peers than fit in one round, so that those that decline must be remembered.
     is_partial: bool,
     /// Whether some peers have not been asked yet and did not fit in this round.
@@ -85,7 +85,7 @@ pub(super) struct RequestRound {
 pub(super) struct OpenLoanRequest {
     token: LoanRequestToken,
     request_id: RequestId,
-    target: Neighbour,
+    target: LoanPeer,
     needed: u32,
     sent: Time,
     until: Time,
@@ -120,7 +120,7 @@ pub(super) struct PromisedTerms {
 pub(super) struct UnnamedPromises {
     /// Each lender with the number of workers it promised, at least 1. They all come from one round, so there are at
     /// most [`MAX_ROUND`].
-    lenders: Vec<(Neighbour, u32)>,
+    lenders: Vec<(LoanPeer, u32)>,
     pub(super) until: Time,
 }
 
@@ -132,7 +132,7 @@ impl UnnamedPromises {
 
     /// Matches an arriving worker to the first lender that satisfies the predicate. Returns that lender, and expects
     /// one worker fewer from it.
-    pub(super) fn take(&mut self, matches: impl Fn(&Neighbour) -> bool) -> Option<Neighbour> {
+    pub(super) fn take(&mut self, matches: impl Fn(&LoanPeer) -> bool) -> Option<LoanPeer> {
         let at = self.lenders.iter().position(|(lender, _)| matches(lender))?;
         self.lenders[at].1 -= 1;
         let lender = self.lenders[at].0.clone();
@@ -197,7 +197,7 @@ impl WorkerBorrower {
     }
 
     /// The next peer of the round that can help, and how many workers to ask for.
-    fn next_target(&mut self) -> Option<(Neighbour, u32)> {
+    fn next_target(&mut self) -> Option<(LoanPeer, u32)> {
         while self.needs_workers() {
             let target = self.round.as_mut()?.queue.pop_front()?;
             let needed = self.shortfall_for(OfferedServices::from_peer(&target)).min(MAX_WORKERS_NEEDED);
@@ -209,14 +209,14 @@ impl WorkerBorrower {
     }
 
     /// The request format for a third-party master. `None` if the peer is native, or the table is full.
-    fn form_of(&mut self, target: &Neighbour) -> Option<&mut RequestForm> {
+    fn form_of(&mut self, target: &LoanPeer) -> Option<&mut RequestForm> {
         let has_capacity = self.request_forms.len() < MAX_LEGACY_PEERS || self.request_forms.contains_key(&target.peer);
         (has_capacity && !target.native).then(|| self.request_forms.entry(target.peer.clone()).or_default())
     }
 
     /// Records that a third-party master did not answer the current request format. Returns whether any format is still
     /// untried.
-    fn form_failed(&mut self, target: &Neighbour) -> bool {
+    fn form_failed(&mut self, target: &LoanPeer) -> bool {
         let Some(form) = self.form_of(target) else { return false };
         // A format that worked before gets a second chance.
         if !std::mem::take(&mut form.answered) {
@@ -241,12 +241,12 @@ impl WorkerLoans {
 
     /// Starts a round with those of the `known` masters that are worth asking. The node calls this when a round is
     /// needed, right after [`WorkerLoans::set_load`].
-    pub fn start_round(&mut self, known: Vec<Neighbour>, now: Time) {
+    pub fn start_round(&mut self, known: Vec<LoanPeer>, now: Time) {
         if !self.needs_round(now) {
             return;
         }
-        let is_self = |one: &Neighbour| one.peer == self.ctx.own.server_id || one.address == self.ctx.own.address;
-        let mut queue: Vec<Neighbour> = known.into_iter().filter(|one| !is_self(one)).collect();
+        let is_self = |one: &LoanPeer| one.peer == self.ctx.own.server_id || one.address == self.ctx.own.address;
+        let mut queue: Vec<LoanPeer> = known.into_iter().filter(|one| !is_self(one)).collect();
         let all = queue.len();
         queue.retain(|one| {
             one.alive && !one.saturated && self.borrower.shortfall_for(OfferedServices::from_peer(one)) > 0
@@ -266,7 +266,7 @@ impl WorkerLoans {
             self.borrower.declined.retain(|peer| known.contains(peer));
         }
         let has_more = is_partial && (fresh == 0 || fresh > MAX_ROUND);
-        let rank = |one: &Neighbour| (self.borrower.declined.contains(&one.peer), one.score);
+        let rank = |one: &LoanPeer| (self.borrower.declined.contains(&one.peer), one.score);
         queue.order_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
         queue.truncate(MAX_ROUND);
         self.borrower.round =
@@ -287,7 +287,7 @@ impl WorkerLoans {
         self.send_request(target, needed, now);
     }
 
-    fn send_request(&mut self, target: Neighbour, needed: u32, now: Time) {
+    fn send_request(&mut self, target: LoanPeer, needed: u32, now: Time) {
         let token = self.ctx.next_token();
         let request_id = self.ctx.request_id();
         let services = self.borrower.load.needs.iter().map(|need| need.service.clone()).collect();
@@ -330,11 +330,11 @@ impl WorkerLoans {
             ROUND_DELAY
         } else if round.has_more {
             // Some peers have not been asked yet, so do not increase the backoff.
-            self.ctx.rng.shortened(ROUND_DELAY)
+            self.ctx.rng.jittered(ROUND_DELAY)
         } else {
             let delay = Backoff::new(ROUND_DELAY, MAX_ROUND_DELAY).pause(self.borrower.failed_rounds);
             self.borrower.failed_rounds = self.borrower.failed_rounds.saturating_add(1);
-            self.ctx.rng.shortened(delay)
+            self.ctx.rng.jittered(delay)
         };
         self.borrower.next_round_at = self.borrower.next_round_at.max(now + delay);
     }
@@ -363,7 +363,7 @@ impl WorkerLoans {
                 // A peer that answers in protocol 2025/2 requires a `COMMAND_RELEASE` before its workers are returned.
                 let mut in_flight = in_flight;
                 let is_legacy = dialect == Some(LoanForm::Older);
-                in_flight.target.asks_back |= is_legacy;
+                in_flight.target.expects_release |= is_legacy;
                 self.set_legacy_peer(&peer, is_legacy);
                 let promised = self.record_promises(&in_flight, offered, named, now);
                 if promised == 0 {
@@ -428,7 +428,7 @@ impl WorkerLoans {
             let promise = PromisedWorker {
                 owner,
                 name,
-                needs_release_command: in_flight.target.asks_back,
+                needs_release_command: in_flight.target.expects_release,
                 terms,
                 since: now,
                 until,
@@ -456,7 +456,7 @@ impl WorkerLoans {
         promised
     }
 
-    fn on_refused(&mut self, target: &Neighbour, why: &str) {
+    fn on_refused(&mut self, target: &LoanPeer, why: &str) {
         if self.borrower.round.as_ref().is_some_and(|round| round.is_partial) {
             self.borrower.declined.insert(target.peer.clone());
         }

@@ -12,7 +12,7 @@ use mutirao_wire::{
 
 use super::requests::PromisedWorker;
 use crate::whole::context::{format_seconds, format_workers, id_from_address};
-use crate::whole::{ArrivingWorker, LoanNotice, LoanParty, LoanRequestToken, MAX_LOANS, Neighbour, WorkerLoans};
+use crate::whole::{ArrivingWorker, LoanNotice, LoanParty, LoanPeer, LoanRequestToken, MAX_LOANS, WorkerLoans};
 
 /// The reason shown for an active loan.
 pub(super) const ACTIVE_REASON: &str = "it works here";
@@ -230,12 +230,12 @@ impl WorkerLoans {
         if arrival.loan_id.is_some() {
             return None;
         }
-        let matches = |lender: &Neighbour| arrival.lender.as_ref().is_none_or(|named| named.peer == lender.peer);
+        let matches = |lender: &LoanPeer| arrival.lender.as_ref().is_none_or(|named| named.peer == lender.peer);
         let until = self.borrower.unnamed.until;
         let lender = self.borrower.unnamed.take(matches)?;
         let owner = LoanParty::from_peer(&lender);
         let name = lender.name;
-        let needs_release_command = lender.asks_back;
+        let needs_release_command = lender.expects_release;
         Some(PromisedWorker { owner, name, needs_release_command, terms: None, since: now, until })
     }
 

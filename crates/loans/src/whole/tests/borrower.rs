@@ -118,9 +118,9 @@ fn only_a_saturated_master_asks_and_for_as_many_as_it_needs() {
 fn the_best_peer_that_can_help_is_asked_first() {
     let mut harness = WholeLoanHarness::new("A", 9101);
     harness.loans.set_load(saturated(150, 4), at(0));
-    let mut all: Vec<Neighbour> = (2..8).map(|n| loan_peer(&format!("M{n}"), 9100 + n)).collect();
+    let mut all: Vec<LoanPeer> = (2..8).map(|n| loan_peer(&format!("M{n}"), 9100 + n)).collect();
     all.reverse();
-    let by_name = |all: &mut Vec<Neighbour>, name: &str| all.iter().position(|one| one.peer == id(name)).unwrap();
+    let by_name = |all: &mut Vec<LoanPeer>, name: &str| all.iter().position(|one| one.peer == id(name)).unwrap();
     let at_two = by_name(&mut all, "M2");
     all[at_two].alive = false;
     let at_three = by_name(&mut all, "M3");
@@ -293,7 +293,7 @@ fn a_borrowed_worker_whose_lease_runs_out_is_not_used_any_more() {
 fn leases_expire_while_the_borrower_is_suspended() {
     let mut harness = with_borrowed(&["w1"]);
     let token = actions(&harness.advance_to(at(10_000)))[0].0;
-    harness.loans.excuse(seconds(25), at(35_000));
+    harness.loans.compensate_for_suspend(seconds(25), at(35_000));
     assert_eq!(stopped(&harness.effects()), [id("w1")], "even before buffered messages are read");
     harness.loans.on_action_done(token, renewed(&[&loan(1)]), at(35_000));
     assert_eq!(harness.effects(), []);
@@ -303,7 +303,7 @@ fn leases_expire_while_the_borrower_is_suspended() {
 fn a_suspension_extends_the_deadlines_for_answers() {
     let mut harness = saturated_borrower();
     let token = worker_requests(&harness.effects())[0].0;
-    harness.loans.excuse(seconds(60), at(60_000));
+    harness.loans.compensate_for_suspend(seconds(60), at(60_000));
     harness.now = at(60_000);
     harness.loans.tick(at(60_000));
     assert_eq!(harness.effects(), [], "its answer may still be in a buffer");

@@ -88,7 +88,7 @@ fn unneeded_workers_leave_after_a_while_however_full_the_queue_is() {
     }
     harness.effects();
     assert!(!harness.loans.needs_round(at(39_999)), "it has just sent somebody home");
-    let b = Neighbour { services: vec![service("sleep")], ..loan_peer("B", 9102) };
+    let b = LoanPeer { services: vec![service("sleep")], ..loan_peer("B", 9102) };
     harness.loans.start_round(vec![b], at(40_000));
     assert_eq!(worker_requests(&harness.effects()), []);
     let why = harness.loans.describe_borrowing(at(40_100));
@@ -138,7 +138,7 @@ fn an_unusable_worker_does_not_reduce_the_demand() {
     harness.loans.set_load(saturated_with(&[("render", 30), ("slepp", 120)]), at(5_100));
     assert_eq!(harness.loans.borrower.missing_workers(), 2);
     // C runs `render`; the borrowed workers here do not.
-    let c = Neighbour { services: vec![service("render")], ..loan_peer("C", 9103) };
+    let c = LoanPeer { services: vec![service("render")], ..loan_peer("C", 9103) };
     assert!(harness.loans.needs_round(at(5_100)));
     harness.loans.start_round(vec![c], at(5_100));
     let [(_, peer, needed)] = &worker_requests(&harness.effects())[..] else { panic!() };
@@ -147,8 +147,8 @@ fn an_unusable_worker_does_not_reduce_the_demand() {
 
 #[test]
 fn third_party_masters_are_asked_for_what_query_needs_and_natives_for_what_they_offer() {
-    let third_party = || Neighbour { native: false, member: false, link: None, ..loan_peer("F", 9107) };
-    let asked = |load: Saturation, peers: Vec<Neighbour>| {
+    let third_party = || LoanPeer { native: false, member: false, link: None, ..loan_peer("F", 9107) };
+    let asked = |load: Saturation, peers: Vec<LoanPeer>| {
         let mut harness = WholeLoanHarness::new("A", 9101);
         harness.loans.set_load(load, at(0));
         harness.loans.start_round(peers, at(0));
@@ -167,8 +167,8 @@ fn third_party_masters_are_asked_for_what_query_needs_and_natives_for_what_they_
         [peers("F", 1)],
         "4 x 3 / 100"
     );
-    let b = Neighbour { services: vec![service("render"), service("sleep")], ..loan_peer("B", 9102) };
-    let c = Neighbour { services: vec![service("primes")], ..loan_peer("C", 9103) };
+    let b = LoanPeer { services: vec![service("render"), service("sleep")], ..loan_peer("B", 9102) };
+    let c = LoanPeer { services: vec![service("primes")], ..loan_peer("C", 9103) };
     let d = loan_peer("D", 9104);
     let load = saturated_with(&[("query", 100), ("render", 25), ("slepp", 375)]);
     let all = vec![third_party(), b, c, d];
@@ -179,8 +179,8 @@ fn third_party_masters_are_asked_for_what_query_needs_and_natives_for_what_they_
 fn promised_workers_are_not_requested_again_from_other_peers() {
     let mut harness = WholeLoanHarness::new("A", 9101);
     harness.loans.set_load(saturated_with(&[("query", 75), ("sleep", 75)]), at(0));
-    let f = Neighbour { native: false, score: 1, ..loan_peer("F", 9107) };
-    let b = Neighbour { services: vec![service("sleep")], ..loan_peer("B", 9102) };
+    let f = LoanPeer { native: false, score: 1, ..loan_peer("F", 9107) };
+    let b = LoanPeer { services: vec![service("sleep")], ..loan_peer("B", 9102) };
     harness.loans.start_round(vec![b, f], at(0));
     let [(token, peer, 2)] = &worker_requests(&harness.effects())[..] else { panic!() };
     assert_eq!(peer.as_str(), "F");
@@ -293,8 +293,8 @@ fn a_renewal_that_is_lost_is_repeated_and_one_that_nobody_waits_for_is_dropped()
 
 /// Returns the peers asked in each of `count` rounds. The peers in `lenders` promise a worker that never arrives.
 fn rounds(harness: &mut WholeLoanHarness, known: usize, count: usize, lenders: &[usize]) -> Vec<Vec<usize>> {
-    let all: Vec<Neighbour> =
-        (0..known).map(|n| Neighbour { score: 1000 - n as u64, ..loan_peer(&format!("M{n:03}"), 9102) }).collect();
+    let all: Vec<LoanPeer> =
+        (0..known).map(|n| LoanPeer { score: 1000 - n as u64, ..loan_peer(&format!("M{n:03}"), 9102) }).collect();
     let mut rounds = Vec::new();
     for round in 0..count {
         while !harness.loans.needs_round(harness.now) {
@@ -351,9 +351,9 @@ fn peers_that_cannot_help_are_left_out_of_a_round() {
     };
     harness.loans.on_worker_arrived(third_party_peer, at(0));
     let third_party =
-        |n: u16| Neighbour { native: false, link: None, score: 1, ..loan_peer(&format!("S{n}"), 9110 + n) };
-    let lender = Neighbour { services: vec![service("sleep")], score: 900, ..loan_peer("B", 9102) };
-    let known = || (0..20).map(third_party).chain([lender.clone()]).collect::<Vec<Neighbour>>();
+        |n: u16| LoanPeer { native: false, link: None, score: 1, ..loan_peer(&format!("S{n}"), 9110 + n) };
+    let lender = LoanPeer { services: vec![service("sleep")], score: 900, ..loan_peer("B", 9102) };
+    let known = || (0..20).map(third_party).chain([lender.clone()]).collect::<Vec<LoanPeer>>();
     for _ in 0..3 {
         let now = harness.now;
         harness.loans.start_round(known(), now);

@@ -254,7 +254,7 @@ impl LoanTestCluster {
     fn poll(&mut self, master: usize) {
         let now = self.now;
         if self.masters[master].as_ref().is_some_and(|loans| loans.needs_round(now)) {
-            let known = (0..MASTERS).map(|other| Neighbour {
+            let known = (0..MASTERS).map(|other| LoanPeer {
                 alive: self.masters[other].is_some(),
                 saturated: self.loads[other].saturated,
                 ..loan_peer(["A", "B", "C"][other], 9101 + other as u16)

@@ -15,7 +15,7 @@ fn third_party_request(known: bool, needed: u32, workers: &[&str]) -> IncomingLo
     asked.request.native = None;
     asked.request.master = known.then(|| id("MASTER_7"));
     asked.request.address = Some(address("10.0.0.7:21201"));
-    asked.known = known.then(|| Neighbour { native: false, member: false, ..loan_peer("MASTER_7", 9107) });
+    asked.known = known.then(|| LoanPeer { native: false, member: false, ..loan_peer("MASTER_7", 9107) });
     asked
 }
 
@@ -321,8 +321,12 @@ fn third_party_worker(worker: &str) -> ArrivingWorker {
 fn with_borrowed(needs_release_command: bool, workers: &[&str]) -> WholeLoanHarness {
     let mut harness = WholeLoanHarness::new("A", 9101);
     harness.loans.set_load(saturated(150, 4), at(0));
-    let lender =
-        Neighbour { native: false, asks_back: needs_release_command, member: false, ..loan_peer("SERVER_2", 9107) };
+    let lender = LoanPeer {
+        native: false,
+        expects_release: needs_release_command,
+        member: false,
+        ..loan_peer("SERVER_2", 9107)
+    };
     harness.loans.start_round(vec![lender], at(0));
     let token = worker_requests(&harness.effects())[0].0;
     let offers = workers.iter().map(|worker| OfferedWorker { worker: id(worker), address: None, terms: None });
@@ -432,7 +436,7 @@ fn a_third_party_worker_of_a_native_lender_is_on_the_loan_that_was_promised() {
 fn with_unnamed_offer() -> WholeLoanHarness {
     let mut harness = WholeLoanHarness::new("A", 9101);
     harness.loans.set_load(saturated(150, 4), at(0));
-    let lender = Neighbour { native: false, member: false, ..loan_peer("SERVER_2", 9107) };
+    let lender = LoanPeer { native: false, member: false, ..loan_peer("SERVER_2", 9107) };
     harness.loans.start_round(vec![lender], at(0));
     let token = worker_requests(&harness.effects())[0].0;
     let master = Some(id("SERVER_2"));

@@ -102,23 +102,28 @@ fn a_lost_attempt_is_requeued_immediately_at_its_old_position() {
     harness.written();
     let assignment = harness.start(number, "W1");
     harness.effects();
-    harness.queue.on_attempt_lost(&assignment.attempt, Loss::Alone, "worker W1 has been silent for 6.0 s", harness.now);
+    harness.queue.on_attempt_lost(
+        &assignment.attempt,
+        AttemptLoss::WorkerDiedAlone,
+        "worker W1 has been silent for 6.0 s",
+        harness.now,
+    );
     let effects = harness.effects();
     assert_eq!(writes(&effects), [&JobWrite::State { number, state: StoredState::Open { attempt: 1, spared: 0 } }]);
     assert_eq!(harness.next(), [number], "before {younger:?}");
-    harness.queue.on_attempt_lost(&assignment.attempt, Loss::Alone, "again", harness.now);
+    harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::WorkerDiedAlone, "again", harness.now);
     assert!(harness.effects().is_empty(), "it does not run");
 
     assert!(harness.queue.claim(&assignment.attempt, &worker("W1"), harness.now), "it came back before another began");
     assert_eq!((harness.status(number), harness.next()), (JobStatus::Running, vec![younger]));
-    harness.queue.on_attempt_lost(&assignment.attempt, Loss::Alone, "gone", harness.now);
+    harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::WorkerDiedAlone, "gone", harness.now);
     let second = harness.start(number, "W2");
     assert!(!harness.queue.claim(&assignment.attempt, &worker("W1"), harness.now), "another runs");
-    harness.queue.on_attempt_lost(&assignment.attempt, Loss::Alone, "gone", harness.now);
+    harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::WorkerDiedAlone, "gone", harness.now);
     assert_eq!(harness.status(number), JobStatus::Running, "the second attempt is not lost");
-    harness.queue.on_attempt_lost(&second.attempt, Loss::Alone, "gone", harness.now);
+    harness.queue.on_attempt_lost(&second.attempt, AttemptLoss::WorkerDiedAlone, "gone", harness.now);
     let third = harness.start(number, "W3");
-    harness.queue.on_attempt_lost(&third.attempt, Loss::Alone, "gone too", harness.now);
+    harness.queue.on_attempt_lost(&third.attempt, AttemptLoss::WorkerDiedAlone, "gone too", harness.now);
     harness.collect();
     assert_eq!(harness.status(number), JobStatus::Buried);
     assert_eq!(
@@ -136,7 +141,7 @@ fn a_preempted_job_is_requeued_without_using_an_attempt() {
     for nth in 1..=5 {
         let assignment = harness.start_and_persist(number, "W1");
         assert_eq!(assignment.attempt.attempt, nth);
-        harness.queue.on_attempt_lost(&assignment.attempt, Loss::TakenAway, "its owner wants it", harness.now);
+        harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::Preempted, "its owner wants it", harness.now);
         let effects = harness.effects();
         let state = StoredState::Open { attempt: nth, spared: u8::try_from(nth).unwrap() };
         assert_eq!(writes(&effects), [&JobWrite::State { number, state }]);

@@ -15,7 +15,7 @@ fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
     let attempt = harness.start(number, "W1").attempt;
     harness.queue.on_progress(Progress { attempt: attempt.clone(), result: Json::string("so far") }, harness.now);
     assert_eq!((shown(&harness, true), shown(&harness, false)), (Some(Json::string("so far")), None));
-    harness.queue.on_attempt_lost(&attempt, Loss::TakenAway, "recalled", harness.now);
+    harness.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "recalled", harness.now);
     harness.start(number, "W2");
     assert_eq!(shown(&harness, true), None);
 }
@@ -30,12 +30,12 @@ fn run_time_is_not_reported_as_waiting_and_a_long_error_keeps_its_cause() {
     let past = |harness: &QueueHarness| harness.queue.describe_wait(number, harness.now).unwrap();
     assert_eq!(past(&harness), "it started after 1.0 s, as all workers that offer `shell` were busy");
     harness.advance(85 * SECOND);
-    harness.queue.on_attempt_lost(&first, Loss::Alone, "silent", harness.now);
+    harness.queue.on_attempt_lost(&first, AttemptLoss::WorkerDiedAlone, "silent", harness.now);
     assert!(harness.queue.claim(&first, &worker("W1"), harness.now));
     assert_eq!(past(&harness), "its worker came back with it 86.0 s after it was submitted");
     harness.queue.on_attempt_lost(
         &first,
-        Loss::TakenAway,
+        AttemptLoss::Preempted,
         &format!("cannot get {}: no route", "ç".repeat(500)),
         harness.now,
     );
@@ -51,6 +51,11 @@ fn a_job_is_not_blamed_for_one_lost_worker() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(Submit { attempts: Some(1), ..job("shell") });
     let attempt = harness.start(number, "W1").attempt;
-    harness.queue.on_attempt_lost(&attempt, Loss::Alone, "worker W1: no message for 10.0 s", harness.now);
+    harness.queue.on_attempt_lost(
+        &attempt,
+        AttemptLoss::WorkerDiedAlone,
+        "worker W1: no message for 10.0 s",
+        harness.now,
+    );
     assert_eq!(harness.reason(number), "1 attempt failed; the last: worker W1: no message for 10.0 s");
 }

@@ -55,10 +55,10 @@ fn only_jobs_started_before_a_restart_are_held_for_their_workers() {
     let attempt = Attempt { job_id: harness.queue.id(one), attempt: 1 };
     assert!(harness.queue.claim(&attempt, &worker("W1"), harness.now));
     assert!(
-        !harness.queue.on_worker_returned(&worker("W1"), Process::Same, harness.now)
+        !harness.queue.on_worker_returned(&worker("W1"), WorkerProcessHistory::Same, harness.now)
             && harness.status(one) == JobStatus::Running
     );
-    assert!(harness.queue.on_worker_returned(&worker("W2"), Process::Same, harness.now));
+    assert!(harness.queue.on_worker_returned(&worker("W2"), WorkerProcessHistory::Same, harness.now));
     harness.collect();
     assert_eq!(harness.status(two), JobStatus::Queued);
     let assignment = harness.start(two, "W3");
@@ -89,8 +89,8 @@ fn a_held_job_is_always_released_eventually() {
     harness.queue.bury(two, harness.now).unwrap();
     harness.collect();
     assert!(
-        !harness.queue.on_worker_returned(&worker("W1"), Process::Same, harness.now)
-            && !harness.queue.on_worker_returned(&worker("W2"), Process::Same, harness.now)
+        !harness.queue.on_worker_returned(&worker("W1"), WorkerProcessHistory::Same, harness.now)
+            && !harness.queue.on_worker_returned(&worker("W2"), WorkerProcessHistory::Same, harness.now)
     );
     // Without a hold time, no job is held back.
     let mut harness = QueueHarness::durable();

@@ -105,10 +105,10 @@ fn an_exclusive_job_is_shown_as_queued_until_it_is_sent_to_its_worker_or_lender(
         let (mut harness, number) = with_one_job(None);
         for _ in 0..2 {
             let assignment = harness.start_and_persist(number, "W1");
-            harness.queue.on_attempt_lost(&assignment.attempt, Loss::Shared, "gone", harness.now);
+            harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::WorkerDiedShared, "gone", harness.now);
         }
         let assignment = harness.start(number, "W1");
-        assert!(harness.queue.start_gate(number).is_alone);
+        assert!(harness.queue.start_gate(number).must_run_alone);
         if is_borrowed {
             harness.queue.on_assigned_to_lender(number);
         }

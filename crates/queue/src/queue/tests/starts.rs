@@ -82,7 +82,7 @@ fn an_attempt_number_that_may_predate_a_restart_is_skipped_and_does_not_count() 
 fn a_job_that_keeps_crashing_the_machine_is_buried_but_survives_one_power_cut() {
     for (nth, status) in [(1, JobStatus::Queued), (2, JobStatus::Buried)] {
         let (mut harness, number) = restored(nth, begun(nth, "W1"));
-        harness.queue.on_worker_returned(&worker("W1"), Process::New, harness.now);
+        harness.queue.on_worker_returned(&worker("W1"), WorkerProcessHistory::New, harness.now);
         harness.collect();
         assert_eq!(harness.status(number), status);
     }
@@ -96,11 +96,11 @@ fn a_job_whose_workers_crash_is_buried_only_after_an_exclusive_attempt() {
         let mut were_alone = Vec::new();
         while harness.status(number) != JobStatus::Buried {
             let assignment = harness.start(number, "W1");
-            let is_alone = harness.queue.start_gate(number).is_alone;
+            let is_alone = harness.queue.start_gate(number).must_run_alone;
             were_alone.push(is_alone);
             harness.queue.on_attempt_lost(
                 &assignment.attempt,
-                if is_alone { Loss::Alone } else { Loss::Shared },
+                if is_alone { AttemptLoss::WorkerDiedAlone } else { AttemptLoss::WorkerDiedShared },
                 "gone",
                 harness.now,
             );
@@ -115,7 +115,7 @@ fn a_job_that_is_handed_back_for_ever_is_buried_in_the_end() {
     let number = harness.submit(Submit { attempts: Some(1), ..job("query") });
     for _ in 0..=100 {
         let assignment = harness.start(number, "W1");
-        harness.queue.on_attempt_lost(&assignment.attempt, Loss::HandedBack, "it left", harness.now);
+        harness.queue.on_attempt_lost(&assignment.attempt, AttemptLoss::HandedBack, "it left", harness.now);
     }
     assert_eq!(harness.status(number), JobStatus::Buried);
 }

@@ -15,7 +15,7 @@ impl QueueHarness {
     fn run_until_worker_expires(&mut self, number: JobNumber, has_outlasted: bool) -> Attempt {
         let attempt = self.start_and_persist(number, "W1").attempt;
         self.advance(SECOND * 20);
-        self.queue.on_attempt_lost(&attempt, Loss::TimeUp { has_outlasted }, "", self.now);
+        self.queue.on_attempt_lost(&attempt, AttemptLoss::TimeUp { has_outlasted }, "", self.now);
         self.collect();
         attempt
     }

@@ -53,7 +53,7 @@ fn each_attempt_of_a_job_is_listed_with_its_worker_and_its_times() {
     let running = fetch(&harness, &mut TimelineQuery { running: true, ..TimelineQuery::default() });
     assert_eq!(running, [(id.clone(), 1, "W1".into(), AttemptState::Running, 0, 1000)]);
 
-    harness.queue.on_attempt_lost(&first.attempt, Loss::TakenAway, "its slot is needed", harness.now);
+    harness.queue.on_attempt_lost(&first.attempt, AttemptLoss::Preempted, "its slot is needed", harness.now);
     let second = harness.start(number, "W2");
     harness.advance(SECOND * 2);
     harness.finish(&second.attempt, "W2", done());

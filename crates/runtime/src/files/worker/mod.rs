@@ -33,7 +33,7 @@ use mutirao_files::worker::Checkout;
 use mutirao_files::{AWAY, Name, STALLED, is_passing, stopped};
 use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
-use mutirao_state_machine::patience::{LONGEST, Patience};
+use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
@@ -77,7 +77,7 @@ struct RunFiles {
     stop: Receiver<()>,
     wait: slow_start::StartWait,
     meter: TrafficMeter,
-    grace_policy: Patience,
+    grace_policy: GracePolicy,
     started_at: Instant,
     /// The mailbox and run id for reporting the cause of a failure.
     report: (crate::event_loop::mailbox::MailboxSender, RunId),
@@ -108,10 +108,10 @@ impl RunFiles {
         let connect = |_| Link::open(&self.master, self.tls.as_ref(), STALLED, &format!("File-Pass: {token}\r\n"));
         let template = Request { pass: self.instructions.pass.clone(), ..Request::default() };
         let timeout = match self.grace_policy {
-            Patience::Growing if !self.is_guest() => LONGEST,
+            GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
             // A guest that has only just started is better returned to its master, where that does not count as an
             // attempt.
-            timeout => timeout.before_repeating(self.started_at.elapsed()).max(AWAY),
+            timeout => timeout.rerun_after(self.started_at.elapsed()).max(AWAY),
         };
         let progress = &|bytes| self.meter.advance(bytes);
         let remaining = &|bytes| self.meter.set_remaining(bytes);

@@ -42,7 +42,7 @@ fn a_suspension_of_the_lender_shortens_no_deadline() {
     let loan = loan_of(&harness, "w1");
     renew(&mut harness, "A", vec![loan.clone()]);
     harness.now = at(60_000);
-    harness.loans.excuse(seconds(60), at(60_000));
+    harness.loans.compensate_for_suspend(seconds(60), at(60_000));
     harness.loans.tick(at(60_000));
     assert_eq!(harness.effects(), []);
     assert_eq!(renew(&mut harness, "A", vec![loan.clone()]), [loan], "the buffered renewal counts");
@@ -370,7 +370,7 @@ fn the_drift_margin_depends_on_the_granted_lease() {
     renew(&mut harness, "A", vec![loan.clone()]);
     harness.loans.configure(config(1));
     // A suspension of the process recomputes all deadlines.
-    harness.loans.excuse(Duration::from_millis(1), at(1));
+    harness.loans.compensate_for_suspend(Duration::from_millis(1), at(1));
     // The margin is a twentieth of 1000 s, because the borrower's clock may be that much slower.
     harness.loans.tick(at(1_050_000));
     assert!(harness.loans.has_lent(&id("w1")));

@@ -1,0 +1,191 @@
+//! The free resources of one worker. The master, a lender and the worker itself all use this to decide whether a job or
+//! an app instance fits.
+
+use mutirao_wire::Needs;
+use mutirao_wire::needs::{MAX_STOCKED, Stock};
+use mutirao_wire::software::is_later_glibc;
+
+/// The free slots, memory and named resources of a worker.
+#[derive(Clone, Copy, Debug)]
+pub struct FreeResources<'a> {
+    /// The worker's total resources. `None` for an older or third-party worker, which can only run jobs without needs.
+    total: Option<&'a Stock>,
+    slots: u32,
+    memory: u64,
+    /// The free amount of each named resource, in the order in which the worker lists them.
+    named: [u32; MAX_STOCKED],
+}
+
+impl<'a> FreeResources<'a> {
+    /// The free resources of an idle worker.
+    pub fn new(slots: u32, resources: Option<&'a Stock>) -> FreeResources<'a> {
+        let mut remaining = FreeResources {
+            total: resources,
+            slots,
+            memory: resources.map_or(0, |resources| resources.memory),
+            named: [0; MAX_STOCKED],
+        };
+        for (free, (_, count)) in
+            remaining.named.iter_mut().zip(resources.into_iter().flat_map(|resources| resources.named.all()))
+        {
+            *free = count.unwrap_or(1);
+        }
+        remaining
+    }
+
+    /// The free slots.
+    pub fn slots(&self) -> u32 {
+        self.slots
+    }
+
+    /// The worker's total resources, if it reports them.
+    pub fn total_resources(&self) -> Option<&'a Stock> {
+        self.total
+    }
+
+    /// The free memory and named resources, if the worker reports its resources.
+    pub fn free_resources(&self) -> Option<Stock> {
+        let resources = self.total?;
+        Some(Stock { memory: self.memory, named: resources.named.reduced_to(&self.named), ..resources.clone() })
+    }
+
+    /// For each named resource in `needs`, its index in the worker's list and the amount that the job takes. An item is
+    /// `None` if the worker lacks the resource.
+    pub fn demands<'n>(&self, needs: &'n Needs) -> impl Iterator<Item = Option<(usize, u32)>> + use<'a, 'n> {
+        let offered = self.total.map_or(&[][..], |resources| resources.named.all());
+        let has_checkpoints = self.total.is_some_and(|resources| resources.checkpoints);
+        needs.named().iter().map(move |(name, count)| {
+            if name.as_str() == mutirao_wire::checkpoint::NEED {
+                // Checkpoint support consumes nothing, so any index will do.
+                return has_checkpoints.then_some((0, 0));
+            }
+            let at = offered.iter().position(|(own, _)| own == name);
+            let at = at.or_else(|| offered.iter().position(|(own, _)| is_later_glibc(own.as_str(), name.as_str())))?;
+            Some((at, count.unwrap_or(offered[at].1.is_some().into())))
+        })
+    }
+
+    fn has_named(&self, needs: &Needs) -> bool {
+        self.demands(needs).all(|demand| demand.is_some_and(|(at, count)| count <= self.named[at]))
+    }
+
+    fn has_memory(&self, needs: &Needs) -> bool {
+        needs.memory().is_none_or(|bytes| bytes <= self.memory)
+    }
+
+    /// Whether a job with these needs fits in the free resources.
+    pub fn fits(&self, needs: &Needs) -> bool {
+        let is_new_enough = needs.is_plain() || self.total.is_some();
+        is_new_enough && needs.slots() <= self.slots && self.has_memory(needs) && self.has_named(needs)
+    }
+
+    /// Subtracts a job's needs, saturating at zero.
+    pub fn take(&mut self, needs: &Needs) {
+        self.take_slots(needs.slots());
+        self.take_memory(needs);
+        self.take_named(needs);
+    }
+
+    /// Subtracts `slots`, for jobs that need no other resources.
+    pub fn take_slots(&mut self, slots: u32) {
+        self.slots = self.slots.saturating_sub(slots);
+    }
+
+    /// The free memory, in bytes.
+    pub fn memory(&self) -> u64 {
+        self.memory
+    }
+
+    fn take_memory(&mut self, needs: &Needs) {
+        self.memory = self.memory.saturating_sub(needs.memory().unwrap_or(0));
+    }
+
+    fn take_named(&mut self, needs: &Needs) {
+        for (at, count) in self.demands(needs).flatten() {
+            self.named[at] = self.named[at].saturating_sub(count);
+        }
+    }
+
+    /// Reserves resources for a job that does not fit yet: first named resources, then memory, and finally slots. This
+    /// way no slot sits idle while the job waits for a GPU, and the job never loses what it has already reserved.
+    pub fn reserve(&mut self, needs: &Needs) {
+        if self.has_named(needs) {
+            if self.has_memory(needs) {
+                self.take_slots(needs.slots());
+            }
+            self.take_memory(needs);
+        }
+        self.take_named(needs);
+    }
+
+    /// Whether finishing a job that holds `taken` would free a resource that is missing for `needs`.
+    pub fn is_helped_by(&self, needs: &Needs, taken: &Needs) -> bool {
+        let frees = |at| self.demands(taken).flatten().any(|(it, count)| it == at && count > 0);
+        needs.slots() > self.slots
+            || !self.has_memory(needs) && taken.memory().is_some()
+            || self.demands(needs).flatten().any(|(at, count)| count > self.named[at] && frees(at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn worker_resources(memory: u64, named: &[&str]) -> Stock {
+        let mut resources = Stock { memory, ..Stock::default() };
+        for text in named.iter() {
+            resources.named.add(text).unwrap();
+        }
+        resources
+    }
+
+    fn named(text: &str) -> Needs {
+        Needs::default().with_named([text]).unwrap()
+    }
+
+    #[test]
+    fn a_checkpointing_job_takes_one_slot_of_a_supporting_worker() {
+        let needs = Needs::default().with_checkpoints().unwrap();
+        let older = worker_resources(1, &["gpu=1"]);
+        let newer = Stock { checkpoints: true, ..older.clone() };
+        assert!(
+            !needs.is_large()
+                && !FreeResources::new(1, None).fits(&needs)
+                && !FreeResources::new(1, Some(&older)).fits(&needs)
+        );
+        let mut remaining = FreeResources::new(2, Some(&newer));
+        remaining.take(&needs);
+        assert!(remaining.fits(&needs) && remaining.free_resources() == Some(newer.clone()));
+    }
+
+    #[test]
+    fn a_name_without_a_count_is_a_tag_on_a_worker_and_one_unit_for_a_job() {
+        for (has, needs, at_once) in
+            [("gpu", "gpu", 8), ("gpu=2", "gpu", 2), ("gpu", "gpu=1", 1), ("gpu=5", "gpu=2", 2), ("tpu", "gpu", 0)]
+        {
+            let resources = worker_resources(0, &[has]);
+            let mut remaining = FreeResources::new(8, Some(&resources));
+            let started = std::iter::from_fn(|| remaining.fits(&named(needs)).then(|| remaining.take(&named(needs))));
+            assert_eq!(started.count(), at_once, "--has {has}, --needs {needs}");
+        }
+    }
+
+    #[test]
+    fn a_later_c_library_meets_the_need_for_an_earlier_one() {
+        let fits = |needed| FreeResources::new(1, Some(&worker_resources(0, &["glibc-2-28"]))).fits(&named(needed));
+        assert_eq!(["glibc-2-5", "glibc-2-28", "glibc-2-34"].map(fits), [true, true, false]);
+    }
+
+    #[test]
+    fn slots_are_held_only_when_nothing_else_is_lacking() {
+        let resources = worker_resources(100, &["gpu=1"]);
+        let large = named("gpu").with_slots(4).with_memory(60);
+        for (running, free) in [(named("gpu"), 3), (Needs::default().with_memory(50), 3), (Needs::default(), 0)] {
+            let mut remaining = FreeResources::new(4, Some(&resources));
+            remaining.take(&running);
+            remaining.reserve(&large);
+            assert_eq!(remaining.slots(), free, "beside a job with {running}");
+            assert!(!remaining.fits(&named("gpu")));
+        }
+    }
+}
