@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mutirao_client::files::bundle::{CondaBundle, INSTALLER};
-use mutirao_files::local::at;
+use mutirao_files::local::with_path;
 use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
@@ -63,7 +63,7 @@ impl BundleCache {
         let path = self.lists.join(key);
         let text = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(at(&path))?,
+            text => text.map_err(with_path(&path))?,
         };
         let _: io::Result<()> =
             File::options().write(true).open(&path).and_then(|file| file.set_modified(SystemTime::now()));
@@ -81,8 +81,8 @@ impl BundleCache {
 
     /// Takes the build lock, waiting for any other command that is building a bundle.
     pub(super) fn lock_for_build(&self, reporter: CondaReporter) -> io::Result<BuildLock> {
-        create_scratch_dir(&self.bundles()).map_err(at(&self.dir))?;
-        let lock = File::create(self.dir.join("lock")).map_err(at(&self.dir))?;
+        create_scratch_dir(&self.bundles()).map_err(with_path(&self.dir))?;
+        let lock = File::create(self.dir.join("lock")).map_err(with_path(&self.dir))?;
         // Ignore other errors, because some network file systems do not support locks.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             (reporter.line)("conda: waiting for another command that prepares an environment");
@@ -104,7 +104,7 @@ impl BundleCache {
             fs::create_dir(&dir)?;
             fs::rename(made, dir.join(BUNDLE))?;
         }
-        create_dir(&self.lists).map_err(at(&self.lists))?;
+        create_dir(&self.lists).map_err(with_path(&self.lists))?;
         replace_private(&self.lists, key, &serde_json::to_vec(list)?, Commit { syncs_dir: false, ..Commit::DURABLE })?;
         let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 
 use ignore::WalkBuilder;
-use mutirao_files::local::{at, hash_file};
+use mutirao_files::local::{hash_file, with_path};
 use mutirao_files::scan::IGNORE_FILE;
 use mutirao_os::Stamp;
 use mutirao_wire::text::printable;
@@ -116,7 +116,7 @@ impl EditableProject {
     fn current_files(&self, sources: &SourceHashes) -> io::Result<BTreeMap<String, (PathBuf, String)>> {
         let hash = |path: &Path| match sources.get(&*path.to_string_lossy()) {
             Some(hash) => Ok(hash.clone()),
-            None => hash_file(path).map(|(content, _)| content.to_string()).map_err(at(path)),
+            None => hash_file(path).map(|(content, _)| content.to_string()).map_err(with_path(path)),
         };
         self.walk(true)?.into_iter().map(|(name, path)| hash(&path).map(|hash| (name, (path, hash)))).collect()
     }
@@ -154,7 +154,7 @@ impl EditableProject {
             }
         }
         for (name, (path, _)) in &files {
-            let mut file = File::open(path).map_err(at(path))?;
+            let mut file = File::open(path).map_err(with_path(path))?;
             let Stamp { mode, size, .. } = Stamp::of(&file.metadata()?);
             let options = SimpleFileOptions::default().unix_permissions(if mode & 0o100 == 0 { 0o644 } else { 0o755 });
             packed.start_file(name, options.large_file(size >= u32::MAX.into()))?;

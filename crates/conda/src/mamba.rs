@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
 use mutirao_client::files::bundle::archive_stem;
-use mutirao_files::local::{at, hash_file};
+use mutirao_files::local::{hash_file, with_path};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -246,7 +246,7 @@ impl Micromamba {
         // `CONDA_PKGS_DIRS` only adds to the configured caches, so pass copies of the configuration without them.
         command.env_remove("CONDARC").env_remove("MAMBARC");
         for (index, path) in self.info.configuration.iter().enumerate() {
-            let mut text = read_text(path).map_err(at(path))?;
+            let mut text = read_text(path).map_err(with_path(path))?;
             if let Ok(mut settings) = yaml_serde::from_str::<serde_json::Map<String, Value>>(&text)
                 && settings.remove("pkgs_dirs").is_some()
             {

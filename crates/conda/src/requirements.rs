@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::local::{at, hash_file};
+use mutirao_files::local::{hash_file, with_path};
 use percent_encoding::percent_decode_str;
 
 use super::environment_file::{expand_variables, lines, read_text};
@@ -60,7 +60,7 @@ impl PipRequirements {
                 included.filter(|location| !location.starts_with("http:") && !location.starts_with("https:"))
             {
                 let path = dir.join(without_scheme(&expand_variables(path)));
-                let text = read_text(&path).map_err(at(&path))?;
+                let text = read_text(&path).map_err(with_path(&path))?;
                 self.add(&text, path.parent().unwrap_or(dir), constraints.is_some(), depth + 1)?;
             } else if let Some(links) = links.filter(|location| location.exists()) {
                 self.options.push(format!("--find-links {}", serde_json::to_string(&links)?));

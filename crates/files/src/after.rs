@@ -1,15 +1,15 @@
-//! What a job with `AFTER` finds in its directory, beside its inputs:
+//! The outputs of dependencies that a job with `AFTER` finds in its directory, beside its inputs:
 //!
 //! ```text
-//!   after/NAME.jsonl    a line for each job that NAME stands for
-//!   after/NAME.stdout   what they printed, one after the other
-//!   after/NAME.failed   with `AFTER_ANY`: the lines of those that are not OK, which give nothing else
-//!   after/NAME/001/     the files of the first of them, if it wrote any
-//!   PATH                each file whose path only one predecessor has used, once more
+//!   after/NAME.jsonl    one line for each job that NAME refers to
+//!   after/NAME.stdout   the concatenated standard output of those jobs
+//!   after/NAME.failed   with `AFTER_ANY`: the lines of the jobs that are not OK, which provide no outputs
+//!   after/NAME/001/     the files of the first job, if it wrote any
+//!   PATH                a duplicate of each file whose path only one dependency has written
 //! ```
 //!
-//! With `TAKE`, the last two have only the files that its patterns match. Links arrive as copies of their targets.
-//! It is an error if anything that the job should get was cut or left behind.
+//! With `TAKE`, the last two contain only the files that its patterns match. Symlinks arrive as copies of their
+//! targets. It is an error if anything that the job should get was truncated or left on a worker.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read};
@@ -26,82 +26,82 @@ use mutirao_wire::shell;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::attached::{all_ours, ours};
-use crate::store::{Intake, Reader, Store};
-use crate::{FileEntry, Name, Node, Object, Source, Tree, refused};
+use crate::attached::{internal_output, internal_outputs};
+use crate::store::{ObjectStore, StoreReader, StoreWriter};
+use crate::{FileEntry, Object, ObjectSource, Tree, TreeNode, TreePath, refused};
 
-/// The directory of a job that has the outputs of its predecessors.
+/// The subdirectory in which a job finds the outputs of its dependencies.
 pub const DIRECTORY: &str = "after";
 
-/// The names that have a meaning of their own at the top. No output is repeated under them unless `TAKE` asks for it.
+/// Names with a special meaning at the top level. No output is duplicated under them unless `TAKE` asks for it.
 const RESERVED: [&str; 3] = [STDIN_FILE, OUTPUT_FILE, PARAMS_FILE];
 
-/// The most files and directories of all predecessors together.
+/// The maximum number of files and directories of all dependencies together.
 const MAX_OUTPUTS: usize = 1_000_000;
 
-/// The most entries of a tree from [`Layout::select`].
+/// The maximum number of entries in a tree returned by [`DependencyLayout::select`].
 pub const MAX_SELECTED: usize = 4 * MAX_OUTPUTS;
 
-/// A predecessor.
+/// Describes one dependency of a job.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct Header {
-    /// What stands for it in `AFTER`.
+pub struct DependencyHeader {
+    /// The name by which `AFTER` refers to the dependency.
     pub name: String,
-    /// The place of the job among those of this name, from 1, with leading zeroes.
+    /// The 1-based position of the job among the dependencies with this name, with leading zeroes.
     pub number: String,
     pub job_id: String,
-    /// These three are JSON, as text, so that they arrive byte for byte.
+    /// `row`, `params` and `result` are kept as JSON text, so that they arrive byte for byte.
     pub row: String,
     pub params: String,
     pub result: String,
     /// In a [bundle](crate::sets::bundle): the names and sizes in bytes of the files that follow.
     pub files: Vec<(String, u64)>,
-    /// Only if its name is in `AFTER_ANY`, which no bundle carries.
+    /// Set only if the dependency is named in `AFTER_ANY`, which bundles do not support.
     #[serde(skip)]
-    pub ending: Option<Ending>,
+    pub outcome: Option<DependencyOutcome>,
 }
 
-/// How a predecessor has ended.
-pub struct Ending {
+/// The final status of a dependency.
+pub struct DependencyOutcome {
     pub status: String,
     pub reason: Option<String>,
 }
 
-/// A file or directory that a predecessor has written.
-struct Written {
-    /// Its index in [`Layout::jobs`].
+/// A file or directory that a dependency has written.
+struct DependencyOutput {
+    /// The index of the dependency in [`DependencyLayout::jobs`].
     job: usize,
-    node: Node,
-    is_ours: bool,
+    node: TreeNode,
+    is_internal: bool,
 }
 
-enum Piece {
+enum SummaryPiece {
     Bytes(io::Cursor<Vec<u8>>),
-    /// An object, and how many of its bytes were read.
+    /// A stored object and the current read offset.
     Stored(Object, u64),
 }
 
-/// The outputs of all predecessors of a job.
+/// The outputs of all dependencies of a job.
 #[derive(Default)]
-pub struct Layout {
-    /// The id and the folder of each.
-    jobs: Vec<(String, Name)>,
-    /// By the path that the predecessors have used.
-    written: BTreeMap<Name, Vec<Written>>,
+pub struct DependencyLayout {
+    /// The job id and the folder of each dependency.
+    jobs: Vec<(String, TreePath)>,
+    /// The outputs, keyed by the path to which the dependencies wrote them.
+    written: BTreeMap<TreePath, Vec<DependencyOutput>>,
     count: usize,
-    /// The files `.jsonl` and `.stdout`, until [`Layout::finish`] stores them.
-    pieces: BTreeMap<Name, VecDeque<Piece>>,
+    /// The contents of the `.jsonl` and `.stdout` files, until [`DependencyLayout::finish`] stores them.
+    pieces: BTreeMap<TreePath, VecDeque<SummaryPiece>>,
     summaries: Tree,
-    /// The jobs that have left outputs on their workers, each with the quoted names of these.
+    /// The jobs that have left outputs on their workers, each with the quoted names of those outputs.
     left_behind: Vec<(String, String)>,
 }
 
-impl Layout {
-    /// Adds the next predecessor, whose outputs are in the store or in the intake.
-    pub fn add(&mut self, header: &Header, outputs: &Tree) -> io::Result<()> {
-        let Header { name, number, job_id, row, params, result, .. } = header;
-        let path = |text: String| Name::parse(text).ok_or_else(|| refused("a predecessor has a wrong name"));
+impl DependencyLayout {
+    /// Adds the next dependency, whose outputs are already stored or being written to the store.
+    pub fn add(&mut self, header: &DependencyHeader, outputs: &Tree) -> io::Result<()> {
+        let DependencyHeader { name, number, job_id, row, params, result, .. } = header;
+        let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("a predecessor has a wrong name"));
         let folder = format!("{DIRECTORY}/{name}/{number}");
         let outputs = &outputs.without_links()?;
         self.count += outputs.len();
@@ -109,28 +109,29 @@ impl Layout {
             return Err(refused(format!("the predecessors have written more than {MAX_OUTPUTS} files")));
         }
         let json = Json::new(result.as_str()).unwrap_or_else(Json::null);
-        let not_own = all_ours(outputs, &json);
+        let internal = internal_outputs(outputs, &json);
         for (name, node) in outputs.iter() {
-            let written = Written { job: self.jobs.len(), node: node.clone(), is_ours: not_own.contains(name) };
+            let written =
+                DependencyOutput { job: self.jobs.len(), node: node.clone(), is_internal: internal.contains(name) };
             self.written.entry(name.clone()).or_default().push(written);
         }
         self.jobs.push((job_id.clone(), path(folder.clone())?));
 
         let folder = if outputs.is_empty() { Value::Null } else { folder.into() };
         let id = Value::from(job_id.as_str());
-        let ending = header.ending.as_ref();
-        let end = ending.map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status, Value::from(it.reason.clone())));
+        let outcome = header.outcome.as_ref();
+        let end = outcome.map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status, Value::from(it.reason.clone())));
         let end = end.unwrap_or_default();
         let line =
             format!(r#"{{"JOB_ID":{id},"ROW":{row},"PARAMS":{params},"RESULT":{result},"FOLDER":{folder}{end}}}"#)
                 + "\n";
-        let bytes = |bytes: Vec<u8>| Piece::Bytes(io::Cursor::new(bytes));
-        let mut append = |extension: &str, piece: Option<Piece>| {
+        let bytes = |bytes: Vec<u8>| SummaryPiece::Bytes(io::Cursor::new(bytes));
+        let mut append = |extension: &str, piece: Option<SummaryPiece>| {
             path(format!("{DIRECTORY}/{name}.{extension}"))
                 .map(|path| self.pieces.entry(path).or_default().extend(piece))
         };
-        let has_failed = ending.is_some_and(|it| it.status != "OK");
-        if ending.is_some() {
+        let has_failed = outcome.is_some_and(|it| it.status != "OK");
+        if outcome.is_some() {
             append("failed", has_failed.then(|| bytes(line.clone().into())))?;
         }
         append("jsonl", Some(bytes(line.into())))?;
@@ -138,12 +139,12 @@ impl Layout {
             return append("stdout", None);
         }
         let fields = json.value();
-        let unnamed = ours(outputs, &json, LEFT_BEHIND_FILE).map(|_| "some outputs");
+        let unnamed = internal_output(outputs, &json, LEFT_BEHIND_FILE).map(|_| "some outputs");
         let left = fields[LEFT_BEHIND_FIELD].as_str().or(unnamed);
         self.left_behind.extend(left.map(|names| (job_id.clone(), names.to_owned())));
-        let whole = ours(outputs, &json, RESULT_FILE).or_else(|| ours(outputs, &json, "stdout"));
+        let whole = internal_output(outputs, &json, RESULT_FILE).or_else(|| internal_output(outputs, &json, "stdout"));
         let printed = match whole.and_then(|name| outputs.get(&name)) {
-            Some(Node::File(file)) => Piece::Stored(file.content, 0),
+            Some(TreeNode::File(file)) => SummaryPiece::Stored(file.content, 0),
             _ if fields["STDOUT_LEFT_OUT"].as_u64() > Some(0) => {
                 return Err(refused(format!(
                     "only the end of what its predecessor {job_id} has printed was kept; submit that job with --batch, \
@@ -159,23 +160,29 @@ impl Layout {
         append("stdout", Some(printed))
     }
 
-    /// Stores the summaries of each name, after the last predecessor was added.
-    pub fn finish(&mut self, store: &Store, intake: &mut Intake<'_>, pulse: crate::Pulse<'_>) -> io::Result<()> {
-        intake.flush()?;
+    /// Stores the summary files of each name. Call it after adding the last dependency.
+    pub fn finish(
+        &mut self,
+        store: &ObjectStore,
+        writer: &mut StoreWriter<'_>,
+        keepalive: crate::KeepaliveFn<'_>,
+    ) -> io::Result<()> {
+        writer.flush()?;
         for (name, pieces) in std::mem::take(&mut self.pieces) {
-            let size_of = |piece: &Piece| match piece {
-                Piece::Bytes(bytes) => bytes.get_ref().len() as u64,
-                Piece::Stored(object, _) => object.size,
+            let size_of = |piece: &SummaryPiece| match piece {
+                SummaryPiece::Bytes(bytes) => bytes.get_ref().len() as u64,
+                SummaryPiece::Stored(object, _) => object.size,
             };
             let size = pieces.iter().map(size_of).sum();
-            let content = intake.add(size, &mut crate::Pulsing(Joined(pieces, store.reader()), pulse))?;
-            self.summaries.insert(name, Node::File(FileEntry::plain(content)))?;
+            let content =
+                writer.add(size, &mut crate::KeepaliveReader(PieceReader(pieces, store.reader()), keepalive))?;
+            self.summaries.insert(name, TreeNode::File(FileEntry::plain(content)))?;
         }
-        intake.flush()
+        writer.flush()
     }
 
-    /// The paths that these patterns match; without any, all. Fails if a pattern matches nothing.
-    fn choose(&self, take: &[String]) -> io::Result<Vec<(&Name, &Vec<Written>)>> {
+    /// The paths that these patterns match, or all paths if there are no patterns. Fails if a pattern matches nothing.
+    fn matching_outputs(&self, take: &[String]) -> io::Result<Vec<(&TreePath, &Vec<DependencyOutput>)>> {
         self.check_left_behind(take)?;
         let mut chosen = if take.is_empty() { Vec::from_iter(&self.written) } else { Vec::new() };
         for pattern in take {
@@ -188,16 +195,16 @@ impl Layout {
         Ok(chosen)
     }
 
-    /// Fails if a job with these patterns may want something that a predecessor has left behind.
+    /// Fails if a job with these patterns may need an output that a dependency has left on its worker.
     fn check_left_behind(&self, take: &[String]) -> io::Result<()> {
-        let patterns = take.iter().map(|pattern| Pattern::new(pattern)).collect::<io::Result<Vec<_>>>()?;
+        let patterns = take.iter().map(|pattern| TakePattern::new(pattern)).collect::<io::Result<Vec<_>>>()?;
         let is_taken = |name: &String| {
-            let name = Name::parse(name.trim_end_matches('/'));
+            let name = TreePath::parse(name.trim_end_matches('/'));
             let mut paths = std::iter::successors(name, |name| Some(name.parent()).filter(|it| !it.is_empty()));
             paths.any(|path| patterns.iter().any(|pattern| pattern.matches(&path)))
         };
         for (job, names) in &self.left_behind {
-            // A long list ends with a count, and so does not tell what is missing.
+            // A long list is truncated and ends with a count, so it does not say which files are missing.
             let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
             if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
                 let advice = "let that job remove them, or name the needed files with --take";
@@ -207,28 +214,29 @@ impl Layout {
         Ok(())
     }
 
-    /// For a worker that knows no patterns: what they match of each predecessor, and what that has printed.
+    /// Returns each dependency's matching files and printed output, for a worker that does not support patterns.
     pub fn select_by_job(&self, take: &[String]) -> io::Result<Vec<Tree>> {
         let mut trees = vec![Tree::default(); self.jobs.len()];
-        for (name, writers) in self.choose(take)? {
+        for (name, writers) in self.matching_outputs(take)? {
             writers.iter().try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
         }
         for (name, writers) in &self.written {
-            let mut ours = writers.iter().filter(|it| it.is_ours);
-            ours.try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
+            let mut internal = writers.iter().filter(|it| it.is_internal);
+            internal.try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
         }
         Ok(trees)
     }
 
-    /// What a job with these patterns gets; without any, everything. Fails if a pattern matches nothing.
+    /// The files that a job with these patterns gets (all files if there are none). Fails if a pattern matches nothing.
     pub fn select(&self, take: &[String]) -> io::Result<Tree> {
         self.select_with_clashes(take).map(|(tree, _)| tree)
     }
 
-    /// Like [`Layout::select`], and also the paths that are not at the top because several predecessors have used them.
-    pub fn select_with_clashes(&self, take: &[String]) -> io::Result<(Tree, Vec<Name>)> {
+    /// Like [`DependencyLayout::select`], but also returns the paths that are omitted from the top level because
+    /// several dependencies wrote them.
+    pub fn select_with_clashes(&self, take: &[String]) -> io::Result<(Tree, Vec<TreePath>)> {
         let mut clashes = Vec::new();
-        let chosen = self.choose(take)?;
+        let chosen = self.matching_outputs(take)?;
         let mut tree = self.summaries.clone();
         for (name, writers) in &chosen {
             for written in writers.iter() {
@@ -237,13 +245,14 @@ impl Layout {
         }
         for (name, writers) in chosen {
             let top = name.first();
-            let is_reserved =
-                top.at_top().is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
-            let mut files = writers.iter().filter(|it| it.node != Node::Directory && !it.is_ours);
+            let is_reserved = top
+                .top_level_name()
+                .is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
+            let mut files = writers.iter().filter(|it| it.node != TreeNode::Directory && !it.is_internal);
             let (Some(first), false) = (files.next(), is_reserved) else { continue };
-            // A job that is named both by its id and by its batch is there twice.
+            // A job that is named both by its id and by its batch appears twice.
             if files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0) {
-                // Another predecessor may have a file where this one has a directory.
+                // Another dependency may have a file where this one has a directory.
                 let _: io::Result<()> = tree.insert(name.clone(), first.node.clone());
             } else {
                 clashes.push(name.clone());
@@ -253,45 +262,50 @@ impl Layout {
         Ok((tree, clashes))
     }
 
-    /// Adds the paths that a pattern matches, and all below them.
-    fn find<'l>(&'l self, pattern: &str, chosen: &mut Vec<(&'l Name, &'l Vec<Written>)>) -> io::Result<()> {
-        let pattern = Pattern::new(pattern)?;
-        let mut add = |name: &'l Name| {
+    /// Adds the paths that match a pattern, and their descendants, to `chosen`.
+    fn find<'l>(
+        &'l self,
+        pattern: &str,
+        chosen: &mut Vec<(&'l TreePath, &'l Vec<DependencyOutput>)>,
+    ) -> io::Result<()> {
+        let pattern = TakePattern::new(pattern)?;
+        let mut add = |name: &'l TreePath| {
             let from_there = self.written.range((Bound::Included(name), Bound::Unbounded));
             chosen.extend(from_there.take_while(|(other, _)| *other == name || other.is_below(name)));
         };
         match pattern {
-            // Each of thousands of jobs may take one file, so that must not look at all others.
-            Pattern::Path(path) => self.written.get_key_value(&path).into_iter().for_each(|(name, _)| add(name)),
-            Pattern::Glob(_) => self.written.keys().filter(|name| pattern.matches(name)).for_each(add),
+            // Thousands of jobs may each take one file, so a plain path must not scan all the others.
+            TakePattern::Path(path) => self.written.get_key_value(&path).into_iter().for_each(|(name, _)| add(name)),
+            TakePattern::Glob(_) => self.written.keys().filter(|name| pattern.matches(name)).for_each(add),
         }
         Ok(())
     }
 }
 
-/// Puts the empty directory `a.several-writers.out` in place of `a.out`, if other files of that kind are beside it. A script
-/// that reads `*.out` then fails, instead of taking these for all.
-fn mark_clashes(tree: &mut Tree, clashes: &[Name]) {
+/// Puts the empty directory `a.several-writers.out` in place of a clashing `a.out`, if it has siblings with the same
+/// extension. A script that reads `*.out` then fails instead of silently using an incomplete set.
+fn mark_clashes(tree: &mut Tree, clashes: &[TreePath]) {
     let kind =
-        |name: &Name| (name.parent(), name.last().to_string().rsplit_once('.').map(|(_, end)| format!(".{end}")));
-    let at_top = tree.files().filter(|(name, _)| name.first().at_top() != Some(DIRECTORY));
+        |name: &TreePath| (name.parent(), name.last().to_string().rsplit_once('.').map(|(_, end)| format!(".{end}")));
+    let at_top = tree.files().filter(|(name, _)| name.first().top_level_name() != Some(DIRECTORY));
     let kinds = BTreeSet::from_iter(at_top.map(|(name, _)| kind(name)));
     for name in clashes.iter().filter(|name| kinds.contains(&kind(name))) {
         let extension = kind(name).1.unwrap_or_default();
         let mark = format!("{}.several-writers{extension}", name.to_string().trim_end_matches(&extension));
-        if let Some(mark) = Name::parse(mark).filter(|mark| mark.last().len() <= 255) {
-            let _: io::Result<()> = tree.insert(mark, Node::Directory);
+        if let Some(mark) = TreePath::parse(mark).filter(|mark| mark.last().len() <= 255) {
+            let _: io::Result<()> = tree.insert(mark, TreeNode::Directory);
         }
     }
 }
 
-/// Fails if a pattern in a command would find some of its files in this tree, and miss others because they clash.
-pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[Name]) -> io::Result<()> {
+/// Fails if a glob in the command would match some files in `tree` but miss others, because several dependencies wrote
+/// the same path.
+pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[TreePath]) -> io::Result<()> {
     if clashes.is_empty() {
         return Ok(());
     }
-    for word in words_read_at_top(params) {
-        if let Ok(pattern @ Pattern::Glob(_)) = Pattern::new(&word)
+    for word in top_level_read_candidates(params) {
+        if let Ok(pattern @ TakePattern::Glob(_)) = TakePattern::new(&word)
             && let Some(path) = clashes.iter().find(|path| pattern.matches(path))
             && tree.files().any(|(name, _)| pattern.matches(name))
         {
@@ -309,10 +323,10 @@ pub fn words(params: &Json) -> Vec<String> {
     shell::words(CommandSpec::parse(params).texts())
 }
 
-/// The words of a command that may stand for files of its predecessors under their plain paths.
-pub fn words_read_at_top(params: &Json) -> Vec<String> {
+/// The words of a command that may refer to files of its dependencies by their top-level paths.
+pub fn top_level_read_candidates(params: &Json) -> Vec<String> {
     let words = words(params);
-    // A command that knows of the numbered folders may well use the same names in or beside them.
+    // A command that refers to the numbered folders may use the same file names inside or beside them.
     if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
         return Vec::new();
     }
@@ -321,53 +335,53 @@ pub fn words_read_at_top(params: &Json) -> Vec<String> {
     words.iter().filter(|word| word.contains(char::is_alphanumeric) && !is_written(word)).cloned().collect()
 }
 
-/// A pattern of `TAKE`.
-pub enum Pattern {
-    Path(Name),
+/// A pattern in a job's `TAKE` list, which selects outputs of its dependencies.
+pub enum TakePattern {
+    Path(TreePath),
     Glob(globset::GlobMatcher),
 }
 
-impl Pattern {
-    /// The characters that have a meaning in a pattern. A backslash takes it from the next one.
+impl TakePattern {
+    /// The metacharacters of a pattern. A backslash escapes the next character.
     pub const SPECIAL: &str = r"\*?[]{}";
 
-    /// Whether it matches this whole path.
-    pub fn matches(&self, name: &Name) -> bool {
+    /// Whether the pattern matches this whole path.
+    pub fn matches(&self, name: &TreePath) -> bool {
         match self {
-            Pattern::Path(path) => path == name,
-            Pattern::Glob(glob) => name.to_path().is_ok_and(|path| glob.is_match(path)),
+            TakePattern::Path(path) => path == name,
+            TakePattern::Glob(glob) => name.to_path().is_ok_and(|path| glob.is_match(path)),
         }
     }
 
-    /// The error says what is wrong with the pattern.
-    pub fn new(text: &str) -> io::Result<Pattern> {
-        let wrong = |why: &dyn std::fmt::Display| refused(format!("--take {text:?}: {why}"));
+    /// Parses a pattern. The error explains why it is invalid.
+    pub fn new(text: &str) -> io::Result<TakePattern> {
+        let invalid = |why: &dyn std::fmt::Display| refused(format!("--take {text:?}: {why}"));
         let pattern = text.trim_start_matches("./").trim_end_matches('/');
-        if Name::parse(pattern).is_none() {
-            return Err(wrong(&"expected a path inside the directory of a predecessor"));
+        if TreePath::parse(pattern).is_none() {
+            return Err(invalid(&"expected a path inside the directory of a predecessor"));
         }
         let mut path = String::new();
-        let mut letters = pattern.chars();
-        while let Some(letter) = letters.next() {
-            if letter != '\\' && Pattern::SPECIAL.contains(letter) {
+        let mut chars = pattern.chars();
+        while let Some(ch) = chars.next() {
+            if ch != '\\' && TakePattern::SPECIAL.contains(ch) {
                 let glob = GlobBuilder::new(pattern).literal_separator(true).backslash_escape(true).build();
-                return Ok(Pattern::Glob(glob.map_err(|error| wrong(error.kind()))?.compile_matcher()));
+                return Ok(TakePattern::Glob(glob.map_err(|error| invalid(error.kind()))?.compile_matcher()));
             }
-            path.extend(if letter == '\\' { letters.next() } else { Some(letter) });
+            path.extend(if ch == '\\' { chars.next() } else { Some(ch) });
         }
-        Name::parse(path).map(Pattern::Path).ok_or_else(|| wrong(&"expected a path"))
+        TreePath::parse(path).map(TakePattern::Path).ok_or_else(|| invalid(&"expected a path"))
     }
 }
 
-/// The bytes of some pieces, one after the other.
-struct Joined<'a>(VecDeque<Piece>, Reader<'a>);
+/// Reads the concatenation of some pieces.
+struct PieceReader<'a>(VecDeque<SummaryPiece>, StoreReader<'a>);
 
-impl Read for Joined<'_> {
+impl Read for PieceReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while let Some(piece) = self.0.front_mut() {
             let count = match piece {
-                Piece::Bytes(bytes) => bytes.read(buffer)?,
-                Piece::Stored(object, at) => {
+                SummaryPiece::Bytes(bytes) => bytes.read(buffer)?,
+                SummaryPiece::Stored(object, at) => {
                     self.1.read(*object, *at)?.read(buffer).inspect(|count| *at += *count as u64)?
                 }
             };
@@ -383,15 +397,15 @@ impl Read for Joined<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Scope;
+    use crate::store::AccessScope;
     use crate::store::tests::MemoryDisk;
     use crate::tree::tests::tree;
 
-    /// Two jobs of the batch `b`. The second has printed more than its result holds.
-    fn layout(store: &Store) -> Layout {
-        let mut intake = store.intake(Scope::of(""), &store.pin().unwrap());
-        intake.add(4, &mut &b"long"[..]).unwrap();
-        let mut layout = Layout::default();
+    /// Builds a layout with two jobs of the batch `b`. The second job's stdout was truncated in its result.
+    fn layout(store: &ObjectStore) -> DependencyLayout {
+        let mut writer = store.writer(AccessScope::of(""), &store.pin().unwrap());
+        writer.add(4, &mut &b"long"[..]).unwrap();
+        let mut layout = DependencyLayout::default();
         let jobs = [
             ("1", r#"{"STDOUT":"short;"}"#, "same=1 a[1].csv=1 out/x.csv=1 stdin=1 result.json=1"),
             ("2", r#"{"STDOUT":"g","STDOUT_LEFT_OUT":3}"#, "same=2 b.csv=2 stdout=long latest>b.csv"),
@@ -401,12 +415,12 @@ mod tests {
                 ["b", number, number, "1", "1", result].map(str::to_owned);
             layout
                 .add(
-                    &Header { name, number, job_id, row, params, result, files: Vec::new(), ending: None },
+                    &DependencyHeader { name, number, job_id, row, params, result, files: Vec::new(), outcome: None },
                     &tree(outputs),
                 )
                 .unwrap();
         }
-        layout.finish(store, &mut intake, &|| Ok(())).unwrap();
+        layout.finish(store, &mut writer, &|| Ok(())).unwrap();
         layout
     }
 
@@ -441,8 +455,8 @@ mod tests {
         }
         assert_eq!(paths(&take("same").unwrap(), true), "after/b/1/same after/b/2/same");
         assert_eq!(layout.select_by_job(&["out".to_owned()]).unwrap(), [tree("out/x.csv=1"), tree("stdout=long")]);
-        for wrong in ["x.csv", "*.png", "../a", "a[", "/same"] {
-            assert_eq!(take(wrong).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{wrong}");
+        for invalid in ["x.csv", "*.png", "../a", "a[", "/same"] {
+            assert_eq!(take(invalid).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{invalid}");
         }
     }
 }

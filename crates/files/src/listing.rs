@@ -1,7 +1,7 @@
-//! Writes a [`Tree`] as *listings*, and reads it back. `docs/protocol/files.md` has the format.
+//! Serialises a [`Tree`] as *listings*, and parses them. `docs/protocol/files.md` describes the format.
 //!
-//! A large directory has a listing of its own, so it need not travel again when something beside it changes. A small
-//! one is part of the listing above it, because each level of listings costs a round trip.
+//! A large directory gets its own listing, so that it is not sent again when a sibling changes. A small directory is
+//! inlined in its parent's listing, because each level of listings costs a round trip.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
@@ -9,55 +9,57 @@ use std::io::{self, Write};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
 use crate::tree::MAX_DEPTH;
-use crate::{FileEntry, Name, Node, Object, Tree, refused};
+use crate::{FileEntry, Object, Tree, TreeNode, TreePath, refused};
 
-/// A directory with this many entries below it gets a listing of its own.
-const OWN_LISTING: usize = 32;
+/// A directory with at least this many descendants gets its own listing.
+const OWN_LISTING_THRESHOLD: usize = 32;
 
-/// The largest listing. It is read into memory.
+/// The maximum size of a listing, which is read into memory.
 pub const MAX_LISTING_BYTES: u64 = 256 << 20;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// Listings by their names.
-pub type Listings = HashMap<Object, Vec<u8>>;
+/// The bytes of listings, by content hash.
+pub type ListingMap = HashMap<Object, Vec<u8>>;
 
-/// What a line of a listing says about its name.
-pub enum Line {
-    Node(Node),
-    /// A directory whose entries are in this listing.
+/// The entry that one line of a listing describes.
+pub enum ListingEntry {
+    Node(TreeNode),
+    /// A directory whose entries are stored in the referenced listing.
     Nested(Object),
 }
 
-/// A path as ASCII without spaces.
-pub fn escape(name: &Name) -> String {
+/// Percent-encodes a path as ASCII without spaces.
+pub fn escape(name: &TreePath) -> String {
     percent_encode(&name.to_bytes(), ESCAPED).to_string()
 }
 
-/// The inverse of [`escape`]. `None` if the path may lead out of its directory.
-pub fn unescape(text: &str) -> Option<Name> {
-    Name::parse(std::borrow::Cow::from(percent_decode_str(text)))
+/// The inverse of [`escape`]. Returns `None` if the path could escape its directory.
+pub fn unescape(text: &str) -> Option<TreePath> {
+    TreePath::parse(std::borrow::Cow::from(percent_decode_str(text)))
 }
 
 /// Adds the listings of a tree to `listings`, and returns its root. Equal trees have equal roots.
-pub fn write(tree: &Tree, listings: &mut Listings) -> Object {
-    write_directory(&Vec::from_iter(tree.iter()), &Name::default(), listings)
+pub fn write(tree: &Tree, listings: &mut ListingMap) -> Object {
+    write_directory(&Vec::from_iter(tree.iter()), &TreePath::default(), listings)
 }
 
-fn write_directory(mut entries: &[(&Name, &Node)], dir: &Name, listings: &mut Listings) -> Object {
+fn write_directory(mut entries: &[(&TreePath, &TreeNode)], dir: &TreePath, listings: &mut ListingMap) -> Object {
     let mut text = Vec::new();
     while let [(name, node), rest @ ..] = entries {
         entries = rest;
-        let path = escape(&name.within(dir));
+        let path = escape(&name.relative_to(dir));
         let written = match node {
-            Node::File(FileEntry { content, mode, modified: Some(time) }) => {
+            TreeNode::File(FileEntry { content, mode, modified: Some(time) }) => {
                 writeln!(text, "f {path} {content} {mode:o} {time}")
             }
-            Node::File(FileEntry { content, mode, modified: None }) => writeln!(text, "f {path} {content} {mode:o}"),
-            Node::Link(target) => writeln!(text, "l {path} {}", percent_encode(target, ESCAPED)),
-            Node::Directory => match rest.split_at(rest.partition_point(|(other, _)| other.is_below(name))) {
-                (below, behind) if below.len() >= OWN_LISTING => {
-                    entries = behind;
+            TreeNode::File(FileEntry { content, mode, modified: None }) => {
+                writeln!(text, "f {path} {content} {mode:o}")
+            }
+            TreeNode::Link(target) => writeln!(text, "l {path} {}", percent_encode(target, ESCAPED)),
+            TreeNode::Directory => match rest.split_at(rest.partition_point(|(other, _)| other.is_below(name))) {
+                (below, after) if below.len() >= OWN_LISTING_THRESHOLD => {
+                    entries = after;
                     writeln!(text, "d {path} {}", write_directory(below, name, listings))
                 }
                 _ => writeln!(text, "d {path}"),
@@ -70,26 +72,26 @@ fn write_directory(mut entries: &[(&Name, &Node)], dir: &Name, listings: &mut Li
     object
 }
 
-/// The lines of one listing. The error has the kind `InvalidInput`.
-pub fn parse(listing: &[u8]) -> io::Result<Vec<(Name, Line)>> {
-    let wrong = || refused("a listing of files has a line that cannot be read");
-    let text = str::from_utf8(listing).map_err(|_| wrong())?;
-    text.split_terminator('\n').map(|line| parse_line(line).ok_or_else(wrong)).collect()
+/// Parses a listing into its entries. Fails with `InvalidInput`.
+pub fn parse(listing: &[u8]) -> io::Result<Vec<(TreePath, ListingEntry)>> {
+    let invalid = || refused("a listing of files has a line that cannot be read");
+    let text = str::from_utf8(listing).map_err(|_| invalid())?;
+    text.split_terminator('\n').map(|line| parse_line(line).ok_or_else(invalid)).collect()
 }
 
-fn parse_line(line: &str) -> Option<(Name, Line)> {
+fn parse_line(line: &str) -> Option<(TreePath, ListingEntry)> {
     let mut words = line.split(' ');
     let kind = words.next()?;
     let name = unescape(words.next()?)?;
     let line = match (kind, words.next()) {
-        ("d", None) => Line::Node(Node::Directory),
-        ("d", Some(listing)) => Line::Nested(Object::parse(listing)?),
-        ("l", Some(target)) => Line::Node(Node::Link(percent_decode_str(target).collect())),
+        ("d", None) => ListingEntry::Node(TreeNode::Directory),
+        ("d", Some(listing)) => ListingEntry::Nested(Object::parse(listing)?),
+        ("l", Some(target)) => ListingEntry::Node(TreeNode::Link(percent_decode_str(target).collect())),
         ("f", Some(content)) => {
             let content = Object::parse(content)?;
             let mode = u32::from_str_radix(words.next()?, 8).ok()? & 0o777;
             let modified = words.next().map(str::parse).transpose().ok()?;
-            Line::Node(Node::File(FileEntry { content, mode, modified }))
+            ListingEntry::Node(TreeNode::File(FileEntry { content, mode, modified }))
         }
         _ => return None,
     };
@@ -102,22 +104,22 @@ pub fn check_size(listing: Object) -> io::Result<()> {
     if listing.size > MAX_LISTING_BYTES { Err(refused(detail())) } else { Ok(()) }
 }
 
-/// The refusal of a tree with more than `most` entries.
-pub fn too_many(most: usize) -> io::Error {
-    refused(format!("there are more than {most} files and directories; expected an archive instead"))
+/// The error for a tree with more than `limit` entries.
+pub fn too_many_entries(limit: usize) -> io::Error {
+    refused(format!("there are more than {limit} files and directories; expected an archive instead"))
 }
 
-/// Reads the tree with this root, which may have `most` entries. `load_level` returns the bytes of some listings; it
-/// is called once for each level.
+/// Reads the tree with this root, which may have at most `limit` entries. `load_level` returns the bytes of some
+/// listings; it is called once for each level.
 pub fn read(
     root: Object,
-    most: usize,
-    load_level: &mut dyn FnMut(&[Object]) -> io::Result<Listings>,
+    limit: usize,
+    load_level: &mut dyn FnMut(&[Object]) -> io::Result<ListingMap>,
 ) -> io::Result<Tree> {
     let mut tree = Tree::default();
     let mut lines = 0;
     let mut name_bytes = 0;
-    let mut level = vec![(Name::default(), root)];
+    let mut level = vec![(TreePath::default(), root)];
     while !level.is_empty() {
         level.retain(|(_, listing)| listing.size > 0);
         let wanted = Vec::from_iter(HashSet::<Object>::from_iter(level.iter().map(|(_, listing)| *listing)));
@@ -126,16 +128,16 @@ pub fn read(
         for (dir, listing) in std::mem::take(&mut level) {
             for (name, line) in parse(listings.get(&listing).ok_or(io::ErrorKind::NotFound)?)? {
                 let name = dir.join(&name);
-                // A few small listings that name each other many times can stand for any number of entries.
+                // A few small listings that reference each other many times can expand to any number of entries.
                 lines += 1;
                 name_bytes += name.len() as u64;
-                if lines.max(tree.len()) > most || name_bytes > MAX_LISTING_BYTES {
-                    return Err(too_many(most));
+                if lines.max(tree.len()) > limit || name_bytes > MAX_LISTING_BYTES {
+                    return Err(too_many_entries(limit));
                 }
                 match line {
-                    Line::Node(node) => tree.insert(name, node)?,
-                    Line::Nested(listing) => {
-                        tree.insert(name.clone(), Node::Directory)?;
+                    ListingEntry::Node(node) => tree.insert(name, node)?,
+                    ListingEntry::Nested(listing) => {
+                        tree.insert(name.clone(), TreeNode::Directory)?;
                         level.push((name, listing));
                     }
                 }
@@ -145,43 +147,49 @@ pub fn read(
     Ok(tree)
 }
 
-/// Finds all objects that some roots stand for, and looks at each listing only once.
-pub struct Survey {
-    /// The listings and the contents of files, each once and in the order in which they were found.
+/// Collects all objects reachable from some roots, visiting each listing only once.
+pub struct ReachableObjects {
+    /// All listings and file contents, without duplicates and in the order of discovery.
     pub objects: Vec<Object>,
-    /// The same, for searching.
+    /// `objects` as a set, for lookups.
     pub seen: HashSet<Object>,
     /// The size of the largest file, and its name within its listing.
-    pub largest: (u64, Name),
-    /// Whether all listings were there.
-    pub is_whole: bool,
+    pub largest: (u64, TreePath),
+    /// Whether all listings were available.
+    pub is_complete: bool,
     /// The number of entries below each listing.
     counts: HashMap<Object, usize>,
 }
 
-impl Default for Survey {
-    fn default() -> Survey {
-        let largest = (0, Name::default());
-        Survey { objects: Vec::new(), seen: HashSet::new(), largest, is_whole: true, counts: HashMap::new() }
+impl Default for ReachableObjects {
+    fn default() -> ReachableObjects {
+        let largest = (0, TreePath::default());
+        ReachableObjects {
+            objects: Vec::new(),
+            seen: HashSet::new(),
+            largest,
+            is_complete: true,
+            counts: HashMap::new(),
+        }
     }
 }
 
-/// Gives the bytes of a listing, or `None` if it is not there yet.
-pub type LoadIfThere<'a> = &'a mut dyn FnMut(Object) -> io::Result<Option<Vec<u8>>>;
+/// A callback that loads a listing, or returns `None` if the listing is not available yet.
+pub type TryLoadFn<'a> = &'a mut dyn FnMut(Object) -> io::Result<Option<Vec<u8>>>;
 
-impl Survey {
-    /// Adds a root, and returns the number of its entries as far as its listings are there.
-    pub fn add(&mut self, root: Object, load: LoadIfThere<'_>) -> io::Result<usize> {
+impl ReachableObjects {
+    /// Adds a root, and returns the number of entries in its available listings.
+    pub fn add(&mut self, root: Object, load: TryLoadFn<'_>) -> io::Result<usize> {
         self.visit(root, 0, load)
     }
 
-    fn note(&mut self, object: Object) {
+    fn insert(&mut self, object: Object) {
         if object.size > 0 && self.seen.insert(object) {
             self.objects.push(object);
         }
     }
 
-    fn visit(&mut self, listing: Object, depth: usize, load: LoadIfThere<'_>) -> io::Result<usize> {
+    fn visit(&mut self, listing: Object, depth: usize, load: TryLoadFn<'_>) -> io::Result<usize> {
         if let Some(count) = self.counts.get(&listing) {
             return Ok(*count);
         }
@@ -189,21 +197,21 @@ impl Survey {
             return Err(refused(format!("directories are nested more than {MAX_DEPTH} deep")));
         }
         check_size(listing)?;
-        self.note(listing);
+        self.insert(listing);
         let bytes = if listing.size > 0 { load(listing)? } else { Some(Vec::new()) };
-        self.is_whole &= bytes.is_some();
+        self.is_complete &= bytes.is_some();
         let lines = parse(&bytes.unwrap_or_default())?;
         let mut count = lines.len();
         for (name, line) in lines {
             match line {
-                Line::Nested(nested) => count = count.saturating_add(self.visit(nested, depth + 1, load)?),
-                Line::Node(Node::File(file)) => {
-                    self.note(file.content);
+                ListingEntry::Nested(nested) => count = count.saturating_add(self.visit(nested, depth + 1, load)?),
+                ListingEntry::Node(TreeNode::File(file)) => {
+                    self.insert(file.content);
                     if file.content.size > self.largest.0 {
                         self.largest = (file.content.size, name);
                     }
                 }
-                Line::Node(_) => {}
+                ListingEntry::Node(_) => {}
             }
         }
         self.counts.insert(listing, count);
@@ -219,7 +227,7 @@ mod tests {
     use crate::MAX_ENTRIES;
     use crate::tree::tests::{name, tree};
 
-    fn read_all(root: Object, listings: &Listings) -> io::Result<Tree> {
+    fn read_all(root: Object, listings: &ListingMap) -> io::Result<Tree> {
         read(root, MAX_ENTRIES, &mut |_| Ok(listings.clone()))
     }
 
@@ -229,7 +237,7 @@ mod tests {
 
     #[test]
     fn an_edit_beside_a_large_directory_changes_only_the_root() {
-        let mut listings = Listings::new();
+        let mut listings = ListingMap::new();
         let before = write(&with_data("one"), &mut listings);
         let after = write(&with_data("two"), &mut listings);
         assert!(before != after && listings.len() == 3 && after.size < 200);
@@ -237,18 +245,18 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_is_text_that_anybody_can_write() {
+    fn a_listing_is_plain_text() {
         let mut small = tree("bin/ latest>bin");
         let file = FileEntry { content: Object::of(b"abc"), mode: 0o755, modified: Some(-5) };
-        small.insert(name("bin/a b%é"), Node::File(file)).unwrap();
-        let mut listings = Listings::new();
+        small.insert(name("bin/a b%é"), TreeNode::File(file)).unwrap();
+        let mut listings = ListingMap::new();
         let root = write(&small, &mut listings);
         let expected = format!("d bin\nf bin/a%20b%25%C3%A9 {} 755 -5\nl latest bin\n", file.content);
         assert_eq!(String::from_utf8_lossy(&listings[&root]), expected);
     }
 
     #[test]
-    fn names_and_links_that_lead_out_are_refused() {
+    fn names_and_symlinks_that_escape_the_tree_are_refused() {
         let file = Object::of(b"");
         let texts = [
             format!("f ../x {file} 644\n"),
@@ -260,14 +268,14 @@ mod tests {
         ];
         for text in texts {
             let root = Object::of(text.as_bytes());
-            let error = read_all(root, &Listings::from([(root, text.clone().into())])).unwrap_err();
+            let error = read_all(root, &ListingMap::from([(root, text.clone().into())])).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{text}");
         }
     }
 
     #[test]
-    fn a_few_listings_that_stand_for_billions_of_entries_are_refused_quickly() {
-        let mut listings = Listings::new();
+    fn listings_that_expand_to_billions_of_entries_are_refused_quickly() {
+        let mut listings = ListingMap::new();
         let mut root = write(&tree("a=1"), &mut listings);
         for _ in 0..70 {
             let text = format!("d a {root}\nd b {root}\n").into_bytes();
@@ -275,7 +283,7 @@ mod tests {
             listings.insert(root, text);
         }
         assert!(read(root, 1000, &mut |_| Ok(listings.clone())).is_err());
-        let count = Survey::default().add(root, &mut |listing| Ok(listings.get(&listing).cloned())).unwrap();
+        let count = ReachableObjects::default().add(root, &mut |listing| Ok(listings.get(&listing).cloned())).unwrap();
         assert_eq!(count, usize::MAX);
     }
 
@@ -285,12 +293,12 @@ mod tests {
             let mut written = Tree::default();
             for path in paths {
                 let text = Vec::from_iter(path.iter().map(|letter| b"a/ %\n\xff"[*letter]));
-                let file = Node::File(FileEntry::plain(Object::of(&text)));
-                if let Some(name) = Name::parse([&b"aa/"[..path[0] % 2 * 3], &text].concat()) {
+                let file = TreeNode::File(FileEntry::plain(Object::of(&text)));
+                if let Some(name) = TreePath::parse([&b"aa/"[..path[0] % 2 * 3], &text].concat()) {
                     let _ = written.insert(name, file);
                 }
             }
-            let mut listings = Listings::new();
+            let mut listings = ListingMap::new();
             let root = write(&written, &mut listings);
             prop_assert_eq!(read_all(root, &listings).unwrap(), written);
         }

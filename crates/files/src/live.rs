@@ -1,7 +1,7 @@
 //! Reads the directory of a job while its command runs.
 //!
-//! A confined command may replace any entry with a symbolic link at any moment. So each part of a path is opened
-//! relative to the one before, and no link is followed. Windows confines nothing, and uses plain paths.
+//! A sandboxed command may replace any entry with a symlink at any moment. Each path component is therefore opened
+//! relative to the previous one, and no symlink is followed. Windows has no sandbox, and uses plain paths.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -9,65 +9,65 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::link::Answer;
+use crate::link::LinkAnswer;
 use crate::listing::{escape, unescape};
 use crate::tree::MAX_DEPTH;
-use crate::{MAX_ENTRIES, Name};
+use crate::{MAX_ENTRIES, TreePath};
 
-/// The most bytes of a file in one answer.
-pub const CHUNK: u64 = 1 << 20;
+/// The maximum number of bytes of a file in one answer.
+pub const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The most bytes of paths in one answer.
+/// The maximum total length of the paths in one answer.
 const MAX_LISTED_BYTES: usize = 16 << 20;
 
-/// What a `LOOK` asks for.
+/// The parameters of a `LOOK` request, which lists or reads the files of a running job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Look {
-    /// The file to read, escaped as in a listing. Without it, all files are listed.
+pub struct PeekQuery {
+    /// The file to read, escaped as in a listing. `None` lists all files.
     pub path: Option<String>,
-    /// The first byte that is wanted.
+    /// The offset at which to start reading.
     pub from: u64,
-    /// The folder of the attempt. The master of the job sets it.
+    /// The attempt's folder name, filled in by the job's master.
     pub folder: String,
-    /// The id of that master, if the attempt runs on a lent slot.
+    /// The id of the job's master, if the attempt runs on a lent slot.
     pub borrower: Option<String>,
 }
 
-impl Look {
-    /// Answers from the directory of the job. Fails with `NotFound` for a missing file, and with `PermissionDenied` for
+impl PeekQuery {
+    /// Runs the query on the job's directory. Fails with `NotFound` for a missing file, and with `PermissionDenied` for
     /// anything else that is not a readable regular file.
-    pub fn answer(&self, dir: &Path) -> io::Result<Answer> {
+    pub fn answer(&self, dir: &Path) -> io::Result<LinkAnswer> {
         let Some(path) = &self.path else { return list(dir) };
         let name = unescape(path).ok_or(ErrorKind::PermissionDenied)?;
         let mut file = match open(dir, &name) {
             Ok(file) if file.metadata()?.is_file() => file,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Err(no_file(&name)),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(file_not_found(&name)),
             _ => {
                 let detail = format!("{name:?} is not a readable regular file; symbolic links are not followed");
                 return Err(io::Error::new(ErrorKind::PermissionDenied, detail));
             }
         };
         let data = read_chunk(&mut file, self.from)?;
-        Ok(Answer { data, size: file.metadata()?.len(), ..Answer::default() })
+        Ok(LinkAnswer { data, size: file.metadata()?.len(), ..LinkAnswer::default() })
     }
 }
 
 /// The error for a file that a job does not have.
-pub fn no_file(name: &Name) -> io::Error {
+pub fn file_not_found(name: &TreePath) -> io::Error {
     io::Error::new(ErrorKind::NotFound, format!("the job has no file {name:?}"))
 }
 
-/// Reads at most [`CHUNK`] bytes, starting at byte `from`.
+/// Reads at most [`CHUNK_BYTES`] bytes, starting at byte `from`.
 pub fn read_chunk(file: &mut File, from: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(from))?;
-    file.take(CHUNK).read_to_end(&mut bytes).map(|_| bytes)
+    file.take(CHUNK_BYTES).read_to_end(&mut bytes).map(|_| bytes)
 }
 
-fn list(dir: &Path) -> io::Result<Answer> {
-    let mut answer = Answer::default();
-    let mut pending = vec![Name::default()];
+fn list(dir: &Path) -> io::Result<LinkAnswer> {
+    let mut answer = LinkAnswer::default();
+    let mut pending = vec![TreePath::default()];
     let mut count = 0;
     let mut bytes = 0;
     while let Some(parent) = pending.pop() {
@@ -91,11 +91,11 @@ fn list(dir: &Path) -> io::Result<Answer> {
     Ok(answer)
 }
 
-/// A name, whether it is a directory, and its size if it is a regular file.
-type Child = (Name, bool, Option<u64>);
+/// A directory entry: its path, whether it is a directory, and its size if it is a regular file.
+type ChildEntry = (TreePath, bool, Option<u64>);
 
 #[cfg(unix)]
-fn open(dir: &Path, name: &Name) -> io::Result<File> {
+fn open(dir: &Path, name: &TreePath) -> io::Result<File> {
     use rustix::fs::{Mode, OFlags};
     // Without NONBLOCK, opening a named pipe would wait for a writer.
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
@@ -107,11 +107,11 @@ fn open(dir: &Path, name: &Name) -> io::Result<File> {
 }
 
 #[cfg(unix)]
-fn children(dir: &Path, parent: &Name) -> io::Result<impl Iterator<Item = Child>> {
+fn children(dir: &Path, parent: &TreePath) -> io::Result<impl Iterator<Item = ChildEntry>> {
     use rustix::fs::{AtFlags, Dir, FileType, statat};
     let opened = open(dir, parent)?;
     Ok(Dir::read_from(&opened)?.map_while(Result::ok).filter_map(move |entry| {
-        let name = parent.join(&Name::parse(entry.file_name().to_bytes())?);
+        let name = parent.join(&TreePath::parse(entry.file_name().to_bytes())?);
         let found = statat(&opened, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
         let kind = FileType::from_raw_mode(found.st_mode);
         Some((name, kind == FileType::Directory, (kind == FileType::RegularFile).then_some(found.st_size as u64)))
@@ -119,12 +119,12 @@ fn children(dir: &Path, parent: &Name) -> io::Result<impl Iterator<Item = Child>
 }
 
 #[cfg(not(unix))]
-fn open(dir: &Path, name: &Name) -> io::Result<File> {
+fn open(dir: &Path, name: &TreePath) -> io::Result<File> {
     File::open(dir.join(name.to_path()?))
 }
 
 #[cfg(not(unix))]
-fn children(dir: &Path, parent: &Name) -> io::Result<impl Iterator<Item = Child>> {
+fn children(dir: &Path, parent: &TreePath) -> io::Result<impl Iterator<Item = ChildEntry>> {
     Ok(dir.join(parent.to_path()?).read_dir()?.map_while(Result::ok).filter_map(move |entry| {
         let found = entry.path().symlink_metadata().ok()?;
         Some((parent.child(&entry.file_name()), found.is_dir(), found.is_file().then_some(found.len())))

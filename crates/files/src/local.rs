@@ -1,4 +1,4 @@
-//! Files on the disk of this machine: how they are hashed, read, written and removed on each system.
+//! Portable functions for hashing, reading and writing local files.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -9,25 +9,25 @@ use std::time::{Duration, UNIX_EPOCH};
 use mutirao_os::Stamp;
 pub use mutirao_os::remove_all;
 
-use crate::listing::Listings;
-use crate::{Name, Object, Source, refused};
+use crate::listing::ListingMap;
+use crate::{Object, ObjectSource, TreePath, refused};
 
-/// How often a file that changes meanwhile is read before it is refused.
-const READINGS: usize = 3;
+/// How many times a file that keeps changing is read before it is refused.
+const MAX_HASH_TRIES: usize = 3;
 
-/// Sets the time of modification. A disk that refuses the time keeps its own.
+/// Sets the modification time, ignoring a file system that refuses it.
 pub fn set_modified(file: &File, nanoseconds: i64) {
     let distance = Duration::from_nanos(nanoseconds.unsigned_abs());
     let time = if nanoseconds < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
     let _: Option<io::Result<()>> = time.map(|time| file.set_modified(time));
 }
 
-/// Reads a file whose content does not change meanwhile, and returns its name and its stamp.
+/// Hashes a file, retrying if it changes meanwhile. Returns its content hash and its stamp.
 pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
-    for _ in 0..READINGS {
+    for _ in 0..MAX_HASH_TRIES {
         let mut file = File::open(path)?;
         let before = Stamp::of(&file.metadata()?);
-        let object = Object::of_reader(&mut file, before.size);
+        let object = Object::from_reader(&mut file, before.size);
         if Stamp::of(&file.metadata()?) == before {
             return Ok((object?, before));
         }
@@ -35,41 +35,41 @@ pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
     Err(refused("it keeps changing while it is read; wait until it is complete, or leave it out"))
 }
 
-/// Where the bytes of an object are on this machine.
+/// The location of an object's data on this machine.
 #[derive(Clone)]
-pub enum Origin {
+pub enum ObjectOrigin {
     /// A file, with its stamp at the time of hashing.
     Path(PathBuf, Stamp),
-    /// A temporary file, and the position in it.
-    Copy(std::sync::Arc<File>, u64),
+    /// A temporary file, and the object's offset in it.
+    TempFile(std::sync::Arc<File>, u64),
 }
 
-/// Objects on this machine that may have to be sent.
+/// Local objects that are available for upload.
 #[derive(Default)]
-pub struct Local {
-    pub listings: Listings,
-    pub files: HashMap<Object, Origin>,
-    /// Objects in memory that are no listings.
-    pub contents: Listings,
+pub struct LocalObjects {
+    pub listings: ListingMap,
+    pub files: HashMap<Object, ObjectOrigin>,
+    /// In-memory objects other than listings.
+    pub contents: ListingMap,
 }
 
-impl Local {
-    /// A file that is not as it was when it was hashed.
-    pub fn changed(&self) -> Option<&Path> {
+impl LocalObjects {
+    /// Finds a file that has changed since it was hashed.
+    pub fn find_changed(&self) -> Option<&Path> {
         self.files.values().find_map(|origin| match origin {
-            Origin::Path(path, stamp) if Stamp::at(path).ok() != Some(*stamp) => Some(&**path),
+            ObjectOrigin::Path(path, stamp) if Stamp::at(path).ok() != Some(*stamp) => Some(&**path),
             _ => None,
         })
     }
 
-    /// Reads an object from byte `from` on.
+    /// Opens an object for reading, starting at offset `from`.
     pub fn open(&self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         if let Some(bytes) = self.listings.get(&object).or_else(|| self.contents.get(&object)) {
             return Ok(Box::new(bytes.get(from as usize..).unwrap_or_default()));
         }
         let (mut file, start) = match self.files.get(&object) {
-            Some(Origin::Path(path, _)) => (File::open(path).map_err(at(path))?, 0),
-            Some(Origin::Copy(file, start)) => (file.try_clone()?, *start),
+            Some(ObjectOrigin::Path(path, _)) => (File::open(path).map_err(with_path(path))?, 0),
+            Some(ObjectOrigin::TempFile(file, start)) => (file.try_clone()?, *start),
             None if object.size == 0 => return Ok(Box::new(io::empty())),
             None => return Err(io::Error::other(format!("the master asks for {object}, which is none of the files"))),
         };
@@ -78,29 +78,29 @@ impl Local {
     }
 }
 
-impl Source for &Local {
+impl ObjectSource for &LocalObjects {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         self.open(object, from)
     }
 }
 
-/// The path with these bytes, which have `/` between their parts. `None` if the system would misread it.
+/// Converts `/`-separated bytes to a path. Returns `None` if the OS would misinterpret it.
 #[cfg(unix)]
-pub fn path_of(bytes: Vec<u8>) -> Option<PathBuf> {
+pub fn path_from_bytes(bytes: Vec<u8>) -> Option<PathBuf> {
     Some(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes).into())
 }
 
-/// The path with these bytes, which have `/` between their parts. `None` if the system would misread it.
+/// Converts `/`-separated bytes to a path. Returns `None` if the OS would misinterpret it.
 #[cfg(not(unix))]
-pub fn path_of(bytes: Vec<u8>) -> Option<PathBuf> {
-    // Windows drops dots and spaces at the end of a part, so `.. ` would lead up.
+pub fn path_from_bytes(bytes: Vec<u8>) -> Option<PathBuf> {
+    // Windows strips trailing dots and spaces from a component, so `.. ` would refer to the parent.
     let is_misread = |part: &str| part.contains([':', '\\']) || part.ends_with(['.', ' ']);
     String::from_utf8(bytes).ok().filter(|text| !text.split('/').any(is_misread)).map(PathBuf::from)
 }
 
-/// Creates the directories above `name` in `root`, and `name` itself if it is one. Returns its path. Fails if a link or
-/// a special file is in the way, because that could lead anywhere.
-pub fn make_place(root: &Path, name: &Name, is_dir: bool) -> io::Result<PathBuf> {
+/// Creates the parent directories of `name` under `root`, and `name` itself if `is_dir`. Returns the full path. Fails
+/// if a symlink or special file is in the way, because it could point anywhere.
+pub fn prepare_path(root: &Path, name: &TreePath, is_dir: bool) -> io::Result<PathBuf> {
     let relative = name.to_path()?;
     let mut path = root.to_owned();
     let mut parts = relative.iter().peekable();
@@ -114,55 +114,55 @@ pub fn make_place(root: &Path, name: &Name, is_dir: bool) -> io::Result<PathBuf>
                 let what = if found.is_symlink() { "a link" } else { "something else" };
                 return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing")));
             }
-            Err(_) if is_dir => fs::create_dir(&path).map_err(at(&path))?,
+            Err(_) if is_dir => fs::create_dir(&path).map_err(with_path(&path))?,
             Err(_) => {}
         }
     }
     Ok(path)
 }
 
-/// Creates a symbolic link. Fails where the disk or the system has none.
+/// Creates a symlink. Fails if the file system or the OS does not support them.
 #[cfg(unix)]
-pub fn make_link(text: &[u8], path: &Path) -> io::Result<()> {
+pub fn create_symlink(text: &[u8], path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(text), path)
 }
 
-/// Creates a symbolic link. Fails where the disk or the system has none.
+/// Always fails, because symlinks are not supported on this platform.
 #[cfg(not(unix))]
-pub fn make_link(_: &[u8], _: &Path) -> io::Result<()> {
+pub fn create_symlink(_: &[u8], _: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Whether links can be made in this directory.
-pub fn takes_links(dir: &Path) -> bool {
+/// Whether symlinks can be created in this directory.
+pub fn supports_symlinks(dir: &Path) -> bool {
     let probe = dir.join(format!(".{}.link", mutirao_auth::nonce()));
-    make_link(b"probe", &probe).and_then(|()| fs::remove_file(probe)).is_ok()
+    create_symlink(b"probe", &probe).and_then(|()| fs::remove_file(probe)).is_ok()
 }
 
-/// Sets the permissions of an open file. A disk without any keeps its own.
+/// Sets the permissions of an open file, ignoring a file system that has none.
 #[cfg(unix)]
 pub fn set_mode(file: &File, mode: u32) {
     let _: io::Result<()> = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
 }
 
-/// This system has no such bits.
+/// Does nothing: this system has no permission bits.
 #[cfg(not(unix))]
 pub fn set_mode(_: &File, _: u32) {}
 
-/// Whether the disk of `dir` is mounted so that no file on it can be executed.
+/// Whether `dir` is on a file system that is mounted with `noexec`.
 #[cfg(target_os = "linux")]
-pub fn forbids_programs(dir: &Path) -> bool {
+pub fn is_noexec(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC))
 }
 
-/// Other systems do not tell.
+/// Always false: other systems do not report `noexec` mounts.
 #[cfg(not(target_os = "linux"))]
-pub fn forbids_programs(_: &Path) -> bool {
+pub fn is_noexec(_: &Path) -> bool {
     false
 }
 
-/// Puts the path in front of an error.
-pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+/// Returns a function that prefixes an error message with the path.
+pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -172,11 +172,11 @@ mod tests {
     use crate::tree::tests::name;
 
     #[test]
-    fn nothing_is_placed_or_deleted_behind_a_link() {
+    fn nothing_is_created_or_deleted_through_a_symlink() {
         let [root, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         fs::write(outside.path().join("precious"), "").unwrap();
         std::os::unix::fs::symlink(outside.path(), root.path().join("link")).unwrap();
-        let place = |path: &str| make_place(root.path(), &name(path), false);
+        let place = |path: &str| prepare_path(root.path(), &name(path), false);
         assert!(place("link").is_err() && place("link/a/b").is_err());
         assert!(place("a/b").unwrap().parent().unwrap().is_dir());
         remove_all(root.path()).unwrap();

@@ -1,4 +1,5 @@
-//! The name of some bytes: their SHA-256 and their number. As text it is `HASH-SIZE`, with 64 hexadecimal digits.
+//! The content address of some bytes: their SHA-256 and their length. As text it is `HASH-SIZE`, with 64 hexadecimal
+//! digits.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::{fmt, str, thread};
@@ -6,37 +7,37 @@ use std::{fmt, str, thread};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::BUFFER;
+use crate::BUFFER_BYTES;
 
-/// From this many bytes on, an arriving object is hashed on its own thread.
-const WORTH_A_THREAD: u64 = 4 << 20;
+/// Incoming objects of at least this size are hashed on a separate thread.
+const HASH_THREAD_MIN_BYTES: u64 = 4 << 20;
 
-/// How many buffers may wait for that thread. They keep it busy during a sync of the disk.
-const QUEUED_PIECES: usize = 8;
+/// How many buffers may be queued for the hashing thread. They keep it busy during a disk sync.
+const QUEUED_CHUNKS: usize = 8;
 
-/// No size may be larger, so that the sum of very many cannot overflow.
+/// The maximum size of an object, chosen so that the sum of very many cannot overflow.
 const MAX_SIZE: u64 = 1 << 50;
 
-/// The content of a file, or a listing.
+/// Identifies the content of a file, or a listing, by hash and size.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
     pub hash: [u8; 32],
-    /// In bytes.
+    /// The size in bytes.
     pub size: u64,
 }
 
 impl Object {
-    /// The name of these bytes.
+    /// Hashes these bytes.
     pub fn of(bytes: &[u8]) -> Object {
-        let mut hasher = Hasher::new();
+        let mut hasher = ObjectHasher::new();
         hasher.update(bytes);
         hasher.finish()
     }
 
-    /// The name of the next `size` bytes. It is an error if there are fewer.
-    pub fn of_reader(from: impl Read, size: u64) -> io::Result<Object> {
-        let mut hasher = Hasher::new();
-        crate::pass_on(from.take(size), |piece| hasher.write_all(piece))??;
+    /// Hashes the next `size` bytes. It is an error if there are fewer.
+    pub fn from_reader(from: impl Read, size: u64) -> io::Result<Object> {
+        let mut hasher = ObjectHasher::new();
+        crate::for_each_chunk(from.take(size), |chunk| hasher.write_all(chunk))??;
         Ok(hasher.finish())
     }
 
@@ -101,17 +102,17 @@ impl<'de> Deserialize<'de> for Object {
     }
 }
 
-/// Computes the name of the bytes that are written to it.
+/// Computes the content address of the bytes that are written to it.
 #[derive(Clone)]
-pub struct Hasher {
+pub struct ObjectHasher {
     context: Context,
-    /// The bytes so far.
+    /// The number of bytes hashed so far.
     pub size: u64,
 }
 
-impl Hasher {
-    pub fn new() -> Hasher {
-        Hasher { context: Context::new(&SHA256), size: 0 }
+impl ObjectHasher {
+    pub fn new() -> ObjectHasher {
+        ObjectHasher { context: Context::new(&SHA256), size: 0 }
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
@@ -119,32 +120,34 @@ impl Hasher {
         self.size += bytes.len() as u64;
     }
 
-    /// Like [`crate::pass_on`], and hashes what passes. Another thread does that for a large object, so that waiting
-    /// for the disk or the network costs no hashing time.
-    pub(crate) fn pass_on(
+    /// Like [`crate::for_each_chunk`], but also hashes the bytes. A large object is hashed on another thread, so that
+    /// hashing overlaps with waiting for the disk or the network.
+    pub(crate) fn for_each_chunk(
         &mut self,
         from: io::Take<impl Read>,
-        mut take: impl FnMut(&[u8]) -> io::Result<()>,
+        mut consume: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<io::Result<()>> {
-        if from.limit() < WORTH_A_THREAD {
-            return crate::pass_on(from, |piece| {
-                self.update(piece);
-                take(piece)
+        if from.limit() < HASH_THREAD_MIN_BYTES {
+            return crate::for_each_chunk(from, |chunk| {
+                self.update(chunk);
+                consume(chunk)
             });
         }
         thread::scope(|scope| {
-            let (queue, pieces) = crossbeam_channel::bounded::<Vec<u8>>(QUEUED_PIECES);
-            let hash = move || pieces.iter().for_each(|piece| self.update(&piece));
+            let (queue, chunks) = crossbeam_channel::bounded::<Vec<u8>>(QUEUED_CHUNKS);
+            let hash = move || chunks.iter().for_each(|chunk| self.update(&chunk));
             thread::Builder::new().name("hash".into()).spawn_scoped(scope, hash)?;
-            let mut piece = Vec::with_capacity(BUFFER);
-            let passed = crate::pass_on(from, |bytes| {
-                if piece.len() + bytes.len() > BUFFER {
-                    queue.send(std::mem::replace(&mut piece, Vec::with_capacity(BUFFER))).map_err(io::Error::other)?;
+            let mut chunk = Vec::with_capacity(BUFFER_BYTES);
+            let result = crate::for_each_chunk(from, |bytes| {
+                if chunk.len() + bytes.len() > BUFFER_BYTES {
+                    queue
+                        .send(std::mem::replace(&mut chunk, Vec::with_capacity(BUFFER_BYTES)))
+                        .map_err(io::Error::other)?;
                 }
-                piece.extend_from_slice(bytes);
-                take(bytes)
+                chunk.extend_from_slice(bytes);
+                consume(bytes)
             });
-            queue.send(piece).map_err(io::Error::other).and(passed)
+            queue.send(chunk).map_err(io::Error::other).and(result)
         })
     }
 
@@ -153,7 +156,7 @@ impl Hasher {
     }
 }
 
-impl Write for Hasher {
+impl Write for ObjectHasher {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.update(bytes);
         Ok(bytes.len())
@@ -169,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_what_sha256sum_prints_and_the_size() {
+    fn the_text_form_is_the_hex_sha256_and_the_size() {
         let text = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad-3";
         assert_eq!(Object::of(b"abc").to_string(), text);
         assert_eq!(Object::parse(text), Some(Object::of(b"abc")));
@@ -181,10 +184,10 @@ mod tests {
     }
 
     #[test]
-    fn a_second_thread_hashes_exactly_the_bytes_that_have_passed() {
+    fn the_hashing_thread_hashes_exactly_the_bytes_consumed() {
         let bytes = b"seventeen letters".repeat(10_000);
-        let mut hasher = Hasher::new();
-        assert!(hasher.pass_on(bytes.take(WORTH_A_THREAD), |_| Ok(())).is_err());
+        let mut hasher = ObjectHasher::new();
+        assert!(hasher.for_each_chunk(bytes.take(HASH_THREAD_MIN_BYTES), |_| Ok(())).is_err());
         assert_eq!(hasher.finish(), Object::of(&bytes));
     }
 }

@@ -1,52 +1,53 @@
-//! Recognises what in a user's directory is not data: the client's own leftovers, environments and Git's directory.
-//! Clients and workers must agree on these.
+//! Recognises the entries of a user's directory that are not data: the client's bookkeeping files, package environments
+//! and `.git`. Clients and workers must agree on these.
 
 use std::path::Path;
 
-use crate::Name;
+use crate::TreePath;
 
 /// The directory in a project that has a folder for each job whose files could not be merged.
-pub const CONFLICTS: &str = ".mutirao-conflicts";
+pub const CONFLICTS_DIR: &str = ".mutirao-conflicts";
 
-/// The start of the name of a trash on another file system than the state directory. The number of its user follows.
+/// The name prefix of a trash directory on a different file system from the state directory. The user id follows.
 pub const TRASH_PREFIX: &str = ".mutirao-trash-";
 
-/// The directory among a job's outputs that has what the job wrote to `..`.
+/// The directory among a job's outputs that contains the files which the job wrote to `..`.
 pub const PARENT: &str = ".mutirao-parent";
 
-/// Why a file was set aside as `.NAME.LABEL-N`.
+/// The labels in `.NAME.LABEL-N`, which say why a file was set aside.
 const LABELS: [&str; 4] = ["edited", "deleted", "earlier", "outdated"];
 
-/// A directory with one of these entries is an environment of Python or conda, which works only where it was made.
+/// A directory that contains one of these entries is a Python or conda environment, which cannot be relocated.
 pub const ENVIRONMENT_MARKERS: [&str; 2] = ["pyvenv.cfg", "conda-meta"];
 
-/// Package managers own the directories with these names.
+/// The names of directories that are managed by package managers.
 const ENVIRONMENTS: [&str; 5] = [".venv", ".pixi", "node_modules", ".tox", ".nox"];
 
-/// Whether the client has given this name to a partial download.
+/// Whether this is the file name of one of the client's partial downloads.
 pub fn is_partial(name: &str) -> bool {
     let digits = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".part"));
     digits.is_some_and(|digits| digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-/// Whether the client has given this name to a partial download, a version that it has set aside, or a trash.
+/// Whether this is the name of a file that the client manages: a partial download, a backup version or a trash
+/// directory.
 pub fn is_bookkeeping(name: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let suffix = name.strip_prefix('.').and_then(|rest| rest.rsplit_once('.')?.1.split_once('-'));
     suffix.is_some_and(|(label, number)| LABELS.contains(&label) && is_number(number))
         || is_partial(name)
-        || name == CONFLICTS
+        || name == CONFLICTS_DIR
         || name.starts_with(TRASH_PREFIX)
 }
 
-/// Whether there is a directory with installed packages at this path.
+/// Whether this path is a directory of installed packages.
 pub fn is_environment(dir: &Path) -> bool {
     ENVIRONMENTS.iter().any(|name| dir.ends_with(name)) && dir.is_dir()
         || ENVIRONMENT_MARKERS.iter().any(|marker| dir.join(marker).exists())
 }
 
-/// Whether a path is `.git` or leads through it. Git runs hooks and commands from its configuration, so other spellings
-/// count too: some disks ignore case or invisible characters, or have short names.
+/// Whether a path is `.git` or inside it. Git runs hooks and commands from its configuration, so aliases count too:
+/// some file systems ignore case or invisible characters, or have short names.
 pub fn is_in_git(path: &Path) -> bool {
     let is_invisible =
         |it| matches!(it, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
@@ -54,10 +55,10 @@ pub fn is_in_git(path: &Path) -> bool {
         .any(|part| matches!(&*part.to_string_lossy().to_lowercase().replace(is_invisible, ""), ".git" | "git~1"))
 }
 
-/// The outermost directory at or above `name` for which `is_meant` holds.
-pub fn outermost(name: &Name, mut is_meant: impl FnMut(&Name) -> bool) -> Option<Name> {
+/// The outermost directory at or above `name` for which `predicate` holds.
+pub fn outermost(name: &TreePath, mut predicate: impl FnMut(&TreePath) -> bool) -> Option<TreePath> {
     let above = std::iter::successors(Some(name.clone()), |name| Some(name.parent()));
-    Vec::from_iter(above.take_while(|name| !name.is_empty())).into_iter().rev().find(|dir| is_meant(dir))
+    Vec::from_iter(above.take_while(|name| !name.is_empty())).into_iter().rev().find(|dir| predicate(dir))
 }
 
 #[cfg(test)]
@@ -65,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_names_that_the_client_gives_are_bookkeeping() {
+    fn only_names_generated_by_the_client_are_bookkeeping() {
         let partial = format!(".{}.part", "0f".repeat(16));
-        for name in [".a.s.edited-1", "..env.deleted-12", ".mutirao-trash-1000", CONFLICTS, &partial] {
+        for name in [".a.s.edited-1", "..env.deleted-12", ".mutirao-trash-1000", CONFLICTS_DIR, &partial] {
             assert!(is_bookkeeping(name), "{name}");
         }
         for name in ["a.edited-1", ".edited-1", ".a.edited-", ".a.edited-x", ".a.part", ".mutiraoignore"] {

@@ -1,6 +1,7 @@
-//! Finds out whether a run has opened any file below a directory. In any doubt it has, and so always outside Linux.
+//! Detects whether a run has opened any file below a directory. If that cannot be determined, as always outside Linux,
+//! the answer is yes.
 
-pub use system::Watch;
+pub use system::OpenWatch;
 
 #[cfg(target_os = "linux")]
 mod system {
@@ -14,24 +15,24 @@ mod system {
     use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
     use rustix::io::Errno;
 
-    /// The most directories of one run. All programs of a user share a limited number of watches.
+    /// The maximum number of watched directories per run. All programs of a user share a limited number of watches.
     const MAX_WATCHED: usize = 512;
 
-    /// One queue of events serves all runs, because a user has few of them, and closing one takes milliseconds.
+    /// All runs share one inotify instance, because each user may have only a few, and closing one takes milliseconds.
     static EVENTS: LazyLock<Option<OwnedFd>> =
         LazyLock::new(|| inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok());
 
     /// The watched directories in which no file was opened.
     static UNREAD: LazyLock<Mutex<HashSet<i32>>> = LazyLock::new(Mutex::default);
 
-    /// The watches of a directory and of all below it.
-    pub struct Watch(Vec<i32>);
+    /// The inotify watches on a directory and all its subdirectories.
+    pub struct OpenWatch(Vec<i32>);
 
-    impl Watch {
-        /// `None` if the directory cannot be watched.
-        pub fn begin(dir: PathBuf) -> Option<Watch> {
+    impl OpenWatch {
+        /// Starts watching a directory. Returns `None` if it cannot be watched.
+        pub fn begin(dir: PathBuf) -> Option<OpenWatch> {
             let mut all = vec![dir];
-            let mut watch = Watch(Vec::new());
+            let mut watch = OpenWatch(Vec::new());
             while let Some(dir) = all.get(watch.0.len()).cloned() {
                 for entry in fs::read_dir(&dir).ok()? {
                     let entry = entry.ok()?;
@@ -49,7 +50,7 @@ mod system {
             Some(watch)
         }
 
-        /// Whether no file was opened or moved. Listing a directory does not count, because a guard does that too.
+        /// Whether no file was opened or moved. Listing a directory does not count, because the watchdog does that too.
         pub fn is_unread(&self) -> bool {
             let (Some(events), Ok(mut unread)) = (EVENTS.as_ref(), UNREAD.lock()) else { return false };
             let mut buffer = [MaybeUninit::uninit(); 4096];
@@ -65,10 +66,10 @@ mod system {
         }
     }
 
-    impl Drop for Watch {
+    impl Drop for OpenWatch {
         fn drop(&mut self) {
             let Some(events) = EVENTS.as_ref() else { return };
-            // The last event of each watch takes it out of `UNREAD`.
+            // Removing a watch generates a final event, which removes it from `UNREAD`.
             self.0.iter().for_each(|id| _ = inotify::remove_watch(events, *id));
         }
     }
@@ -76,11 +77,11 @@ mod system {
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    /// This system does not tell which files are opened.
-    pub enum Watch {}
+    /// This system does not report which files are opened.
+    pub enum OpenWatch {}
 
-    impl Watch {
-        pub fn begin(_: std::path::PathBuf) -> Option<Watch> {
+    impl OpenWatch {
+        pub fn begin(_: std::path::PathBuf) -> Option<OpenWatch> {
             None
         }
 

@@ -21,7 +21,7 @@ use mutirao_client::files::edits::EditTracker;
 use mutirao_client::files::merge::{JobToMerge, OutputMerge};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::SavedOutputs;
-use mutirao_files::attached::Attached;
+use mutirao_files::attached::OutputsSummary;
 use mutirao_os::PROGRAM;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
@@ -185,7 +185,8 @@ impl<'a> BatchCollector<'a> {
             self.last_start_failure = job.reason.map(str::to_owned);
         }
         let is_saved = self.dir.is_some() || !self.merges.is_empty() || !job.info.outputs.is_empty();
-        self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
+        self.with_files +=
+            usize::from(!is_saved && job.result.and_then(OutputsSummary::from_result).is_some_and(|it| it.count > 0));
         if job.status != "OK" && !job.info.outputs.is_empty() {
             self.saved.postpone(job.id, &job.info.outputs);
             self.has_postponed = true;

@@ -15,9 +15,9 @@ use mutirao_client::files::incidental::IncidentalFiles;
 use mutirao_client::files::inputs::{self as files, Exclusions, InputNaming};
 use mutirao_client::files::merge::OutputMerge;
 use mutirao_client::files::saved::SavedOutputs;
-use mutirao_files::after::Pattern;
+use mutirao_files::after::TakePattern;
 use mutirao_files::attached::WHOLE_DIRECTORY;
-use mutirao_files::{Name, Object, listing};
+use mutirao_files::{Object, TreePath, listing};
 use mutirao_wire::{JobId, Json};
 
 use super::EachArgs;
@@ -222,7 +222,7 @@ impl BatchPaths {
         outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
     }
 
-    fn is_in_place(&self, input: &EachInput, output: &Name) -> bool {
+    fn is_in_place(&self, input: &EachInput, output: &TreePath) -> bool {
         let value = if let [only] = &input.values[..] { Some(path_from_bytes(only.clone())) } else { None };
         self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
     }
@@ -243,7 +243,7 @@ impl BatchPaths {
                     .iter()
                     .cloned()
                     .map(path_from_bytes)
-                    .filter(|path| Name::of_path(path).is_some_and(|it| !it.is_empty())),
+                    .filter(|path| TreePath::from_path(path).is_some_and(|it| !it.is_empty())),
             )
         } else {
             let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
@@ -270,11 +270,11 @@ impl BatchPaths {
         input: &EachInput,
         params: &Json,
         own: &IncidentalFiles,
-    ) -> Vec<(Name, PathBuf)> {
+    ) -> Vec<(TreePath, PathBuf)> {
         let outputs = self.outputs_of(input).into_iter().map(path_from_bytes);
         let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
         let outputs =
-            Vec::from_iter(outputs.map(|path| name_in_job(&path)).chain(self.merge.is_some().then(Name::default)));
+            Vec::from_iter(outputs.map(|path| name_in_job(&path)).chain(self.merge.is_some().then(TreePath::default)));
         [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
     }
 
@@ -287,7 +287,7 @@ impl BatchPaths {
 
     /// Warns once if a command refers to a file by a path that differs from its name in the job's directory.
     fn warn_if_elsewhere(&mut self, path: &Path, line: &str) {
-        if !self.has_warned && Name::of_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
+        if !self.has_warned && TreePath::from_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
             self.has_warned = true;
             eprintln!(
                 "warning: in the directory of its job, {} is {:?}; write {{/}} and {{/.}} in the command, or give paths \
@@ -340,7 +340,7 @@ fn append_raw(path: &mut Vec<u8>, value: &[u8]) {
 fn append_escaped(pattern: &mut Vec<u8>, value: &[u8]) {
     for chunk in value.utf8_chunks() {
         for byte in chunk.valid().bytes() {
-            pattern.extend(Pattern::SPECIAL.as_bytes().contains(&byte).then_some(b'\\'));
+            pattern.extend(TakePattern::SPECIAL.as_bytes().contains(&byte).then_some(b'\\'));
             pattern.push(byte);
         }
         pattern.extend(chunk.invalid().iter().map(|_| b'?'));

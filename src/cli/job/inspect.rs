@@ -12,7 +12,7 @@ use mutirao_client::files::live::JobDirectory;
 use mutirao_client::files::provenance::{OUTDATED, Provenance};
 use mutirao_client::files::reproduce::{Reproduction, SCRIPT};
 use mutirao_client::waiting::record_of;
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -74,7 +74,7 @@ impl InspectArgs {
         dir: Option<&Path>,
         style: OutputStyle,
     ) -> io::Result<CommandOutput> {
-        let name = Name::of_path(self.file.as_deref().unwrap_or(Path::new(".")));
+        let name = TreePath::from_path(self.file.as_deref().unwrap_or(Path::new(".")));
         let name = name.ok_or_else(|| io::Error::other("--file: expected a relative path without `..`"))?;
         let mut shown = CommandOutput::default();
         if follows && !name.is_empty() {

@@ -22,9 +22,9 @@ use mutirao_client::files::inputs::{Exclusions, InputFiles, InputNaming};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::files::{TRANSFER_OBSERVER, TransferObserver, is_dash, max_file_bytes, replace};
-use mutirao_files::attached::{all_ours, wanted};
-use mutirao_files::local::at;
-use mutirao_files::{Name, Node};
+use mutirao_files::attached::{internal_outputs, requested_output};
+use mutirao_files::local::with_path;
+use mutirao_files::{TreeNode, TreePath};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
@@ -150,7 +150,7 @@ impl SubmitFileArgs {
     }
 
     /// The inputs that are placed at the top of the job's directory, without their parent directories.
-    pub(super) fn flattened_inputs(&self, params: &Json) -> Vec<Name> {
+    pub(super) fn flattened_inputs(&self, params: &Json) -> Vec<TreePath> {
         if InputPlacement::of(&self.input, params).naming == InputNaming::LastPart {
             nested_inputs(&self.input)
         } else {
@@ -177,10 +177,10 @@ impl OutputSaver<'_> {
     /// Creates the output directories, so that bad paths are detected before the job runs.
     pub(super) fn check(&self) -> io::Result<()> {
         if let Some(path) = self.files.iter().find(|path| name_in_job(path).is_empty()) {
-            return Err(at(path)(io::Error::other("expected the path of a file; --output-dir saves all files")));
+            return Err(with_path(path)(io::Error::other("expected the path of a file; --output-dir saves all files")));
         }
         let mut dirs = self.files.iter().filter_map(|path| path.parent()).chain(self.dir);
-        dirs.try_for_each(|dir| self.saved.make_dir(dir).map_err(at(dir)))
+        dirs.try_for_each(|dir| self.saved.make_dir(dir).map_err(with_path(dir)))
     }
 
     /// Saves a finished job's outputs, and prints any output that was too long for its result. `render` builds the rest
@@ -263,7 +263,7 @@ impl OutputSaver<'_> {
             }
             Ok(_) => self
                 .check()
-                .and_then(|()| outputs.save_all(dir, &Name::default(), &[], &self.saved.for_job(&job.job_id)))?,
+                .and_then(|()| outputs.save_all(dir, &TreePath::default(), &[], &self.saved.for_job(&job.job_id)))?,
             Err(error) => {
                 eprintln!("note: nothing is saved: {error}; add --files to save the current files of a running job")
             }
@@ -292,7 +292,7 @@ impl OutputSaver<'_> {
             self.saved.postpone(&job.job_id, self.files);
         }
         let tree = outputs.tree()?;
-        let mut all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &Name::default(), &[], self.saved));
+        let mut all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &TreePath::default(), &[], self.saved));
         // A failed job's output must not replace a good file.
         if job.status != JobStatus::Ok {
             return all.map(|()| false);
@@ -300,9 +300,9 @@ impl OutputSaver<'_> {
         let mut found = Vec::new();
         let mut missing = Vec::new();
         for path in self.files {
-            let name = wanted(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
+            let name = requested_output(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
             match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
-                Some((_, Node::File(file))) => {
+                Some((_, TreeNode::File(file))) => {
                     self.saved.clear_path(path, fs::Metadata::is_file)?;
                     found.push((path.clone(), *file));
                 }
@@ -311,7 +311,7 @@ impl OutputSaver<'_> {
             }
         }
         let saved = all.and(outputs.save(found, self.saved));
-        let internal = all_ours(tree, &outputs.result);
+        let internal = internal_outputs(tree, &outputs.result);
         let own = Vec::from_iter(tree.files().filter(|(name, _)| !internal.contains(name)));
         let at_top = Vec::from_iter(own.iter().filter(|(name, _)| name.depth() == 1));
         let hint = own
@@ -337,7 +337,7 @@ impl OutputSaver<'_> {
             && (!own.is_empty() || is_empty(&outputs.result) || left_behind_message(outputs).is_some() || was_input())
         {
             let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
-            return Err(at(path)(io::Error::other(detail)));
+            return Err(with_path(path)(io::Error::other(detail)));
         }
         if let [(name, file)] = at_top[..] {
             if !is_dash(path) {

@@ -360,5 +360,5 @@ pub(crate) fn check_patterns(patterns: &[String]) -> Result<(), String> {
     }
     patterns
         .iter()
-        .try_for_each(|it| mutirao_files::after::Pattern::new(it).map(drop).map_err(|error| error.to_string()))
+        .try_for_each(|it| mutirao_files::after::TakePattern::new(it).map(drop).map_err(|error| error.to_string()))
 }

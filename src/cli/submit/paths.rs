@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mutirao_client::command_result;
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 use mutirao_wire::shell::quoted;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Json, Stream};
@@ -28,7 +28,7 @@ const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, whic
 
 /// Suggests `--input` if a failed command could not find a file that exists in the current directory, and explains a
 /// permission error. `moved` lists the inputs that were sent without their directories.
-pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[Name]) -> Option<String> {
+pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[TreePath]) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream_tail(result, Stream::Err)).unwrap_or_default();
     let error_text = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
     let Some(file) = missing_file(&error_text, Path::is_file) else {
@@ -41,7 +41,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
         }
         return error_text.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
     };
-    let missed = Name::of_path(Path::new(&file))?;
+    let missed = TreePath::from_path(Path::new(&file))?;
     if let Some(input) = moved.iter().find(|input| missed == **input || missed.is_below(input)) {
         return Some(format!("note: {}", flattened_input_note(input)));
     }
@@ -50,7 +50,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>, moved: &[
 }
 
 /// Explains where a job finds an input that was sent without its parent directories, and how to keep its path.
-pub(super) fn flattened_input_note(input: &Name) -> String {
+pub(super) fn flattened_input_note(input: &TreePath) -> String {
     let [path, last, top] =
         [input, &input.last(), &input.first()].map(|name| quoted(printable(&name.to_string()).as_bytes()));
     format!("the job gets {path} as {last}; to keep the path, send its directory with `--input {top}`")
@@ -71,13 +71,13 @@ fn missing_file(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<Stri
     let path = word.trim_matches(|letter| "'\"‘’:".contains(letter));
     // Also try each suffix of an absolute path, because Python prefixes a script's name with the job's directory.
     let ends = path.match_indices('/').filter(|_| path.starts_with('/')).map(|(at, _)| &path[at + 1..]);
-    let mut relative = [path].into_iter().chain(ends).filter(|path| Name::of_path(Path::new(path)).is_some());
+    let mut relative = [path].into_iter().chain(ends).filter(|path| TreePath::from_path(Path::new(path)).is_some());
     relative.find(|path| exists(Path::new(path))).map(str::to_owned)
 }
 
 /// Like [`missing_file`], for the directory of a file that a job could not create.
 fn missing_directory(error_text: &str, exists: impl Fn(&Path) -> bool) -> Option<String> {
-    let directory_of = |path: &Path| Name::of_path(path).filter(|name| name.depth() > 1)?.parent().to_path().ok();
+    let directory_of = |path: &Path| TreePath::from_path(path).filter(|name| name.depth() > 1)?.parent().to_path().ok();
     let file = missing_file(error_text, |path| directory_of(path).is_some_and(|dir| exists(&dir)))?;
     directory_of(Path::new(&file)).map(|dir| dir.display().to_string())
 }

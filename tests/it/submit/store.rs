@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use mutirao_files::Object;
-use mutirao_files::link::{Action, Link, Request};
+use mutirao_files::link::{LinkAction, LinkRequest, TransferLink};
 use mutirao_files::store::Folder;
 use serde_json::json;
 
@@ -29,10 +29,10 @@ fn a_file_above_the_limit_is_neither_read_nor_stored_but_a_listing_may_be_larger
     fs::File::create(site.path("huge")).unwrap().set_len(1 << 40).unwrap();
     site.fails(&format!("{submit} huge"), 1, "--max-file-bytes");
 
-    let mut link = Link::open(&master.address().parse().unwrap(), None, DEADLINE, "").unwrap();
+    let mut link = TransferLink::open(&master.address().parse().unwrap(), None, DEADLINE, "").unwrap();
     let mut put = |root: &str, objects: &[&str]| {
         let folder = Folder { set: "s".into(), roots: vec![Object::of(root.as_bytes())], ..Folder::default() };
-        link.send(&Request { action: Action::Put, folders: vec![folder], ..Request::default() })?;
+        link.send(&LinkRequest { action: LinkAction::Put, folders: vec![folder], ..LinkRequest::default() })?;
         for bytes in objects.iter().map(|it| it.as_bytes()) {
             link.send_object((Object::of(bytes), 0), Ok(bytes))??;
         }

@@ -1,7 +1,7 @@
 //! Lets an update keep a job although `--output` has changed. A master stores all files that a job writes, but the
 //! paths of `--output` are part of its parameters, and so of its stored identity. If a query fails, the job runs again.
 
-use mutirao_files::attached::wanted;
+use mutirao_files::attached::requested_output;
 use mutirao_files::listing::unescape;
 use mutirao_wire::batch::BatchJob;
 use mutirao_wire::command::CommandSpec;
@@ -61,7 +61,8 @@ impl OutputChangeMatcher {
             return name.to_path().is_ok_and(|path| !path.exists());
         }
         let outputs = self.links.outputs_of(master, &job.view.job_id, job.view.result.as_ref());
-        let is_stored = outputs.tree().is_ok_and(|tree| wanted(tree, &outputs.result, &name, is_only).is_some());
+        let is_stored =
+            outputs.tree().is_ok_and(|tree| requested_output(tree, &outputs.result, &name, is_only).is_some());
         is_stored && !job.result_omitted && outputs.result.member(LEFT_BEHIND_FIELD).is_none()
     }
 }

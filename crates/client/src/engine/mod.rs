@@ -48,7 +48,7 @@ pub mod written_twice;
 
 use std::{fmt, io};
 
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 use mutirao_files::after::DIRECTORY;
 use mutirao_os::PROGRAM;
 use mutirao_wire::{Address, BatchName, JobId};
@@ -171,7 +171,7 @@ pub enum Error {
         "two runs of batch `{0}` both write {1:?}, so the job would find it only in {DIRECTORY}/{0}/NUMBER/; to keep \
          one run, repeat that batch's command with --update"
     )]
-    WrittenTwice(BatchName, Name),
+    WrittenTwice(BatchName, TreePath),
 }
 
 impl Error {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 pub(super) use mutirao_files::after::words;
 use mutirao_wire::{Json, shell};
 
@@ -10,20 +10,20 @@ use crate::files::inputs::InputNaming;
 
 /// The path in a job's directory that an `--output` path refers to. For a path outside that directory, it is the last
 /// component.
-pub fn name_in_job(path: &Path) -> Name {
-    Name::of_path(path).unwrap_or_else(|| Name::default().child(path.file_name().unwrap_or_default()))
+pub fn name_in_job(path: &Path) -> TreePath {
+    TreePath::from_path(path).unwrap_or_else(|| TreePath::default().child(path.file_name().unwrap_or_default()))
 }
 
 /// The inputs whose paths are relative and have several components, such as `runs/a.csv`.
-pub fn nested_inputs(inputs: &[PathBuf]) -> Vec<Name> {
-    inputs.iter().filter_map(|path| Name::of_path(path)).filter(|path| path.depth() > 1).collect()
+pub fn nested_inputs(inputs: &[PathBuf]) -> Vec<TreePath> {
+    inputs.iter().filter_map(|path| TreePath::from_path(path)).filter(|path| path.depth() > 1).collect()
 }
 
-pub(super) fn paths_in(words: &[String]) -> Vec<Name> {
-    words.iter().filter_map(|word| Name::of_path(Path::new(word))).collect()
+pub(super) fn paths_in(words: &[String]) -> Vec<TreePath> {
+    words.iter().filter_map(|word| TreePath::from_path(Path::new(word))).collect()
 }
 
-fn is_named(path: &Name, named: &[Name]) -> bool {
+fn is_named(path: &TreePath, named: &[TreePath]) -> bool {
     named.iter().any(|word| word == path || word.is_below(path))
 }
 
@@ -49,7 +49,7 @@ pub(super) fn choose_naming(inputs: &[PathBuf], params: &Json) -> InputNaming {
 /// The [`nested_inputs`] inputs that a command gets under their full paths as well as at the top level, because it
 /// names them. A command that moves an input into a directory that it creates, or reads `$INPUT`, would fail on a
 /// second copy.
-pub(super) fn named_inputs(nested: &[Name], params: &Json) -> Vec<Name> {
+pub(super) fn named_inputs(nested: &[TreePath], params: &Json) -> Vec<TreePath> {
     if nested.is_empty() {
         return Vec::new();
     }
@@ -59,7 +59,7 @@ pub(super) fn named_inputs(nested: &[Name], params: &Json) -> Vec<Name> {
         return Vec::new();
     }
     let made = paths_in(&shell::created_directories(&words));
-    let is_made = |path: &Name| made.iter().any(|dir| path == dir || path.is_below(dir));
+    let is_made = |path: &TreePath| made.iter().any(|dir| path == dir || path.is_below(dir));
     nested.iter().filter(|path| is_named(path, &named) && !is_made(path)).cloned().collect()
 }
 

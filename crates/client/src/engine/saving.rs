@@ -6,10 +6,10 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_files::attached::{Attached, all_ours, wanted};
-use mutirao_files::local::at;
+use mutirao_files::attached::{OutputsSummary, internal_outputs, requested_output};
+use mutirao_files::local::with_path;
 use mutirao_files::project::PARENT;
-use mutirao_files::{MAX_ENTRIES, Name, Node};
+use mutirao_files::{MAX_ENTRIES, TreeNode, TreePath};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESULT_IN_FILE};
@@ -19,7 +19,7 @@ use super::naming::name_in_job;
 use super::results::CollectedJob;
 use crate::command_result::{self, exit_code};
 use crate::connection::Connection;
-use crate::files::outputs::{JobOutputs, Pool};
+use crate::files::outputs::{JobOutputs, LinkPool};
 use crate::files::replace;
 use crate::files::saved::SavedOutputs;
 
@@ -36,7 +36,7 @@ pub struct JobDescription {
 
 /// The file transfer connections to each master, which stay open from one job to the next.
 #[derive(Default)]
-pub struct FileLinkPools(SortedMap<Address, Arc<Pool>>);
+pub struct FileLinkPools(SortedMap<Address, Arc<LinkPool>>);
 
 impl FileLinkPools {
     /// Opens a job's outputs on `master`, which must have just reported that job.
@@ -65,17 +65,22 @@ pub fn write(
 pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs) -> io::Result<()> {
     let save = |path: &PathBuf| {
         let tree = outputs.tree()?;
-        let name = wanted(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
+        let name = requested_output(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
         match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
-            Some((_, Node::File(file))) => {
-                path.parent().map_or(Ok(()), |dir| saved.make_dir(dir)).map_err(at(path))?;
+            Some((_, TreeNode::File(file))) => {
+                path.parent().map_or(Ok(()), |dir| saved.make_dir(dir)).map_err(with_path(path))?;
                 saved.clear_path(path, fs::Metadata::is_file)?;
                 outputs.save(vec![(path.clone(), *file)], saved)
             }
             Some((name, _)) => save_directory(outputs, name, path, saved),
             // The worker found this path unchanged among the inputs. Older workers do not check that.
-            None if Attached::of(&outputs.result).is_some() && Name::of_path(path).is_some() && path.exists() => Ok(()),
-            None => Err(at(path)(io::Error::other("the job has not written this output"))),
+            None if OutputsSummary::from_result(&outputs.result).is_some()
+                && TreePath::from_path(path).is_some()
+                && path.exists() =>
+            {
+                Ok(())
+            }
+            None => Err(with_path(path)(io::Error::other("the job has not written this output"))),
         }
     };
     paths.iter().map(save).fold(Ok(()), Result::and)
@@ -129,7 +134,7 @@ pub fn save_folder(
         }
     }
     if job.result.is_some() && job.info.has_files {
-        let within = Name::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
+        let within = TreePath::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
         outcome = outcome.and(save_job_files(outputs, dir, &within, saved));
     }
     let code = if job.info.is_shell { job.result.and_then(exit_code).filter(|code| *code != 0) } else { None };
@@ -151,19 +156,19 @@ pub fn write_error(path: &Path, error: &io::Error) -> String {
 }
 
 /// Saves the files that a job wrote, excluding its streams and result, in the subdirectory `within` of `dir`.
-fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &Name, saved: &SavedOutputs) -> io::Result<()> {
+fn save_job_files(outputs: &JobOutputs, dir: &Path, within: &TreePath, saved: &SavedOutputs) -> io::Result<()> {
     let tree = match outputs.tree() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         tree => tree?,
     };
-    let mut skipped = all_ours(tree, &outputs.result);
-    skipped.retain(|name| name.at_top() != Some(LEFT_BEHIND_FILE));
+    let mut skipped = internal_outputs(tree, &outputs.result);
+    skipped.retain(|name| name.top_level_name() != Some(LEFT_BEHIND_FILE));
     outputs.save_all(dir, within, &skipped, saved)?;
     left_behind_message(outputs).map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
 
 /// Saves one of a job's output directories. Fails afterwards if part of it may have been left on the worker.
-pub fn save_directory(outputs: &JobOutputs, name: &Name, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
+pub fn save_directory(outputs: &JobOutputs, name: &TreePath, path: &Path, saved: &SavedOutputs) -> io::Result<()> {
     outputs.save_below(name, path, saved)?;
     // The message quotes only the first few names and counts the rest.
     let mut start = format!("{:?}", format!("{name}/"));
@@ -188,7 +193,7 @@ pub fn left_behind_message(outputs: &JobOutputs) -> Option<String> {
 
 /// A warning that says how to get the files that a job wrote to `..`, if there are any.
 pub fn parent_warning(job: &JobId, result: &Json) -> Option<String> {
-    Attached::of(result)?.wrote_to_parent.then(|| {
+    OutputsSummary::from_result(result)?.wrote_to_parent.then(|| {
         format!(
             "job {job} wrote to `..`, outside its directory. `{PROGRAM} job show {job} --output-dir DIR` saves those \
              files in DIR/{PARENT}"

@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use mutirao_files::Name;
-use mutirao_files::after::Pattern;
+use mutirao_files::TreePath;
+use mutirao_files::after::TakePattern;
 use mutirao_os::surroundings::read_script;
 use mutirao_wire::{Json, shell};
 
@@ -21,7 +21,7 @@ const SEARCH_HINTS: [&str; 10] =
 pub struct InputPlacement {
     pub naming: InputNaming,
     /// An input that is placed at the top level, although the job seems to expect it in its original subdirectory.
-    pub misplaced: Option<Name>,
+    pub misplaced: Option<TreePath>,
 }
 
 impl InputPlacement {
@@ -37,7 +37,7 @@ impl InputPlacement {
 
     /// Places the inputs of a `submit --file` job, which always gets them at the top level. Returns those that it also
     /// gets under their paths, and one that is [misplaced](InputPlacement::misplaced).
-    pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<Name>, Option<Name>) {
+    pub fn copies(inputs: &[PathBuf], params: &Json) -> (Vec<TreePath>, Option<TreePath>) {
         let mut others = nested_inputs(inputs);
         let mut copies = named_inputs(&others, params);
         others.retain(|path| !copies.contains(path));
@@ -45,7 +45,7 @@ impl InputPlacement {
             return (copies, None);
         }
         // A command that names `runs/a.csv` is not looking for the other inputs in `runs`.
-        let without_directory = |word: String| match Name::of_path(Path::new(&word)) {
+        let without_directory = |word: String| match TreePath::from_path(Path::new(&word)) {
             Some(name) if copies.iter().any(|copy| name == *copy || name.is_below(copy)) => name.last().to_string(),
             _ => word,
         };
@@ -57,7 +57,7 @@ impl InputPlacement {
         (copies, misplaced)
     }
 
-    fn by_scripts(inputs: &[PathBuf], nested: &[Name], mut words: Vec<String>) -> InputPlacement {
+    fn by_scripts(inputs: &[PathBuf], nested: &[TreePath], mut words: Vec<String>) -> InputPlacement {
         let is_named = |path: &&PathBuf| words.iter().any(|word| Path::new(word).file_name() == path.file_name());
         let scripts = Vec::from_iter(inputs.iter().filter(is_named).filter_map(|path| read_script(path)));
         let lines = scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
@@ -65,20 +65,21 @@ impl InputPlacement {
         InputPlacement::by_words(nested, &words)
     }
 
-    fn by_words(nested: &[Name], words: &[String]) -> InputPlacement {
+    fn by_words(nested: &[TreePath], words: &[String]) -> InputPlacement {
         let named = paths_in(words);
         let wildcards = words.iter().filter(|word| word.contains(['*', '?']));
-        let patterns = Vec::from_iter(wildcards.filter_map(|word| Pattern::new(word.trim_start_matches("./")).ok()));
-        let is_named = |path: &Name| named.iter().any(|word| word == path || word.is_below(path));
-        let is_matched = |path: &Name| is_named(path) || patterns.iter().any(|pattern| pattern.matches(path));
+        let patterns =
+            Vec::from_iter(wildcards.filter_map(|word| TakePattern::new(word.trim_start_matches("./")).ok()));
+        let is_named = |path: &TreePath| named.iter().any(|word| word == path || word.is_below(path));
+        let is_matched = |path: &TreePath| is_named(path) || patterns.iter().any(|pattern| pattern.matches(path));
         let created = paths_in(&shell::created_directories(words));
-        let is_created = |path: &Name| created.iter().any(|dir| dir.first() == path.first());
+        let is_created = |path: &TreePath| created.iter().any(|dir| dir.first() == path.first());
         let searches =
             words.iter().any(|word| SEARCH_HINTS.iter().any(|end| word.trim_end_matches('}').ends_with(end)));
         if !searches && nested.iter().all(|path| is_matched(path) && !is_matched(&path.last()) && !is_created(path)) {
             return InputPlacement { naming: InputNaming::AsTyped, misplaced: None };
         }
-        let is_missed = |path: &&Name| is_named(&path.parent()) && !is_named(&path.last());
+        let is_missed = |path: &&TreePath| is_named(&path.parent()) && !is_named(&path.last());
         InputPlacement { naming: InputNaming::LastPart, misplaced: nested.iter().find(is_missed).cloned() }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::env;
 use std::path::{Path, PathBuf};
 
-use mutirao_files::after::Pattern;
-use mutirao_files::{Name, listing};
+use mutirao_files::after::TakePattern;
+use mutirao_files::{TreePath, listing};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::{is_shell, shell};
@@ -83,7 +83,7 @@ impl UnsentFileCheck {
             };
             let mut in_place = spec.datasets_in_place.keys().map(Path::new);
             let is_known = written.iter().any(|output| output.starts_with(&typed))
-                || Name::of_path(&typed).is_some_and(|name| is_created_on_worker(&name, draft, spec))
+                || TreePath::from_path(&typed).is_some_and(|name| is_created_on_worker(&name, draft, spec))
                 || in_place
                     .any(|top| path.starts_with(top) || top.canonicalize().is_ok_and(|top| real.starts_with(top)))
                 || inputs.iter().any(|inputs| inputs.covers(&typed));
@@ -127,12 +127,12 @@ fn user_file(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
 }
 
 /// Whether the job writes this path, or may get it from its setup or its dependencies. If it does not, the job fails.
-fn is_created_on_worker(name: &Name, JobDraft { options, .. }: &JobDraft, spec: &CommandSpec) -> bool {
+fn is_created_on_worker(name: &TreePath, JobDraft { options, .. }: &JobDraft, spec: &CommandSpec) -> bool {
     let outputs = spec.outputs.iter().filter_map(|path| listing::unescape(path));
-    let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse));
+    let mut written = outputs.chain(options.checkpoint.iter().chain(&spec.checkpoints).filter_map(TreePath::parse));
     let is_taken = |pattern: &String| {
         Path::new(pattern).starts_with(name.first().to_string())
-            || Pattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
+            || TakePattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
     };
     written.any(|output| output == *name || output.is_below(name) || name.is_below(&output))
         || options.after.as_ref().is_some_and(|after| after.take.is_empty() || after.take.iter().any(is_taken))

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_files::Name;
-use mutirao_files::after::{Pattern, words_read_at_top};
+use mutirao_files::TreePath;
+use mutirao_files::after::{TakePattern, top_level_read_candidates};
 use mutirao_wire::batch::{BatchJob, BatchQuery};
 use mutirao_wire::{BatchName, JobOptions, JobStatus, Json};
 
@@ -22,7 +22,7 @@ const MAX_JOBS: usize = 200;
 
 /// The output paths that two runs of a dependency have written or will write, each with its batch.
 #[derive(Default)]
-pub struct WrittenTwice(BTreeMap<Name, BatchName>);
+pub struct WrittenTwice(BTreeMap<TreePath, BatchName>);
 
 impl WrittenTwice {
     /// Examines the dependencies on the master `to`. `own` lists the inputs and outputs of the new jobs. A file that
@@ -35,8 +35,8 @@ impl WrittenTwice {
             let paths = conflicting_paths(to, jobs.into_iter().map(|(_, job)| job));
             twice.0.extend(paths.into_iter().map(|path| (path, batch.clone())));
         }
-        for path in own.iter().filter_map(|path| Name::of_path(path)) {
-            let exists_locally = |name: &Name| name.is_below(&path) && name.to_path().is_ok_and(|it| it.exists());
+        for path in own.iter().filter_map(|path| TreePath::from_path(path)) {
+            let exists_locally = |name: &TreePath| name.is_below(&path) && name.to_path().is_ok_and(|it| it.exists());
             twice.0.retain(|name, _| *name != path && *name != path.last() && !exists_locally(name));
         }
         twice
@@ -47,9 +47,9 @@ impl WrittenTwice {
         if self.0.is_empty() {
             return Ok(());
         }
-        for word in &words_read_at_top(params) {
-            let found = match Pattern::new(word) {
-                Ok(Pattern::Path(path)) => self.0.get_key_value(&path),
+        for word in &top_level_read_candidates(params) {
+            let found = match TakePattern::new(word) {
+                Ok(TakePattern::Path(path)) => self.0.get_key_value(&path),
                 Ok(pattern) => self.0.iter().find(|(path, _)| pattern.matches(path)),
                 Err(_) => None,
             };
@@ -63,7 +63,7 @@ impl WrittenTwice {
 
 /// The paths written by two jobs with the same input. An unfinished job is assumed to write the same files as the same
 /// command did before.
-fn conflicting_paths(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
+fn conflicting_paths(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> Vec<TreePath> {
     let mut by_input = BTreeMap::<u64, Vec<_>>::new();
     for (identity, job) in jobs.filter_map(|job| Some((JobIdentity::from_job(&job)?, job))) {
         by_input.entry(identity.input).or_default().push((identity, job));
@@ -71,7 +71,7 @@ fn conflicting_paths(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> V
     let repeated = by_input.values().filter(|runs| runs.len() > 1).flatten();
     let mut client = Client::from_connection(to.duplicate_interactive());
     let pool = Arc::default();
-    let mut writers = HashMap::<(u64, Name), usize>::new();
+    let mut writers = HashMap::<(u64, TreePath), usize>::new();
     for (identity, job) in repeated.filter(|(_, job)| job.status == JobStatus::Ok).take(MAX_JOBS) {
         let Ok(view) = client.status(&job.job_id, Duration::ZERO) else { break };
         let outputs = JobOutputs::new(to, &job.job_id, view.result.as_ref(), Arc::clone(&pool));
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn only_a_command_that_reads_the_plain_path_is_refused() {
-        let twice = WrittenTwice([(Name::parse("a.csv").unwrap(), BatchName::new("b").unwrap())].into());
+        let twice = WrittenTwice([(TreePath::parse("a.csv").unwrap(), BatchName::new("b").unwrap())].into());
         let is_refused = |line| twice.check(&Json::of(&serde_json::json!({"command": ["sh", "-c", line]}))).is_err();
         assert_eq!(["sort a.csv", "wc <./a.csv", "cat *.csv > all", "fit --in='a.csv'"].map(is_refused), [true; 4]);
         assert_eq!(["cat after/b/*/a.csv", "date >a.csv", "cat data.csv", "ls *"].map(is_refused), [false; 4]);

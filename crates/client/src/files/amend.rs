@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use mutirao_auth::nonce;
-use mutirao_files::link::{Amendment, Peer, Pool, Request};
+use mutirao_files::link::{InputAmendment, LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::listing;
 use mutirao_wire::{JobId, JobOptions, JobRecord, Retry, ServiceName, quote};
 
@@ -31,14 +31,17 @@ pub fn amend<'a>(
     let mut uploaded = JobOptions::default();
     let (_, hold) = SharedInputs::begin(inputs, &nonce(), master, &mut uploaded)?;
     let from = uploaded.files.expect("an upload names its set").to_string();
-    let pool = Pool::default();
+    let pool = LinkPool::default();
     let connect = |_| open_link(master);
-    let amendment = Some(Amendment { from, paths, for_heir: false });
+    let amendment = Some(InputAmendment { from, paths, for_replacement: false });
     let mut added = BTreeSet::new();
     for (job, retry) in jobs {
-        let request =
-            Request { job_id: Some(job.view.job_id.to_string()), amendment: amendment.clone(), ..Request::default() };
-        let answer = Peer::new(&pool, Some(&connect), request, &|| Ok(()))
+        let request = LinkRequest {
+            job_id: Some(job.view.job_id.to_string()),
+            amendment: amendment.clone(),
+            ..LinkRequest::default()
+        };
+        let answer = TransferPeer::new(&pool, Some(&connect), request, &|| Ok(()))
             .amend()
             .map_err(transfer_error("the inputs", master))?;
         retry.files = Some(ServiceName::new(answer.set).ok_or_else(|| io::Error::other("the master names no set"))?);
@@ -54,8 +57,8 @@ pub fn amend<'a>(
 
 /// Whether a finished job has a checkpoint. Waits if one is still being saved.
 pub(crate) fn has_checkpoint(master: &Connection, job: &JobId) -> io::Result<bool> {
-    let request = Request { job_id: Some(job.to_string()), ..Request::default() };
-    match Peer::new(&Pool::default(), Some(&|_| open_link(master)), request, &|| Ok(())).newest_roots() {
+    let request = LinkRequest { job_id: Some(job.to_string()), ..LinkRequest::default() };
+    match TransferPeer::new(&LinkPool::default(), Some(&|_| open_link(master)), request, &|| Ok(())).newest_roots() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         answer => Ok(answer.map_err(transfer_error("the checkpoint", master))?.checkpoint.is_some()),
     }
@@ -77,9 +80,9 @@ impl CheckpointInheritance {
     /// Creates a set with the inputs and the checkpoint of `job`. `None` if the master is too old, or the job belongs
     /// to another master or user.
     pub(crate) fn set_for_replacement(&self, master: &Connection, job: &JobId) -> io::Result<Option<ServiceName>> {
-        let amendment = Some(Amendment { from: self.parent.clone(), paths: Vec::new(), for_heir: true });
-        let request = Request { job_id: Some(job.to_string()), amendment, ..Request::default() };
-        match Peer::new(&Pool::default(), Some(&|_| open_link(master)), request, &|| Ok(())).amend() {
+        let amendment = Some(InputAmendment { from: self.parent.clone(), paths: Vec::new(), for_replacement: true });
+        let request = LinkRequest { job_id: Some(job.to_string()), amendment, ..LinkRequest::default() };
+        match TransferPeer::new(&LinkPool::default(), Some(&|_| open_link(master)), request, &|| Ok(())).amend() {
             Ok(answer) => Ok(answer.checkpoint.and(ServiceName::new(answer.set))),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => Ok(None),
             Err(error) => Err(transfer_error("the checkpoint", master)(error)),

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
-use mutirao_files::sets::{Holding, Parcel};
+use mutirao_files::sets::{FolderKind, PackedTree};
 use mutirao_wire::files::{OF_APP, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 
@@ -28,18 +28,18 @@ impl AppArchive {
         // Make `base` absolute, so that errors show the full path.
         let base = std::path::absolute(Path::new(".").join(base))?;
         let scan = InputFiles::find_in(&base, paths, &[], InputNaming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
-        let packed = Parcel::of(&scan.tree, Holding::App, Some(u64::MAX))?;
-        if !packed.unfit.is_empty() {
-            return Err(mutirao_files::listing::too_many(mutirao_wire::files::MAX_TREE_ENTRIES));
+        let packed = PackedTree::new(&scan.tree, FolderKind::App, Some(u64::MAX))?;
+        if !packed.omitted.is_empty() {
+            return Err(mutirao_files::listing::too_many_entries(mutirao_wire::files::MAX_TREE_ENTRIES));
         }
         let archive = packed.files.get(&archive_name(1)).ok_or_else(|| io::Error::other("the directory is empty"))?;
         let mut file = tempfile::tempfile()?;
         io::copy(&mut archive.open(&scan.local), &mut file)?;
-        if let Some(path) = scan.local.changed() {
+        if let Some(path) = scan.local.find_changed() {
             return Err(io::Error::other(format!("{} has changed while it was read; try again", path.display())));
         }
         file.rewind()?;
-        let hash = mutirao_files::Object::of_reader(&file, archive.bytes)?.to_string();
+        let hash = mutirao_files::Object::from_reader(&file, archive.bytes)?.to_string();
         Ok(AppArchive { set: format!("{OF_APP}{}", &hash[..40]), file })
     }
 

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use mutirao_files::{Name, refused};
+use mutirao_files::{TreePath, refused};
 use mutirao_wire::JobId;
 use mutirao_wire::conda::{BUNDLE, MEMBER};
 use serde_json::Value;
@@ -39,8 +39,8 @@ impl fmt::Debug for CondaBundle {
 }
 
 /// The installer's path among a job's inputs. Its version does not affect any result.
-pub(super) fn installer() -> Name {
-    Name::default().child(BUNDLE.as_ref()).child(INSTALLER.as_ref())
+pub(super) fn installer() -> TreePath {
+    TreePath::default().child(BUNDLE.as_ref()).child(INSTALLER.as_ref())
 }
 
 impl CondaBundle {
@@ -68,7 +68,7 @@ impl CondaBundle {
             return Err(refused(format!("with --conda, no input may be named {BUNDLE}")));
         }
         inputs.root = None;
-        inputs.scan.tree.underlay(&self.files.scan.tree);
+        inputs.scan.tree.merge_missing(&self.files.scan.tree);
         inputs.scan.local.files.extend(self.files.scan.local.files.clone());
         Ok(())
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_files::local::at;
-use mutirao_files::{Name, listing, refused};
+use mutirao_files::local::with_path;
+use mutirao_files::{TreePath, listing, refused};
 use mutirao_os::version_of;
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
@@ -32,21 +32,23 @@ impl JobDatasets {
 
     /// Adds the datasets at `paths`. The error names a path that is missing or cannot be a dataset.
     pub fn with(self, paths: &[PathBuf]) -> io::Result<JobDatasets> {
-        self.with_paths_in(Path::new(""), &Name::default(), paths)
+        self.with_paths_in(Path::new(""), &TreePath::default(), paths)
     }
 
     /// Like [`JobDatasets::with`], for paths that are relative to `base` locally, and to `top` in the job's directory.
-    pub(crate) fn with_paths_in(mut self, base: &Path, top: &Name, paths: &[PathBuf]) -> io::Result<JobDatasets> {
+    pub(crate) fn with_paths_in(mut self, base: &Path, top: &TreePath, paths: &[PathBuf]) -> io::Result<JobDatasets> {
         for typed in paths {
             let path = &base.join(typed);
-            let wrong = |expected: &str| at(path)(refused(format!("expected {expected}")));
-            if is_dash(path) || !path.metadata().map(|found| found.is_file() || found.is_dir()).map_err(at(path))? {
+            let wrong = |expected: &str| with_path(path)(refused(format!("expected {expected}")));
+            if is_dash(path)
+                || !path.metadata().map(|found| found.is_file() || found.is_dir()).map_err(with_path(path))?
+            {
                 return Err(wrong("a file or a directory"));
             }
             if typed.is_absolute() {
                 let plain = PathBuf::from_iter(path.components());
                 let text = plain.to_str().ok_or_else(|| wrong("a path in UTF-8"))?;
-                self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(at(path))?);
+                self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(with_path(path))?);
                 continue;
             }
             let name = name_of(typed, path, InputNaming::AsTyped)?;

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_files::{Name, Node, Object, Tree};
+use mutirao_files::{Object, Tree, TreeNode, TreePath};
 use mutirao_wire::Json;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{appended_paths, possible_paths};
@@ -24,16 +24,16 @@ const GIT_CACHES: [&str; 2] = ["index", "FETCH_HEAD"];
 
 /// Files that are not treated as inputs unless a command names them, each with its canonical path.
 #[derive(Default)]
-pub struct IncidentalFiles(HashMap<Name, PathBuf>);
+pub struct IncidentalFiles(HashMap<TreePath, PathBuf>);
 
 impl InputFiles {
     /// The innermost named input that contains this entry, and the entry's path relative to it.
-    pub(super) fn source_of(&self, name: &Name) -> Option<(&Path, PathBuf)> {
+    pub(super) fn source_of(&self, name: &TreePath) -> Option<(&Path, PathBuf)> {
         let mut top = name.clone();
         while !top.is_empty() && !self.named.contains_key(&top) {
             top = top.parent();
         }
-        Some((self.named.get(&top)?, name.within(&top).to_path().ok()?))
+        Some((self.named.get(&top)?, name.relative_to(&top).to_path().ok()?))
     }
 
     /// The entries that an update compares.
@@ -68,9 +68,9 @@ impl InputFiles {
                 None => canonical(input),
             };
             let content = match node {
-                Node::Directory => None,
-                Node::File(file) => Some(file.content),
-                Node::Link(text) => Some(Object::of(text)),
+                TreeNode::Directory => None,
+                TreeNode::File(file) => Some(file.content),
+                TreeNode::Link(text) => Some(Object::of(text)),
             };
             let is_own = !is_named && saved.is_batch_output(&path, content);
             if is_own {
@@ -83,7 +83,7 @@ impl InputFiles {
             }
         }
         for name in own.iter().rev() {
-            if self.scan.tree.below(name).next().is_none() {
+            if self.scan.tree.descendants(name).next().is_none() {
                 self.scan.tree.remove(name);
             }
         }
@@ -93,7 +93,7 @@ impl InputFiles {
     }
 
     /// Adds the files returned by [`IncidentalFiles::named`] to the inputs.
-    pub fn add_named(&mut self, files: Vec<(Name, PathBuf)>, saved: &SavedOutputs) -> io::Result<()> {
+    pub fn add_named(&mut self, files: Vec<(TreePath, PathBuf)>, saved: &SavedOutputs) -> io::Result<()> {
         for (name, path) in files {
             if !self.named.contains_key(&name) {
                 self.root = None;
@@ -110,7 +110,7 @@ impl InputFiles {
 impl IncidentalFiles {
     /// The incidental files that a job's parameters name. An update must match a run from scratch, so there the job
     /// does not get earlier versions of its own `outputs`.
-    pub fn named(&self, params: &Json, outputs: &[Name], saved: &SavedOutputs) -> Vec<(Name, PathBuf)> {
+    pub fn named(&self, params: &Json, outputs: &[TreePath], saved: &SavedOutputs) -> Vec<(TreePath, PathBuf)> {
         if self.0.is_empty() {
             return Vec::new();
         }
@@ -128,24 +128,25 @@ pub(super) fn is_cache(path: &Path) -> bool {
 }
 
 /// The relative paths that the strings in the parameters may refer to. `with_overwritten` includes the targets of `>`.
-pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<Name> {
+pub fn named_paths(params: &Json, with_overwritten: bool) -> Vec<TreePath> {
     let spec = CommandSpec::parse(params);
     let words = spec.strings_without_outputs().into_iter().flat_map(|text| possible_paths(text, with_overwritten));
-    words.filter_map(|word| Name::of_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
+    words.filter_map(|word| TreePath::from_path(Path::new(&word))).filter(|name| !name.is_empty()).collect()
 }
 
 /// The paths that a shell line names, by how it uses them. A program that it starts may use any others.
 pub(super) struct NamedPaths {
     /// The paths that the line may read.
-    read: HashSet<Name>,
+    read: HashSet<TreePath>,
     /// The paths that the line names only after `>`.
-    overwritten: HashSet<Name>,
-    appended: HashSet<Name>,
+    overwritten: HashSet<TreePath>,
+    appended: HashSet<TreePath>,
 }
 
 impl NamedPaths {
     pub(super) fn of(line: &str) -> NamedPaths {
-        let names = |words: Vec<String>| HashSet::from_iter(words.iter().filter_map(|it| Name::of_path(Path::new(it))));
+        let names =
+            |words: Vec<String>| HashSet::from_iter(words.iter().filter_map(|it| TreePath::from_path(Path::new(it))));
         let read = names(possible_paths(line, false));
         NamedPaths {
             overwritten: &names(possible_paths(line, true)) - &read,
@@ -154,15 +155,15 @@ impl NamedPaths {
         }
     }
 
-    pub(super) fn read(&self) -> impl Iterator<Item = &Name> {
+    pub(super) fn read(&self) -> impl Iterator<Item = &TreePath> {
         self.read.iter()
     }
 
-    pub(super) fn is_only_overwritten(&self, name: &Name) -> bool {
+    pub(super) fn is_only_overwritten(&self, name: &TreePath) -> bool {
         self.overwritten.contains(name)
     }
 
-    pub(super) fn is_appended(&self, name: &Name) -> bool {
+    pub(super) fn is_appended(&self, name: &TreePath) -> bool {
         self.appended.contains(name)
     }
 }

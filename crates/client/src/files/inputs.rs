@@ -8,10 +8,10 @@ use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use mutirao_files::local::{Origin, at, hash_file};
+use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
-use mutirao_files::scan::{IGNORE_FILE, Scan};
-use mutirao_files::{Name, Node, Object, listing};
+use mutirao_files::scan::{IGNORE_FILE, InputScan};
+use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{Stamp, state_directory};
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::shell::shell_word;
@@ -35,19 +35,19 @@ pub enum InputNaming {
 /// The inputs of a command, by the paths under which its jobs find them.
 #[derive(Default)]
 pub struct InputFiles {
-    pub(super) scan: Scan,
+    pub(super) scan: InputScan,
     /// The cached root object. It is reset whenever something is added.
     pub(super) root: Option<Object>,
     /// The files and directories that the user named, with their local paths.
-    pub(super) named: HashMap<Name, PathBuf>,
+    pub(super) named: HashMap<TreePath, PathBuf>,
     /// The digest from before the run merged its own changes into these files.
     pub(super) original_digest: Option<String>,
     /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
     pub is_mode_optional: bool,
 }
 
-fn name(text: &str) -> Name {
-    Name::parse(text).expect("our names are valid")
+fn name(text: &str) -> TreePath {
+    TreePath::parse(text).expect("our names are valid")
 }
 
 impl InputFiles {
@@ -74,20 +74,21 @@ impl InputFiles {
         naming: InputNaming,
         exclusions: &Exclusions,
     ) -> io::Result<InputFiles> {
-        let mut scan = Scan { hashes: state_directory().ok().map(|dir| dir.join("hashes")), ..Scan::default() };
+        let mut scan =
+            InputScan { hash_cache_dir: state_directory().ok().map(|dir| dir.join("hashes")), ..InputScan::default() };
         let mut named = HashMap::new();
         for typed in datasets.iter().filter(|path| path.is_relative()) {
             let name = name_of(typed, &base.join(typed), InputNaming::AsTyped)?;
             scan.add(name.clone(), base, typed, exclusions)?;
             named.insert(name.clone(), base.join(typed));
-            scan.apart.push(name);
+            scan.added_separately.push(name);
         }
         for typed in paths {
             let path = &base.join(typed);
             match is_dash(path) {
-                true => {
-                    scan.add_copy(name(STDIN_FILE), exclusions.limited(io::stdin().lock()), None).map_err(at(path))?
-                }
+                true => scan
+                    .add_stream(name(STDIN_FILE), exclusions.limited(io::stdin().lock()), None)
+                    .map_err(with_path(path))?,
                 false => scan.add(name_of(typed, path, naming)?, base, typed, exclusions)?,
             }
             named.insert(name_of(typed, path, naming)?, path.clone());
@@ -113,10 +114,10 @@ impl InputFiles {
     }
 
     /// Moves all inputs into the directory `dir`, for an upload.
-    pub(crate) fn moved_into(mut self, dir: &Name) -> io::Result<InputFiles> {
+    pub(crate) fn moved_into(mut self, dir: &TreePath) -> io::Result<InputFiles> {
         self.warn_about_unexpected_files();
         let former = std::mem::take(&mut self.scan.tree);
-        self.scan.tree.insert(dir.clone(), Node::Directory)?;
+        self.scan.tree.insert(dir.clone(), TreeNode::Directory)?;
         former.iter().try_for_each(|(name, node)| self.scan.tree.insert(dir.join(name), node.clone()))?;
         Ok(InputFiles { scan: self.scan, ..InputFiles::default() })
     }
@@ -131,11 +132,11 @@ impl InputFiles {
             let mut start = Vec::new();
             copy.rewind().and_then(|()| (&copy).take(4).read_to_end(&mut start)).and_then(|_| copy.rewind())?;
             match to_utf8(start.clone()) == start {
-                true => self.scan.add_copy(name(PARAMS_FILE), &copy, None),
-                false => self.scan.add_copy(name(PARAMS_FILE), Decoder::new(&copy), None),
+                true => self.scan.add_stream(name(PARAMS_FILE), &copy, None),
+                false => self.scan.add_stream(name(PARAMS_FILE), Decoder::new(&copy), None),
             }
         };
-        add().map_err(at(path))?;
+        add().map_err(with_path(path))?;
         self.use_params_file()
     }
 
@@ -149,7 +150,7 @@ impl InputFiles {
 
     pub(super) fn add_empty(&mut self, file: &str) -> io::Result<()> {
         self.root = None;
-        self.scan.tree.insert(name(file), Node::File(mutirao_files::FileEntry::plain(Object::of(&[]))))
+        self.scan.tree.insert(name(file), TreeNode::File(mutirao_files::FileEntry::plain(Object::of(&[]))))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -174,9 +175,9 @@ impl InputFiles {
     /// The digest as if these paths, and the directories that were made for them, did not exist.
     pub fn digest_without(&self, paths: impl Iterator<Item = PathBuf>) -> String {
         let mut tree = self.compared();
-        for mut name in paths.filter_map(|path| Name::of_path(&path)).filter(|name| !name.is_empty()) {
+        for mut name in paths.filter_map(|path| TreePath::from_path(&path)).filter(|name| !name.is_empty()) {
             tree.remove(&name);
-            while name.depth() > 1 && tree.below(&name.parent()).next().is_none() {
+            while name.depth() > 1 && tree.descendants(&name.parent()).next().is_none() {
                 name = name.parent();
                 tree.remove(&name);
             }
@@ -187,22 +188,22 @@ impl InputFiles {
     /// Warns once about credentials that are excluded, and about files that are sent although Git ignores them.
     pub(super) fn warn_about_unexpected_files(&self) {
         static SHOWN: [Once; 2] = [const { Once::new() }; 2];
-        let Scan { tree, withheld, git_ignored, apart, .. } = &self.scan;
-        if !withheld.is_empty() {
+        let InputScan { tree, skipped_credentials, git_ignored, added_separately, .. } = &self.scan;
+        if !skipped_credentials.is_empty() {
             SHOWN[0].call_once(|| {
                 note(&format!(
                     "credentials of this program are never sent, so jobs do not get {}",
-                    format_paths(withheld)
+                    format_paths(skipped_credentials)
                 ))
             });
         }
         let mut surprises = Vec::new();
-        for top in git_ignored.iter().filter(|top| !apart.iter().any(|it| *top == it || top.is_below(it))) {
-            let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.below(top));
-            let size = |(_, node): (_, &Node)| if let Node::File(file) = node { file.content.size } else { 0 };
+        for top in git_ignored.iter().filter(|top| !added_separately.iter().any(|it| *top == it || top.is_below(it))) {
+            let entries = || tree.get(top).map(|node| (top, node)).into_iter().chain(tree.descendants(top));
+            let size = |(_, node): (_, &TreeNode)| if let TreeNode::File(file) = node { file.content.size } else { 0 };
             let bytes: u64 = entries().map(size).sum();
             if bytes >= LARGE_IGNORED_BYTES
-                || entries().any(|(name, node)| *node != Node::Directory && looks_secret(name))
+                || entries().any(|(name, node)| *node != TreeNode::Directory && looks_secret(name))
             {
                 surprises.push((top, bytes));
             }
@@ -236,9 +237,9 @@ impl InputFiles {
     /// Whether this file or directory is sent, under its path or under another one.
     pub(crate) fn covers(&self, path: &Path) -> bool {
         let tree = &self.scan.tree;
-        let last = Name::default().child(path.file_name().unwrap_or_default());
-        Name::of_path(path).is_some_and(|name| tree.resolve(&name).is_some())
-            || tree.get(&last) == Some(&Node::Directory)
+        let last = TreePath::default().child(path.file_name().unwrap_or_default());
+        TreePath::from_path(path).is_some_and(|name| tree.resolve(&name).is_some())
+            || tree.get(&last) == Some(&TreeNode::Directory)
             || self.has(path)
     }
 
@@ -247,9 +248,9 @@ impl InputFiles {
         let Some(stamp) = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {
             return false;
         };
-        let is_same_file = |origin: &Origin| matches!(origin, Origin::Path(_, own) if *own == stamp);
+        let is_same_file = |origin: &ObjectOrigin| matches!(origin, ObjectOrigin::Path(_, own) if *own == stamp);
         // Only one origin is recorded for inputs with identical content, so also match by name, mtime and hash.
-        let last = Name::default().child(path.file_name().unwrap_or_default());
+        let last = TreePath::default().child(path.file_name().unwrap_or_default());
         let mut same_named =
             self.scan.tree.files().filter(|(name, file)| file.content.size == stamp.size && name.last() == last);
         let has_content = |content| hash_file(path).is_ok_and(|(own, _)| own == content);
@@ -261,10 +262,10 @@ impl InputFiles {
     /// Whether a job with these inputs needs a worker that supports directories and executable files.
     pub(super) fn needs_tree(&self) -> bool {
         let tree = &self.scan.tree;
-        let is_plain = |(name, node): (&Name, &Node)| {
-            let top = name.at_top().filter(|top| is_file_name(top) && !is_reserved(top));
+        let is_plain = |(name, node): (&TreePath, &TreeNode)| {
+            let top = name.top_level_name().filter(|top| is_file_name(top) && !is_reserved(top));
             let is_misread = top == Some(PARAMS_FILE) && tree.file(PARAMS_MARK).is_none();
-            matches!(node, Node::File(file) if self.is_mode_optional || !file.is_executable())
+            matches!(node, TreeNode::File(file) if self.is_mode_optional || !file.is_executable())
                 && top.is_some()
                 && !is_misread
         };
@@ -273,19 +274,19 @@ impl InputFiles {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Result<Name> {
+pub(super) fn name_of(typed: &Path, path: &Path, naming: InputNaming) -> io::Result<TreePath> {
     if is_dash(path) {
         return Ok(name(STDIN_FILE));
     }
-    let typed = Name::of_path(typed).filter(|name| naming == InputNaming::AsTyped || name.is_empty());
-    let last = |path: &Path| Some(Name::default().child(path.file_name()?));
+    let typed = TreePath::from_path(typed).filter(|name| naming == InputNaming::AsTyped || name.is_empty());
+    let last = |path: &Path| Some(TreePath::default().child(path.file_name()?));
     let real = || last(&fs::canonicalize(path).ok()?);
     let name = typed.or_else(|| last(path)).or_else(real);
-    name.ok_or_else(|| at(path)(io::Error::other("expected a path that has a name")))
+    name.ok_or_else(|| with_path(path)(io::Error::other("expected a path that has a name")))
 }
 
 /// Whether files with this name usually have passwords or keys.
-fn looks_secret(name: &Name) -> bool {
+fn looks_secret(name: &TreePath) -> bool {
     let last = name.last().to_string().to_lowercase();
     [".env", ".renviron", ".netrc", ".npmrc", ".pypirc", "id_rsa", "id_ed25519", "id_ecdsa"]
         .iter()

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_files::link::{Answer, Peer, Pool, Request};
-use mutirao_files::live::{Look, no_file, read_chunk};
-use mutirao_files::local::at;
+use mutirao_files::link::{LinkAnswer, LinkPool, LinkRequest, TransferPeer};
+use mutirao_files::live::{PeekQuery, file_not_found, read_chunk};
+use mutirao_files::local::with_path;
 use mutirao_files::project::is_in_git;
-use mutirao_files::{FileEntry, Name, Node, Object, Tree, listing};
+use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath, listing};
 use mutirao_wire::{JobAnswer, JobRef, JobStatus, JobView};
 
 use super::outputs::{JobOutputs, prepare_path};
@@ -39,7 +39,7 @@ pub struct JobDirectory {
     pub master: Connection,
     /// The last known state of the job.
     pub job: JobView,
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// The stored outputs, which are read only after the job has finished.
     outputs: JobOutputs,
 }
@@ -74,14 +74,16 @@ impl JobDirectory {
     }
 
     /// Sends a request about the job's directory to its worker. Returns `None` if the job has finished.
-    fn peek(&mut self, look: Look) -> io::Result<Option<Answer>> {
+    fn peek(&mut self, peek: PeekQuery) -> io::Result<Option<LinkAnswer>> {
         let started_at = Instant::now();
-        let request = Request { job_id: Some(self.job.job_id.to_string()), look, ..Request::default() };
+        let request = LinkRequest { job_id: Some(self.job.job_id.to_string()), peek, ..LinkRequest::default() };
         while !self.job.status.is_ended() {
             let connect = |_| open_link(&self.master);
-            let peer =
-                Peer { patience: Duration::ZERO, ..Peer::new(&self.pool, Some(&connect), request.clone(), &|| Ok(())) };
-            let answer = match peer.look() {
+            let peer = TransferPeer {
+                timeout: Duration::ZERO,
+                ..TransferPeer::new(&self.pool, Some(&connect), request.clone(), &|| Ok(()))
+            };
+            let answer = match peer.peek() {
                 Ok(answer) if !answer.wait => return Ok(Some(answer)),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
                     Err(io::Error::other(
@@ -105,10 +107,10 @@ impl JobDirectory {
     }
 
     /// All entries except directories, sorted by name. Regular files have their size in bytes.
-    pub fn list(&mut self) -> io::Result<Vec<(Name, Option<u64>)>> {
-        let Some(answer) = self.peek(Look::default())? else {
-            let size = |node: &Node| if let Node::File(file) = node { Some(file.content.size) } else { None };
-            let entries = self.outputs.tree()?.iter().filter(|(_, node)| **node != Node::Directory);
+    pub fn list(&mut self) -> io::Result<Vec<(TreePath, Option<u64>)>> {
+        let Some(answer) = self.peek(PeekQuery::default())? else {
+            let size = |node: &TreeNode| if let TreeNode::File(file) = node { Some(file.content.size) } else { None };
+            let entries = self.outputs.tree()?.iter().filter(|(_, node)| **node != TreeNode::Directory);
             return Ok(entries.map(|(name, node)| (name.clone(), size(node))).collect());
         };
         let mut files =
@@ -118,35 +120,36 @@ impl JobDirectory {
     }
 
     /// Returns the next bytes of a file, and its size. `None` if the part that was already read has changed.
-    fn read(&mut self, name: &Name, cursor: &mut ReadCursor) -> io::Result<Option<(Vec<u8>, u64)>> {
+    fn read(&mut self, name: &TreePath, cursor: &mut ReadCursor) -> io::Result<Option<(Vec<u8>, u64)>> {
         let from = cursor.position - cursor.tail.len() as u64;
-        let (bytes, size) = match self.peek(Look { path: Some(listing::escape(name)), from, ..Look::default() })? {
-            Some(answer) => (answer.data, answer.size),
-            None => {
-                let download =
-                    || tempfile::tempfile().and_then(|mut file| self.copy_stored(name, &mut file).map(|()| file));
-                let file = cursor.stored.take().map_or_else(download, Ok)?;
-                let file = cursor.stored.insert(file);
-                (read_chunk(file, from)?, file.metadata()?.len())
-            }
-        };
+        let (bytes, size) =
+            match self.peek(PeekQuery { path: Some(listing::escape(name)), from, ..PeekQuery::default() })? {
+                Some(answer) => (answer.data, answer.size),
+                None => {
+                    let download =
+                        || tempfile::tempfile().and_then(|mut file| self.copy_stored(name, &mut file).map(|()| file));
+                    let file = cursor.stored.take().map_or_else(download, Ok)?;
+                    let file = cursor.stored.insert(file);
+                    (read_chunk(file, from)?, file.metadata()?.len())
+                }
+            };
         let Some(new) = bytes.strip_prefix(&cursor.tail[..]) else { return Ok(None) };
         cursor.position += new.len() as u64;
         cursor.tail = bytes[bytes.len().saturating_sub(OVERLAP)..].to_vec();
         Ok(Some((new.to_vec(), size)))
     }
 
-    fn copy_stored(&self, name: &Name, out: &mut dyn Write) -> io::Result<()> {
+    fn copy_stored(&self, name: &TreePath, out: &mut dyn Write) -> io::Result<()> {
         let tree = self.outputs.tree()?;
-        let Some(Node::File(file)) = tree.resolve(name).and_then(|real| tree.get(&real)) else {
-            return Err(no_file(name));
+        let Some(TreeNode::File(file)) = tree.resolve(name).and_then(|real| tree.get(&real)) else {
+            return Err(file_not_found(name));
         };
         self.outputs.copy(file, out)
     }
 
     /// Copies one of the job's files to `out`, at least up to its current size. Fails with `NotFound` if there is no
     /// such file.
-    pub fn copy(&mut self, name: &Name, out: &mut dyn Write) -> io::Result<()> {
+    pub fn copy(&mut self, name: &TreePath, out: &mut dyn Write) -> io::Result<()> {
         if self.job.status.is_ended() {
             return self.copy_stored(name, out);
         }
@@ -162,14 +165,14 @@ impl JobDirectory {
     }
 
     /// Saves the regular files at or below `top` in `dir`. If one fails, the others are still saved.
-    pub fn save(&mut self, top: &Name, dir: &Path) -> io::Result<()> {
+    pub fn save(&mut self, top: &TreePath, dir: &Path) -> io::Result<()> {
         let mut files = self.list()?;
         files.retain(|(name, _)| name == top || name.is_below(top));
         if files.is_empty() && !top.is_empty() {
-            return Err(no_file(top));
+            return Err(file_not_found(top));
         }
         let saved = SavedOutputs::default().for_job(&self.job.job_id);
-        saved.make_dir(dir).map_err(at(dir))?;
+        saved.make_dir(dir).map_err(with_path(dir))?;
         let mut outcome = Ok(());
         let sent = self.inputs_while_running();
         let mut inputs = Vec::new();
@@ -186,7 +189,7 @@ impl JobDirectory {
                 inputs.push(relative);
                 continue;
             }
-            let any_file = Node::File(FileEntry::plain(Object::of(&[])));
+            let any_file = TreeNode::File(FileEntry::plain(Object::of(&[])));
             // The file's modification time on the worker is unknown, so treat any unknown local file as newer.
             let save =
                 |path: PathBuf| replace_as_of(Some(i64::MIN), &path, "live", &saved, |out| self.copy(&name, out));
@@ -219,7 +222,7 @@ impl JobDirectory {
 
     /// Streams a file as it grows, like `tail -F`, until the job finishes. It keeps waiting through outages and
     /// retries.
-    pub fn follow(&mut self, name: &Name, out: &mut dyn Write) -> io::Result<()> {
+    pub fn follow(&mut self, name: &TreePath, out: &mut dyn Write) -> io::Result<()> {
         let mut cursor = ReadCursor::default();
         let mut reported = None;
         loop {

@@ -37,8 +37,8 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use mutirao_files::link::Link;
-use mutirao_files::sets::Remote;
+use mutirao_files::link::TransferLink;
+use mutirao_files::sets::RemoteFolder;
 pub use sinks::replace;
 
 use crate::connection::Connection;
@@ -115,7 +115,7 @@ impl TransferMeter {
 }
 
 /// A copy of `remote` that reports the progress of this file if it is large.
-fn with_progress(remote: &Remote, name: &str, bytes: u64) -> Remote {
+fn with_progress(remote: &RemoteFolder, name: &str, bytes: u64) -> RemoteFolder {
     let mut remote = remote.clone();
     remote.progress = progress(name, bytes).unwrap_or(remote.progress);
     remote
@@ -128,20 +128,27 @@ fn authorization(master: &Connection) -> impl Fn() -> String + Send + Sync + use
 }
 
 /// A folder of plain files on this master, such as `/files/SET`, with the credentials of the connection.
-pub fn remote(master: &Connection, path: String) -> Remote {
+pub fn remote(master: &Connection, path: String) -> RemoteFolder {
     let certificates = master.credentials.certificates.clone();
-    let mut remote = Remote::new(master.address().clone(), certificates, path, authorization(master));
-    remote.patience = master.timeout;
+    let mut remote = RemoteFolder::new(master.address().clone(), certificates, path, authorization(master));
+    remote.timeout = master.timeout;
     remote
 }
 
-pub(crate) fn open_link(master: &Connection) -> io::Result<Link> {
-    Link::open(master.address(), master.credentials.certificates.as_ref(), master.timeout, &authorization(master)())
+pub(crate) fn open_link(master: &Connection) -> io::Result<TransferLink> {
+    TransferLink::open(
+        master.address(),
+        master.credentials.certificates.as_ref(),
+        master.timeout,
+        &authorization(master)(),
+    )
 }
 
 /// Whether the master is an older release that supports only plain files. False if it is unreachable.
 pub fn has_only_plain_files(master: &Connection) -> bool {
-    open_link(master).and_then(|mut link| link.confirm()).is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
+    open_link(master)
+        .and_then(|mut link| link.await_upgrade())
+        .is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
 }
 
 /// The maximum file size that the master accepts, or `None` if it does not report one.

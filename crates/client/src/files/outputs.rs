@@ -10,13 +10,13 @@ use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_files::attached::{self, Attached};
-pub use mutirao_files::link::Pool;
-use mutirao_files::link::{Peer, Request, Sink, cut};
-use mutirao_files::local::{Local, Origin, at, takes_links};
+use mutirao_files::attached::{self, OutputsSummary};
+pub use mutirao_files::link::LinkPool;
+use mutirao_files::link::{LinkRequest, ObjectSink, TransferPeer, disconnect_error};
+use mutirao_files::local::{LocalObjects, ObjectOrigin, supports_symlinks, with_path};
 use mutirao_files::project::{is_in_git, outermost};
-use mutirao_files::sets::{Holding, Remote, Unpacker};
-use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing, refused};
+use mutirao_files::sets::{FolderKind, RemoteFolder, Unpacker};
+use mutirao_files::{FileEntry, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, listing, refused};
 use mutirao_wire::files::is_reserved;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
@@ -30,11 +30,11 @@ use crate::user_files::{Destination, UserFiles};
 
 /// Where the contents of a job's outputs are stored.
 enum OutputStorage {
-    InResult(Local),
+    InResult(LocalObjects),
     InStore,
     /// Plain files on the master, with their names, and the files already unpacked from archives. The former are not
     /// content-addressed.
-    Plain(Box<Remote>, HashMap<Object, String>, Local),
+    Plain(Box<RemoteFolder>, HashMap<Object, String>, LocalObjects),
 }
 
 /// The output files of one job, listed and fetched on demand.
@@ -43,7 +43,7 @@ pub struct JobOutputs {
     job: JobId,
     /// The job's result, or `null` if it has none.
     pub result: Json,
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// Whether this fetches the job's inputs instead of its outputs.
     fetches_inputs: bool,
     listing: OnceCell<io::Result<(Tree, OutputStorage)>>,
@@ -51,7 +51,7 @@ pub struct JobOutputs {
 
 impl JobOutputs {
     /// Creates a handle for a job that `master` has just reported. `pool` has the transfer connections to that master.
-    pub fn new(master: &Connection, job: &JobId, result: Option<&Json>, pool: Arc<Pool>) -> JobOutputs {
+    pub fn new(master: &Connection, job: &JobId, result: Option<&Json>, pool: Arc<LinkPool>) -> JobOutputs {
         let result = result.cloned().unwrap_or_else(Json::null);
         JobOutputs {
             master: master.duplicate(),
@@ -71,22 +71,26 @@ impl JobOutputs {
 
     fn with_peer<T>(
         &self,
-        request: Request,
+        request: LinkRequest,
         meter: &TransferMeter,
-        work: impl FnOnce(&Peer<'_>) -> io::Result<T>,
+        work: impl FnOnce(&TransferPeer<'_>) -> io::Result<T>,
     ) -> io::Result<T> {
         let connect = |has_failed: bool| {
             let mut master = self.master.duplicate();
             if has_failed {
-                master.switch_to(&relocate(&self.master, &self.job).ok_or_else(|| cut("it does not answer"))?);
+                master.switch_to(
+                    &relocate(&self.master, &self.job).ok_or_else(|| disconnect_error("it does not answer"))?,
+                );
             }
             let mut link = open_link(&master)?;
             link.is_reusable = master.address() == self.master.address();
             Ok(link)
         };
-        let request = Request { job_id: Some(self.job.to_string()), inputs: self.fetches_inputs, ..request };
-        let peer =
-            Peer { progress: &|bytes| meter.add(bytes), ..Peer::new(&self.pool, Some(&connect), request, &|| Ok(())) };
+        let request = LinkRequest { job_id: Some(self.job.to_string()), inputs: self.fetches_inputs, ..request };
+        let peer = TransferPeer {
+            progress: &|bytes| meter.add(bytes),
+            ..TransferPeer::new(&self.pool, Some(&connect), request, &|| Ok(()))
+        };
         work(&peer)
             .map_err(transfer_error(if self.fetches_inputs { "the inputs" } else { "the outputs" }, &self.master))
     }
@@ -103,26 +107,28 @@ impl JobOutputs {
         let found = self.find();
         let is_empty =
             found.as_ref().map_or_else(|error| error.kind() == ErrorKind::NotFound, |(tree, _)| tree.is_empty());
-        if is_empty && attached::has_written(&self.result) {
+        if is_empty && attached::has_output_files(&self.result) {
             return Err(io::Error::other("the master no longer has the outputs of the job; run it again"));
         }
         found
     }
 
     fn find(&self) -> io::Result<(Tree, OutputStorage)> {
-        if let Some((tree, local)) = Attached::of(&self.result).map_or(Ok(None), Attached::outputs)? {
+        if let Some((tree, local)) =
+            OutputsSummary::from_result(&self.result).map_or(Ok(None), OutputsSummary::outputs)?
+        {
             return Ok((tree, OutputStorage::InResult(local)));
         }
-        let request = Request { stopped: Some(true), ..Request::default() };
+        let request = LinkRequest { stopped: Some(true), ..LinkRequest::default() };
         let in_store = self.with_peer(request, &TransferMeter::default(), |peer| {
             let answer = peer.newest_roots()?;
-            let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level));
+            let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load_listings(level));
             let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();
             if let Some(mut checkpoint) = answer.checkpoint.as_ref().map(read).transpose()? {
-                checkpoint.remove(&Name::default().child(mutirao_wire::checkpoint::NOTES_FILE.as_ref()));
+                checkpoint.remove(&TreePath::default().child(mutirao_wire::checkpoint::NOTES_FILE.as_ref()));
                 // The checkpoint takes precedence, because the files that a failed attempt left at its paths may be
                 // half written.
-                checkpoint.underlay(&tree);
+                checkpoint.merge_missing(&tree);
                 tree = checkpoint;
             }
             Ok(Some(tree).filter(|_| !answer.plain))
@@ -141,11 +147,11 @@ impl JobOutputs {
         remote.relocate = Some(Arc::new(move || relocate(&master, &job)));
         remote.is_known.set(true);
         let listing = remote.list()?;
-        let mut unpacker = Unpacker::new(Holding::Outputs);
+        let mut unpacker = Unpacker::new(FolderKind::Outputs);
         let mut names = HashMap::new();
-        let mut unpacked = Local::default();
+        let mut unpacked = LocalObjects::default();
         let mut spool = None;
-        for (name, size) in Unpacker::in_order(&listing) {
+        for (name, size) in Unpacker::sorted_files(&listing) {
             if !is_reserved(&name) {
                 // An interrupted download is resumed only if this identity is unchanged.
                 let identity = format!("{} {:?} {} {name}", self.job, listing.version, self.result);
@@ -160,7 +166,7 @@ impl JobOutputs {
                 let start = file.stream_position()?;
                 io::copy(bytes, &mut file)?;
                 let object = Object { size, ..Object::of(&start.to_le_bytes()) };
-                unpacked.files.insert(object, Origin::Copy(Arc::clone(&file), start));
+                unpacked.files.insert(object, ObjectOrigin::TempFile(Arc::clone(&file), start));
                 Ok(object)
             };
             with_progress(&remote, &name, size).read(&name, 0, |bytes| unpacker.add(&name, size, bytes, &mut keep))?;
@@ -177,8 +183,8 @@ impl JobOutputs {
     /// job.
     pub fn internal_output(&self, plain: &str) -> io::Result<Option<FileEntry>> {
         let tree = self.tree()?;
-        Ok(match attached::ours(tree, &self.result, plain).and_then(|name| tree.get(&name)) {
-            Some(Node::File(file)) => Some(*file),
+        Ok(match attached::internal_output(tree, &self.result, plain).and_then(|name| tree.get(&name)) {
+            Some(TreeNode::File(file)) => Some(*file),
             _ => None,
         })
     }
@@ -187,7 +193,7 @@ impl JobOutputs {
     /// been edited since.
     pub fn had_as_input(&self, path: &Path) -> bool {
         let last = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let request = Request { input: Some(last), ..Request::default() };
+        let request = LinkRequest { input: Some(last), ..LinkRequest::default() };
         self.with_peer(request, &TransferMeter::default(), |peer| peer.roots()).map_or(true, |answer| answer.is_input)
     }
 
@@ -196,12 +202,12 @@ impl JobOutputs {
         self.listing().map(|(_, bytes)| !matches!(bytes, OutputStorage::Plain(..)))
     }
 
-    fn fetch(&self, sink: &mut dyn Sink, bytes: u64) -> io::Result<()> {
+    fn fetch(&self, sink: &mut dyn ObjectSink, bytes: u64) -> io::Result<()> {
         let (remote, local) = match &self.listing()?.1 {
             OutputStorage::InStore => {
                 let meter = TransferMeter::default();
                 meter.begin("outputs", bytes);
-                return self.with_peer(Request::default(), &meter, |peer| peer.get(sink));
+                return self.with_peer(LinkRequest::default(), &meter, |peer| peer.get(sink));
             }
             OutputStorage::InResult(local) => (None, local),
             OutputStorage::Plain(remote, names, local) => (Some((remote, names)), local),
@@ -212,9 +218,9 @@ impl JobOutputs {
             for part @ (object, from) in wanted {
                 match remote.and_then(|(remote, names)| Some((remote, names.get(&object)?))) {
                     Some((remote, name)) => {
-                        with_progress(remote, name, object.size).read(name, from, |bytes| sink.take(part, bytes))?
+                        with_progress(remote, name, object.size).read(name, from, |bytes| sink.receive(part, bytes))?
                     }
-                    None => sink.take(part, &mut local.open(object, from)?)?,
+                    None => sink.receive(part, &mut local.open(object, from)?)?,
                 }
             }
         }
@@ -260,32 +266,38 @@ impl JobOutputs {
 
     /// Saves all but `skipped` in the directory `within` of `dir`, which is created if there are any. Nothing is written
     /// outside `dir`.
-    pub fn save_all(&self, dir: &Path, within: &Name, skipped: &[Name], saved: &SavedOutputs) -> io::Result<()> {
+    pub fn save_all(
+        &self,
+        dir: &Path,
+        within: &TreePath,
+        skipped: &[TreePath],
+        saved: &SavedOutputs,
+    ) -> io::Result<()> {
         let mut tree = self.tree()?.clone();
         skipped.iter().for_each(|name| _ = tree.remove(name));
-        if tree.has_links() && !takes_links(dir) {
+        if tree.has_links() && !supports_symlinks(dir) {
             tree = tree.without_links()?;
         }
         if !tree.is_empty() && !within.is_empty() {
-            prepare_path(dir, within, &Node::Directory, saved)?;
+            prepare_path(dir, within, &TreeNode::Directory, saved)?;
         }
         self.save_entries(dir, saved, tree.iter().map(|(name, node)| (within.join(name), node)))
     }
 
     /// Saves the contents of the output directory `name` in `dir`. Symlinks become copies, because they may point
     /// outside it.
-    pub fn save_below(&self, name: &Name, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
+    pub fn save_below(&self, name: &TreePath, dir: &Path, saved: &SavedOutputs) -> io::Result<()> {
         saved.clear_path(dir, fs::Metadata::is_dir)?;
-        saved.make_dir(dir).map_err(at(dir))?;
+        saved.make_dir(dir).map_err(with_path(dir))?;
         let tree = self.tree()?.without_links()?;
-        self.save_entries(dir, saved, tree.below(name).map(|(below, node)| (below.within(name), node)))
+        self.save_entries(dir, saved, tree.descendants(name).map(|(below, node)| (below.relative_to(name), node)))
     }
 
     pub(super) fn save_entries<'t>(
         &self,
         dir: &Path,
         saved: &SavedOutputs,
-        entries: impl Iterator<Item = (Name, &'t Node)>,
+        entries: impl Iterator<Item = (TreePath, &'t TreeNode)>,
     ) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut in_lower_case = HashSet::new();
@@ -299,13 +311,13 @@ impl JobOutputs {
             for (name, node) in round {
                 let placed = match node {
                     _ if is_in_users_repository(dir, &name, saved) => match name.to_path() {
-                        Ok(path) if *node == Node::Directory || is_cache(&path) => Ok(()),
+                        Ok(path) if *node == TreeNode::Directory || is_cache(&path) => Ok(()),
                         _ => Err(io::Error::other(format!("{name:?} would change your Git repository"))),
                     },
                     _ if may_clash && has_case_clash(dir, &name) => {
                         Err(io::Error::other(format!("this disk cannot tell {name:?} from a name in another case")))
                     }
-                    Node::File(file) => prepare_path(dir, &name, node, saved).map(|path| files.push((path, *file))),
+                    TreeNode::File(file) => prepare_path(dir, &name, node, saved).map(|path| files.push((path, *file))),
                     _ => prepare_path(dir, &name, node, saved).map(drop),
                 };
                 outcome =
@@ -330,7 +342,7 @@ fn relocate(master: &Connection, job: &JobId) -> Option<Address> {
 }
 
 /// Whether this name matches an existing file only because the file system is case-insensitive.
-pub(super) fn has_case_clash(dir: &Path, name: &Name) -> bool {
+pub(super) fn has_case_clash(dir: &Path, name: &TreePath) -> bool {
     let Ok(relative) = name.to_path() else { return false };
     let is_listed = |path: &Path| {
         let entries = fs::read_dir(dir.join(path.parent().unwrap_or(path))).into_iter().flatten().flatten();
@@ -340,25 +352,25 @@ pub(super) fn has_case_clash(dir: &Path, name: &Name) -> bool {
 }
 
 /// Whether a name leads into a `.git` in `dir` that is not a saved output.
-fn is_in_users_repository(dir: &Path, name: &Name, saved: &SavedOutputs) -> bool {
-    let is_in_a_git = |name: &Name| name.to_path().is_ok_and(|path| is_in_git(&path));
+fn is_in_users_repository(dir: &Path, name: &TreePath, saved: &SavedOutputs) -> bool {
+    let is_in_a_git = |name: &TreePath| name.to_path().is_ok_and(|path| is_in_git(&path));
     let git = is_in_a_git(name).then(|| outermost(name, is_in_a_git)?.to_path().ok()).flatten();
     git.is_some_and(|git| dir.join(&git).is_dir() && !saved.has_created(&dir.join(git)))
 }
 
 /// Creates a directory or symlink, or clears the path for a file. Returns the path. Fails if a symlink or special file
 /// is in the way, because writing through it could escape `dir`.
-pub(super) fn prepare_path(dir: &Path, name: &Name, node: &Node, saved: &SavedOutputs) -> io::Result<PathBuf> {
+pub(super) fn prepare_path(dir: &Path, name: &TreePath, node: &TreeNode, saved: &SavedOutputs) -> io::Result<PathBuf> {
     let relative = name.to_path()?;
     let mut path = dir.to_owned();
     let mut parts = relative.iter().peekable();
     while let Some(part) = parts.next() {
         path.push(part);
-        let node = if parts.peek().is_some() { &Node::Directory } else { node };
+        let node = if parts.peek().is_some() { &TreeNode::Directory } else { node };
         let (is_right_kind, expected): (fn(&fs::Metadata) -> bool, _) = match node {
-            Node::Directory => (fs::Metadata::is_dir, "a directory"),
-            Node::File(_) => (fs::Metadata::is_file, "a file"),
-            Node::Link(_) => (fs::Metadata::is_symlink, "a link"),
+            TreeNode::Directory => (fs::Metadata::is_dir, "a directory"),
+            TreeNode::File(_) => (fs::Metadata::is_file, "a file"),
+            TreeNode::Link(_) => (fs::Metadata::is_symlink, "a link"),
         };
         if parts.peek().is_none() {
             saved.clear_path(&path, is_right_kind)?;
@@ -368,10 +380,10 @@ pub(super) fn prepare_path(dir: &Path, name: &Name, node: &Node, saved: &SavedOu
                 let what = if found.is_symlink() { "a link" } else { "something else" };
                 return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing")));
             }
-            (Ok(_), Node::Directory) if parts.peek().is_some() => {}
-            (_, Node::Directory) => saved.make_dir(&path).map_err(at(&path))?,
-            (_, Node::Link(text)) => saved.save_link(&path, text).map_err(at(&path))?,
-            (_, Node::File(_)) => {}
+            (Ok(_), TreeNode::Directory) if parts.peek().is_some() => {}
+            (_, TreeNode::Directory) => saved.make_dir(&path).map_err(with_path(&path))?,
+            (_, TreeNode::Link(text)) => saved.save_link(&path, text).map_err(with_path(&path))?,
+            (_, TreeNode::File(_)) => {}
         }
     }
     Ok(path)

@@ -4,9 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use mutirao_files::after::MAX_SELECTED;
-use mutirao_files::link::{Peer, Pool, Request};
+use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::worker::main_input;
-use mutirao_files::{MAX_ENTRIES, Name, Tree, listing};
+use mutirao_files::{MAX_ENTRIES, Tree, TreePath, listing};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::conda::BUNDLE;
 use mutirao_wire::files::{PARAMS_FILE, PARAMS_MARK};
@@ -27,7 +27,7 @@ pub struct Provenance {
     pub(super) has_directory: bool,
     /// All files in the job's directory at its start, including its conda bundle.
     pub(super) tree: Tree,
-    pub(super) main_input: Option<Name>,
+    pub(super) main_input: Option<TreePath>,
     /// Whether the files of the job's dependencies are missing, or differ from those that it ran with.
     pub is_outdated: bool,
 }
@@ -36,8 +36,8 @@ pub struct Provenance {
 pub const OUTDATED: &str =
     "the job's predecessors have changed, expired or not ended, so their files may differ or be missing";
 
-pub(super) fn name(text: &str) -> Name {
-    Name::default().child(text.as_ref())
+pub(super) fn name(text: &str) -> TreePath {
+    TreePath::default().child(text.as_ref())
 }
 
 impl Provenance {
@@ -56,18 +56,19 @@ impl Provenance {
     /// Fetches the names and hashes of the inputs. Fails for another user's job, and with an older master.
     pub fn load_inputs(&mut self, master: &Connection, record: &JobRecord) -> io::Result<()> {
         let job = &record.view.job_id;
-        let request = Request { job_id: Some(job.to_string()), inputs: true, ..Request::default() };
-        let pool = Pool::default();
+        let request = LinkRequest { job_id: Some(job.to_string()), inputs: true, ..LinkRequest::default() };
+        let pool = LinkPool::default();
         let connect = |_| open_link(master);
-        let peer = Peer { patience: Duration::ZERO, ..Peer::new(&pool, Some(&connect), request, &|| Ok(())) };
+        let peer =
+            TransferPeer { timeout: Duration::ZERO, ..TransferPeer::new(&pool, Some(&connect), request, &|| Ok(())) };
         let answer = peer.roots()?;
         self.is_outdated = !answer
             .is_exact
             .ok_or_else(|| io::Error::other("the master runs an older version, which does not show inputs"))?;
         self.has_directory |= !answer.roots.is_empty();
-        let read = |root, max| listing::read(root, max, &mut |level| peer.load(level));
+        let read = |root, max| listing::read(root, max, &mut |level| peer.load_listings(level));
         for root in answer.roots {
-            self.tree.underlay(&read(root, MAX_ENTRIES)?);
+            self.tree.merge_missing(&read(root, MAX_ENTRIES)?);
         }
         if self.tree.remove(&name(PARAMS_MARK)).is_some()
             && self.is_command
@@ -80,13 +81,13 @@ impl Provenance {
         let datasets = self.spec.iter().flat_map(|spec| &spec.datasets).filter_map(|path| listing::unescape(path));
         self.main_input = main_input(&self.tree, &Vec::from_iter(datasets));
         if let Some(root) = answer.after {
-            self.tree.underlay(&read(root, MAX_SELECTED)?);
+            self.tree.merge_missing(&read(root, MAX_SELECTED)?);
         }
         Ok(())
     }
 
     /// The input files, each with its SHA-256 in hexadecimal.
-    pub fn hashes(&self) -> impl Iterator<Item = (&Name, String)> {
+    pub fn hashes(&self) -> impl Iterator<Item = (&TreePath, String)> {
         let bundle = name(BUNDLE);
         let files = self.tree.files().filter(move |(path, _)| !path.is_below(&bundle));
         files.map(|(path, file)| (path, file.content.to_string()[..64].to_owned()))

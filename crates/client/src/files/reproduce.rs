@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutirao_files::local::at;
-use mutirao_files::{Name, Node, listing};
+use mutirao_files::local::with_path;
+use mutirao_files::{TreeNode, TreePath, listing};
 use mutirao_wire::JobRecord;
 use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
 use mutirao_wire::conda::BUNDLE;
@@ -64,24 +64,25 @@ impl Reproduction<'_> {
         };
         spec.check().map_err(io::Error::other)?;
         if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
-            return Err(at(dir)(io::Error::other("expected a new or empty directory")));
+            return Err(with_path(dir)(io::Error::other("expected a new or empty directory")));
         }
         let files = dir.join("files");
         let saved = SavedOutputs::default().for_job(&self.record.view.job_id);
-        saved.make_dir(&files).map_err(at(dir))?;
-        let write =
-            |path: PathBuf, mode, mut bytes: &[u8]| saved.files.write(&path, mode, &mut bytes).map_err(at(&path));
+        saved.make_dir(&files).map_err(with_path(dir))?;
+        let write = |path: PathBuf, mode, mut bytes: &[u8]| {
+            saved.files.write(&path, mode, &mut bytes).map_err(with_path(&path))
+        };
         let mut tree = self.provenance.tree.clone();
         let outputs =
             spec.outputs.iter().chain(&spec.optional_outputs).filter(|it| !spec.without_directories.contains(it));
-        let checkpoints = self.record.options.checkpoint.iter().chain(&spec.checkpoints).filter_map(Name::parse);
+        let checkpoints = self.record.options.checkpoint.iter().chain(&spec.checkpoints).filter_map(TreePath::parse);
         for output in outputs.filter_map(|path| listing::unescape(path)).chain(checkpoints) {
             // This fails harmlessly for a top-level output, or if an input is in the way.
-            let _: io::Result<()> = tree.insert(output.parent(), Node::Directory);
+            let _: io::Result<()> = tree.insert(output.parent(), TreeNode::Directory);
         }
         let inputs = JobOutputs::for_inputs(master, &self.record.view.job_id, tree);
         let bundle = spec.conda.as_ref().map(|_| name(BUNDLE));
-        inputs.save_all(&files, &Name::default(), bundle.as_slice(), &saved)?;
+        inputs.save_all(&files, &TreePath::default(), bundle.as_slice(), &saved)?;
         let mut conda_variables = Map::new();
         if let Some(bundle) = bundle {
             let bundle_dir = dir.join("conda").join(BUNDLE);
@@ -201,7 +202,7 @@ fn opens_input_itself(spec: &CommandSpec, input: &str) -> bool {
 }
 
 /// A line for `sha256sum --check`, which marks escaped names with a backslash.
-fn checksum_line((path, hash): (&Name, String)) -> Vec<u8> {
+fn checksum_line((path, hash): (&TreePath, String)) -> Vec<u8> {
     let escape = |byte: u8| if b"\\\n\r".contains(&byte) { byte.escape_ascii().collect() } else { vec![byte] };
     let escaped = Vec::from_iter(path.to_bytes().into_iter().flat_map(escape));
     let mark = if escaped.len() > path.len() { "\\" } else { "" };

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
-use mutirao_files::link::{Part, Sink};
-use mutirao_files::local::at;
+use mutirao_files::link::{ObjectPart, ObjectSink};
+use mutirao_files::local::with_path;
 use mutirao_files::store::BATCH_OBJECTS;
-use mutirao_files::{FileEntry, Hasher, LARGE, Object, pass_on};
+use mutirao_files::{FileEntry, LARGE_BYTES, Object, ObjectHasher, for_each_chunk};
 
 use super::saved::SavedOutputs;
 use crate::user_files::{Destination, PartialFile, UserFiles};
@@ -32,10 +32,10 @@ pub(super) fn replace_as_of(
     saved: &SavedOutputs,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut partial = saved.files.begin(Destination::of(path, source), 0).map_err(at(path))?;
+    let mut partial = saved.files.begin(Destination::of(path, source), 0).map_err(with_path(path))?;
     write(&mut partial)?;
     let completed = partial.complete(None, |inherited, present| inherited.unwrap_or(present));
-    completed.and_then(|()| saved.install(partial, written)).map_err(at(path))
+    completed.and_then(|()| saved.install(partial, written)).map_err(with_path(path))
 }
 
 /// Adds execute permission wherever the mode has read permission.
@@ -74,14 +74,14 @@ impl<'a> FileSink<'a> {
     }
 
     /// Writes the first queued file. The outer error is a transfer error, and the inner one a disk error.
-    fn write(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
+    fn write(&mut self, (object, from): ObjectPart, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
         let (destination, entry) = &self.files[0];
         let begin = || self.user_files.begin(destination.clone(), from);
         let mut partial = match self.interrupted.take().map_or_else(begin, Ok) {
             Ok(begun) => begun,
             Err(error) => return Ok(Err(error)),
         };
-        match pass_on(bytes.take(object.size - partial.size()), |chunk| partial.write_all(chunk)) {
+        match for_each_chunk(bytes.take(object.size - partial.size()), |chunk| partial.write_all(chunk)) {
             Err(transfer_error) => {
                 self.interrupted = Some(partial);
                 Err(transfer_error)
@@ -111,14 +111,14 @@ impl<'a> FileSink<'a> {
     /// Fails if any file could not be written. A closed pipe is reported only if nothing else has failed.
     pub(super) fn end(mut self) -> io::Result<()> {
         if let Some(partial) = self.interrupted.take().filter(|partial| partial.size() > 0)
-            && self.files[0].1.content.size >= LARGE
+            && self.files[0].1.content.size >= LARGE_BYTES
         {
             partial.keep();
         }
         self.failed.sort_by_key(|(.., error)| error.kind() == ErrorKind::BrokenPipe);
         let more = self.failed.len().saturating_sub(1);
         let Some((destination, _, error)) = self.failed.into_iter().next() else { return Ok(()) };
-        let error = at(&destination.path)(error);
+        let error = with_path(&destination.path)(error);
         match more {
             0 => Err(error),
             _ => Err(io::Error::new(error.kind(), format!("{error}; {more} more outputs are not saved either"))),
@@ -126,10 +126,10 @@ impl<'a> FileSink<'a> {
     }
 }
 
-impl Sink for FileSink<'_> {
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
+impl ObjectSink for FileSink<'_> {
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
         let part_of = |(destination, file): &(Destination, FileEntry)| {
-            let written = if file.content.size >= LARGE { destination.written() } else { 0 };
+            let written = if file.content.size >= LARGE_BYTES { destination.written() } else { 0 };
             (file.content, if written < file.content.size { written } else { 0 })
         };
         let mut parts = Vec::from_iter(self.files.iter().take(BATCH_OBJECTS).map(part_of));
@@ -139,7 +139,7 @@ impl Sink for FileSink<'_> {
         Ok(parts)
     }
 
-    fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()> {
+    fn receive(&mut self, part: ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
         let written = self.write(part, bytes)?;
         let (destination, file) = self.files.pop_front().ok_or(ErrorKind::NotFound)?;
         match written {
@@ -159,12 +159,12 @@ pub(super) struct StreamSink<'a> {
     object: Object,
     has_hash: bool,
     out: &'a mut dyn Write,
-    hasher: Hasher,
+    hasher: ObjectHasher,
 }
 
 impl<'a> StreamSink<'a> {
     pub(super) fn new(object: Object, has_hash: bool, out: &'a mut dyn Write) -> StreamSink<'a> {
-        StreamSink { object, has_hash, out, hasher: Hasher::new() }
+        StreamSink { object, has_hash, out, hasher: ObjectHasher::new() }
     }
 
     /// Fails if the written data does not match the object's hash.
@@ -173,12 +173,14 @@ impl<'a> StreamSink<'a> {
     }
 }
 
-impl Sink for StreamSink<'_> {
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
+impl ObjectSink for StreamSink<'_> {
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
         Ok(Vec::from_iter((self.hasher.size < self.object.size).then_some((self.object, self.hasher.size))))
     }
 
-    fn take(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<()> {
-        pass_on(bytes.take(object.size - from), |chunk| self.out.write_all(chunk).map(|()| self.hasher.update(chunk)))?
+    fn receive(&mut self, (object, from): ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
+        for_each_chunk(bytes.take(object.size - from), |chunk| {
+            self.out.write_all(chunk).map(|()| self.hasher.update(chunk))
+        })?
     }
 }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_auth::nonce;
-use mutirao_files::link::{Peer, Pool, Request};
-use mutirao_files::local::{Local, at};
-use mutirao_files::sets::{Holding, Parcel, Remote};
+use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
+use mutirao_files::local::{LocalObjects, with_path};
+use mutirao_files::sets::{FolderKind, PackedTree, RemoteFolder};
 use mutirao_files::store::Folder;
-use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Source, Tree, listing, refused, too_large};
+use mutirao_files::{MAX_ENTRIES, Object, ObjectSource, Tree, TreeNode, TreePath, listing, refused, too_large};
 use mutirao_os::{create_dir, state_directory};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, OWN_LETTERS, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
@@ -40,13 +40,13 @@ const SHARED_SET_NAME_LEN: usize = 18;
 /// keeps the set for 24 hours.
 #[must_use = "the set may be deleted between two jobs once this is dropped"]
 pub struct FileSetHold {
-    pub(super) remote: Remote,
+    pub(super) remote: RemoteFolder,
     pub(super) _renewing: Option<Sender<()>>,
 }
 
 impl FileSetHold {
     /// Starts a thread that renews an existing hold until the result is dropped.
-    pub(crate) fn renewing(holder: Remote) -> io::Result<FileSetHold> {
+    pub(crate) fn renewing(holder: RemoteFolder) -> io::Result<FileSetHold> {
         let (renewing, ended) = bounded(0);
         let hold = FileSetHold { remote: holder.clone(), _renewing: Some(renewing) };
         thread::Builder::new().spawn(move || {
@@ -115,7 +115,7 @@ pub struct SharedInputs {
     /// For a master of an earlier release, whether it accepts directories. Otherwise `None`.
     legacy_takes_dirs: Option<bool>,
     /// The sets that [`SharedInputs::add_paths`] has made, by their paths.
-    with_paths: HashMap<Vec<Name>, Option<ServiceName>>,
+    with_paths: HashMap<Vec<TreePath>, Option<ServiceName>>,
 }
 
 impl SharedInputs {
@@ -150,10 +150,10 @@ impl SharedInputs {
     /// Sets one job's files to the shared inputs plus its `own`. Call [`SharedInputs::flush`] before the job is sent.
     pub fn add(&mut self, mut own: InputFiles, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
-        let differs = |one: &Node, other: &Node| match (one, other) {
-            (Node::File(one), Node::File(other)) => one.content != other.content,
+        let differs = |one: &TreeNode, other: &TreeNode| match (one, other) {
+            (TreeNode::File(one), TreeNode::File(other)) => one.content != other.content,
             // A shared symlink is not a conflict, because the path of the job's own input may pass through it.
-            (Node::Link(_), _) => false,
+            (TreeNode::Link(_), _) => false,
             _ => one != other,
         };
         if let Some((name, _)) =
@@ -162,7 +162,7 @@ impl SharedInputs {
             return Err(refused(format!("expected a name that no other input has, not {name:?}")));
         }
         if shared.len() + own.scan.tree.len() > MAX_ENTRIES {
-            return Err(listing::too_many(MAX_ENTRIES));
+            return Err(listing::too_many_entries(MAX_ENTRIES));
         }
         own.warn_about_unexpected_files();
         let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), OWN_LETTERS));
@@ -174,10 +174,10 @@ impl SharedInputs {
 
     /// Like [`SharedInputs::add`], for a job that also needs some shared inputs under these nested paths. A path that
     /// conflicts with a top-level input is skipped.
-    pub(crate) fn add_paths(&mut self, mut paths: Vec<Name>, options: &mut JobOptions) -> io::Result<()> {
+    pub(crate) fn add_paths(&mut self, mut paths: Vec<TreePath>, options: &mut JobOptions) -> io::Result<()> {
         let shared = &self.shared.scan.tree;
         paths.retain(|path| {
-            matches!(shared.get(&path.first()), None | Some(Node::Directory)) && shared.get(path).is_none()
+            matches!(shared.get(&path.first()), None | Some(TreeNode::Directory)) && shared.get(path).is_none()
         });
         if paths.is_empty() || self.legacy_takes_dirs == Some(false) {
             return Ok(());
@@ -190,7 +190,7 @@ impl SharedInputs {
         let mut own = InputFiles::default();
         for path in &paths {
             let top = path.last();
-            for (name, node) in shared.get(&top).map(|node| (&top, node)).into_iter().chain(shared.below(&top)) {
+            for (name, node) in shared.get(&top).map(|node| (&top, node)).into_iter().chain(shared.descendants(&top)) {
                 own.scan.tree.insert(path.parent().join(name), node.clone())?;
             }
         }
@@ -226,7 +226,7 @@ impl SharedInputs {
         if self.legacy_takes_dirs.is_some() {
             return unsent.iter().try_for_each(|(set, own)| {
                 let mut tree = self.shared.scan.tree.clone();
-                tree.underlay(&own.scan.tree);
+                tree.merge_missing(&own.scan.tree);
                 self.uploader.put_plain(set, &tree, &[own, &self.shared]).map(drop)
             });
         }
@@ -243,7 +243,7 @@ impl SharedInputs {
 /// Uploads file sets to one master.
 struct InputUploader {
     master: Connection,
-    pool: Pool,
+    pool: LinkPool,
     /// Whether the master was contacted before. A first failure probably means a wrong address, so it is not retried.
     was_contacted: std::cell::Cell<bool>,
 }
@@ -255,14 +255,16 @@ struct InputSources<'a>(&'a [&'a InputFiles]);
 impl InputSources<'_> {
     /// Fails if a file has changed since it was hashed.
     fn check_unchanged(self) -> io::Result<()> {
-        let changed = self.0.iter().find_map(|inputs| inputs.scan.local.changed());
-        changed.map_or(Ok(()), |path| Err(at(path)(refused("it has changed while it was sent; run the command again"))))
+        let changed = self.0.iter().find_map(|inputs| inputs.scan.local.find_changed());
+        changed.map_or(Ok(()), |path| {
+            Err(with_path(path)(refused("it has changed while it was sent; run the command again")))
+        })
     }
 }
 
-impl Source for InputSources<'_> {
+impl ObjectSource for InputSources<'_> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
-        let has = |local: &&Local| local.files.contains_key(&object) || local.listings.contains_key(&object);
+        let has = |local: &&LocalObjects| local.files.contains_key(&object) || local.listings.contains_key(&object);
         let all = || self.0.iter().map(|inputs| &inputs.scan.local);
         all().find(has).or_else(|| all().next()).ok_or(ErrorKind::NotFound)?.open(object, from)
     }
@@ -274,7 +276,7 @@ impl InputUploader {
         if master.masters().has_multiple() {
             master.connect().map_err(io::Error::other)?;
         }
-        Ok(InputUploader { master: master.duplicate(), pool: Pool::default(), was_contacted: false.into() })
+        Ok(InputUploader { master: master.duplicate(), pool: LinkPool::default(), was_contacted: false.into() })
     }
 
     /// Uploads file sets, each given by its root objects. Returns false if the master is too old to support this.
@@ -289,12 +291,12 @@ impl InputUploader {
         let folders = sets.into_iter().map(|(set, roots)| Folder { set, roots, ..Folder::default() }).collect();
         let meter = TransferMeter::default();
         let connect = |_| open_link(&self.master);
-        let request = Request { hold: hold.map(str::to_owned), ..Request::default() };
-        let mut peer = Peer::new(&self.pool, Some(&connect), request, &|| Ok(()));
+        let request = LinkRequest { hold: hold.map(str::to_owned), ..LinkRequest::default() };
+        let mut peer = TransferPeer::new(&self.pool, Some(&connect), request, &|| Ok(()));
         let progress = |bytes| meter.add(bytes);
         peer.progress = &progress;
         if !self.was_contacted.replace(true) {
-            peer.patience = Duration::ZERO;
+            peer.timeout = Duration::ZERO;
         }
         match peer.put(folders, &first, &mut InputSources(inputs), &|bytes| meter.begin("inputs", bytes)) {
             Ok(()) => Ok(true),
@@ -310,14 +312,16 @@ impl InputUploader {
     fn put_plain(&self, set: &str, tree: &Tree, inputs: &[&InputFiles]) -> io::Result<bool> {
         let remote = remote(&self.master, format!("/files/{set}"));
         let has = remote.list()?;
-        let packed = Parcel::of(tree, Holding::Inputs, has.max_bytes)?;
-        match (has.max_bytes, packed.unfit.first()) {
+        let packed = PackedTree::new(tree, FolderKind::Inputs, has.max_bytes)?;
+        match (has.max_bytes, packed.omitted.first()) {
             (None, Some(_)) => {
                 let detail =
                     "the master is of an older version, which takes only plain files as inputs and no directories";
                 return Err(io::Error::other(format!("{detail}; nothing was sent")));
             }
-            (Some(_), Some(_)) if tree.len() > MAX_TREE_ENTRIES => return Err(listing::too_many(MAX_TREE_ENTRIES)),
+            (Some(_), Some(_)) if tree.len() > MAX_TREE_ENTRIES => {
+                return Err(listing::too_many_entries(MAX_TREE_ENTRIES));
+            }
             (Some(max_bytes), Some(name)) => return Err(too_large(format!("with its name, {name:?}"), max_bytes)),
             (None, None) if packed.has_executables => {
                 note("the master is of an older version, so no input is executable on the worker")

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use mutirao_files::Object;
-use mutirao_files::local::{at, make_link, set_mode, set_modified};
+use mutirao_files::local::{create_symlink, set_mode, set_modified, with_path};
 use mutirao_files::project::TRASH_PREFIX;
 use mutirao_os::{Stamp, create_scratch_dir, exchange, is_write_protected, rename_new};
 use mutirao_wire::{BatchName, JobId};
@@ -326,7 +326,7 @@ impl UserFiles {
     pub fn create_link(&self, text: &[u8], path: &Path) -> io::Result<()> {
         check_outside_trash(path)?;
         self.apply(FileChange::new(path, FileVersion::Absent, FileVersion::Link(Object::of(text))), || {
-            make_link(text, path)
+            create_symlink(text, path)
         })
     }
 
@@ -456,7 +456,7 @@ impl UndoRecorder {
             trash.join(trash::RUNS).join(&self.id).join(format!("{}-{}~", self.count, short_name(path)))
         });
         if let Some(dir) = target.parent().filter(|dir| !self.prepared.contains(*dir)) {
-            trash::prepare(trash).and_then(|()| create_scratch_dir(dir).map_err(at(dir)))?;
+            trash::prepare(trash).and_then(|()| create_scratch_dir(dir).map_err(with_path(dir)))?;
             self.prepared.insert(dir.to_owned());
         }
         Ok(target)

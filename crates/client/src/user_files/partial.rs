@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_files::local::{set_mode, set_modified};
 use mutirao_files::project::is_partial;
-use mutirao_files::{Hasher, Object, pass_on};
+use mutirao_files::{Object, ObjectHasher, for_each_chunk};
 use mutirao_os::{Stamp, copy_extended_attributes};
 
 use super::{FileVersion, canonical, canonical_parent, trash};
@@ -73,7 +73,7 @@ pub struct PartialFile {
     /// The permissions of the file being replaced.
     inherited_mode: Option<u32>,
     /// The running hash of everything written so far.
-    hasher: Hasher,
+    hasher: ObjectHasher,
     /// The file's version, once it is complete.
     pub(super) version: FileVersion,
 }
@@ -97,7 +97,7 @@ impl PartialFile {
             destination,
             file,
             inherited_mode: None,
-            hasher: Hasher::new(),
+            hasher: ObjectHasher::new(),
             version: FileVersion::Unknown,
         };
         let (Some(file), false) = (&partial.file, partial.destination.is_stream()) else { return Ok(partial) };
@@ -122,8 +122,8 @@ impl PartialFile {
         if own.size != from {
             file.set_len(from)?;
         }
-        let mut hasher = Hasher::new();
-        pass_on(file.take(from), |chunk| hasher.write_all(chunk))??;
+        let mut hasher = ObjectHasher::new();
+        for_each_chunk(file.take(from), |chunk| hasher.write_all(chunk))??;
         partial.hasher = hasher;
         Ok(partial)
     }

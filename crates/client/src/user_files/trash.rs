@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_files::local::at;
+use mutirao_files::local::with_path;
 use mutirao_files::project::TRASH_PREFIX;
 use mutirao_os::{Stamp, create_scratch_dir, disk_space, remove_all, state_directory, user_id};
 
@@ -70,17 +70,17 @@ pub(super) fn candidates(path: &Path, directory: &Path) -> Vec<PathBuf> {
 
 /// Creates a trash directory if it is missing. Fails if it is not writable, or belongs to another user.
 pub(super) fn prepare(trash: &Path) -> io::Result<()> {
-    create_scratch_dir(trash).map_err(at(trash))?;
+    create_scratch_dir(trash).map_err(with_path(trash))?;
     let is_home = home().is_ok_and(|home| home == trash);
     let found = Stamp::of(&trash.symlink_metadata()?);
     // A file system without ownership reports the same owner for everything, so also accept the parent's owner.
     let is_own = found.owner.0 == user_id() || Stamp::at(trash.join("..")).is_ok_and(|it| it.owner == found.owner);
     let is_trusted = is_home || (found.kind.is_dir() && is_own);
     if !is_trusted {
-        return Err(at(trash)(io::Error::other("expected a directory of your own")));
+        return Err(with_path(trash)(io::Error::other("expected a directory of your own")));
     }
     if !trash.join(GIT_IGNORE).exists() {
-        fs::write(trash.join(GIT_IGNORE), "*\n").map_err(at(trash))?;
+        fs::write(trash.join(GIT_IGNORE), "*\n").map_err(with_path(trash))?;
     }
     if !is_home && !all(trash).iter().any(|known| known == trash) {
         // If the trash cannot be registered, its files still expire, but `trash empty` misses them.
@@ -184,7 +184,7 @@ pub fn empty() -> io::Result<u64> {
         }
         // Keep the list of trashes, so that one on a currently unmounted disk can be found later.
         to_delete.retain(|path| !path.ends_with(LOCATIONS));
-        to_delete.iter().try_for_each(|path| remove_all(path).map_err(at(path)))?;
+        to_delete.iter().try_for_each(|path| remove_all(path).map_err(with_path(path)))?;
         let _: io::Result<()> = fs::remove_dir(&trash);
     }
     Ok(before.saturating_sub(size()))

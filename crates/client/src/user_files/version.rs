@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::local::hash_file;
-use mutirao_files::{Node, Object};
+use mutirao_files::{Object, TreeNode};
 use serde::{Deserialize, Serialize};
 
 /// The type and content hash of the entry at a path. It is stored in logs.
@@ -24,11 +24,11 @@ pub enum FileVersion {
 }
 
 impl FileVersion {
-    pub fn of(node: &Node) -> FileVersion {
+    pub fn of(node: &TreeNode) -> FileVersion {
         match node {
-            Node::Directory => FileVersion::Directory,
-            Node::File(file) => FileVersion::File(file.content, file.mode),
-            Node::Link(text) => FileVersion::Link(Object::of(text)),
+            TreeNode::Directory => FileVersion::Directory,
+            TreeNode::File(file) => FileVersion::File(file.content, file.mode),
+            TreeNode::Link(text) => FileVersion::Link(Object::of(text)),
         }
     }
 

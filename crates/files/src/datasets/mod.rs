@@ -1,8 +1,8 @@
-//! The datasets of a worker: large inputs of which all slots share one copy.
+//! A worker's cache of datasets: large read-only inputs that are stored once and shared by all slots.
 //!
-//! Their files do not go through the store, which packs and seals what it has, and shares it between users. Each is a
-//! plain file named `CONTENT-PLACE`. The first part stands for its user and its bytes, and the second for its path,
-//! mode and time. So versions of a dataset share their unchanged files, and users share nothing. All of it is a cache.
+//! Dataset files bypass the object store, which packs and encrypts its contents and shares them between users. Each is
+//! a plain file named `CONTENT-PLACE`: a hash of its user and bytes, then a hash of its path, mode and time. Versions
+//! of a dataset therefore share their unchanged files, and users share nothing. All of it is a cache.
 
 mod copy;
 #[cfg(all(test, unix))]
@@ -17,109 +17,112 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use copy::{SharedCopy, State};
+use copy::{CopyState, SharedCopy};
 use mutirao_os::{Stamp, shows_changes};
 use mutirao_sorted::Order;
-pub use view::Dataset;
+pub use view::ReadyDataset;
 
-use crate::link::{Part, Sink};
+use crate::link::{ObjectPart, ObjectSink};
 use crate::local::remove_all;
-use crate::store::{BATCH_OBJECTS, Store};
-use crate::{FileEntry, Name, Node, Object, Pulse, Pulsing, Tree, listing, refused};
+use crate::store::{BATCH_OBJECTS, ObjectStore};
+use crate::{FileEntry, KeepaliveFn, KeepaliveReader, Object, Tree, TreeNode, TreePath, listing, refused};
 
-/// The last datasets stay ready for this long, even above the limit. Otherwise each job would fetch a large one again.
-const READY_FOR: Duration = Duration::from_secs(3600);
+/// Recently used datasets stay ready for this long, even above the size limit. Otherwise each job would fetch a large
+/// one again.
+const READY_TTL: Duration = Duration::from_secs(3600);
 const MAX_READY: usize = 16;
 
-/// A file that nobody has used for this long is deleted.
-const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Files that have been unused for this long are deleted.
+const FILE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// A job starts without a check if the last one is this recent. The check at its end decides in any case.
-const TRUSTED_FOR: Duration = Duration::from_secs(1);
+/// A job starts without checking its dataset if the last check is this recent. The check at the job's end always runs.
+const CHECK_TTL: Duration = Duration::from_secs(1);
 
-/// The pause of a job while another one fetches its dataset.
-const PAUSE: Duration = Duration::from_millis(10);
+/// How often a job polls while another job fetches its dataset.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Fetches objects until the sink wants no more.
-pub type Fetch<'a> = &'a dyn Fn(&mut dyn Sink) -> io::Result<()>;
+/// A callback that fetches objects until the sink has all that it needs.
+pub type FetchFn<'a> = &'a dyn Fn(&mut dyn ObjectSink) -> io::Result<()>;
 
-/// A dataset as a job describes it.
-pub struct Wanted {
-    /// Its path in the directory of the job.
-    pub name: Name,
-    /// Its [`Tree::digest`].
+/// The description of a dataset that a job requires.
+pub struct DatasetSpec {
+    /// The dataset's path in the directory of the job.
+    pub name: TreePath,
+    /// The dataset's [`Tree::digest`].
     pub digest: String,
-    /// Its files, by their paths in the directory of the job.
+    /// The dataset's files, by their paths in the directory of the job.
     pub tree: Tree,
     root: Object,
-    /// Its own directories, each before those in it.
-    directories: Vec<Name>,
+    /// The directories of the dataset, parents before children.
+    directories: Vec<TreePath>,
 }
 
-impl Wanted {
-    /// Moves what has this name out of the inputs of a job. Fails unless that is a file or a directory.
-    pub fn take(name: &Name, inputs: &mut Tree) -> io::Result<Wanted> {
-        let top = inputs.get(name).filter(|node| !matches!(node, Node::Link(_)));
+impl DatasetSpec {
+    /// Moves the entry `name` out of the inputs of a job. Fails unless it is a file or a directory.
+    pub fn take(name: &TreePath, inputs: &mut Tree) -> io::Result<DatasetSpec> {
+        let top = inputs.get(name).filter(|node| !matches!(node, TreeNode::Link(_)));
         let top =
             top.ok_or_else(|| refused(format!("the dataset {name:?} is no file or directory among the inputs")))?;
         let mut tree = Tree::default();
-        for (path, node) in [(name, top)].into_iter().chain(inputs.below(name)) {
+        for (path, node) in [(name, top)].into_iter().chain(inputs.descendants(name)) {
             tree.insert(path.clone(), node.clone())?;
         }
         inputs.remove(name);
         if !cfg!(unix) {
             tree = tree.without_links()?;
         }
-        let own = tree.iter().filter(|(path, node)| **node == Node::Directory && !name.is_below(path));
+        let own = tree.iter().filter(|(path, node)| **node == TreeNode::Directory && !name.is_below(path));
         let directories = own.map(|(path, _)| path.clone()).collect();
         let root = listing::write(&tree, &mut Default::default());
-        Ok(Wanted { name: name.clone(), digest: tree.digest(), tree, root, directories })
+        Ok(DatasetSpec { name: name.clone(), digest: tree.digest(), tree, root, directories })
     }
 }
 
-/// A file in the directory.
-struct Kept {
+/// A file in the cache directory.
+struct CachedFile {
     bytes: u64,
-    used: SystemTime,
-    /// `None` if only an earlier process has used it.
+    last_used: SystemTime,
+    /// `None` if only an earlier process has used the file.
     copy: Option<Arc<SharedCopy>>,
 }
 
-/// See the module.
+/// A worker's cache of dataset files.
 #[derive(Default)]
-pub struct Datasets {
+pub struct DatasetCache {
     dir: PathBuf,
     scratch: PathBuf,
-    /// The limit of the cache. A new one counts from the next trimming.
+    /// The size limit of the cache. A change takes effect at the next trim.
     pub max_bytes: AtomicU64,
     slots: usize,
-    /// By their names. They are read from the disk while this is empty.
-    files: Mutex<BTreeMap<String, Kept>>,
-    /// Each with its user and its last use, in the order of these uses.
-    ready: Mutex<Vec<(String, Instant, Arc<Dataset>)>>,
-    /// The users and names of those that are being fetched.
-    fetching: Mutex<HashSet<(String, Name)>>,
+    /// The cached files by name. Loaded from the disk whenever the map is empty.
+    files: Mutex<BTreeMap<String, CachedFile>>,
+    /// The ready datasets with their user and last use, least recently used first.
+    ready: Mutex<Vec<(String, Instant, Arc<ReadyDataset>)>>,
+    /// The users and names of the datasets that are being fetched.
+    fetching: Mutex<HashSet<(String, TreePath)>>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Datasets {
-    /// Keeps files of `max_bytes` in `dir`, and views in `scratch`. Both must be on the disk on which jobs run.
-    pub fn new(dir: PathBuf, scratch: PathBuf, max_bytes: u64, slots: usize) -> Datasets {
-        Datasets { dir, scratch, max_bytes: max_bytes.into(), slots, ..Datasets::default() }
+impl DatasetCache {
+    /// Caches up to `max_bytes` of files in `dir`, and keeps views in `scratch`. Both must be on the disk on which jobs
+    /// run.
+    pub fn new(dir: PathBuf, scratch: PathBuf, max_bytes: u64, slots: usize) -> DatasetCache {
+        DatasetCache { dir, scratch, max_bytes: max_bytes.into(), slots, ..DatasetCache::default() }
     }
 
-    /// Fetches what this user lacks of a dataset. Fails with `StorageFull` if even the cache of `store` cannot make room.
-    pub fn provide(
+    /// Fetches the files of a dataset that are not cached for this user. Fails with `StorageFull` if even evicting from
+    /// `store` does not free enough space.
+    pub fn get_or_fetch(
         &self,
         user: &str,
-        wanted: &Arc<Wanted>,
-        store: &Store,
-        fetch: Fetch<'_>,
-        pulse: Pulse<'_>,
-    ) -> io::Result<Arc<Dataset>> {
+        wanted: &Arc<DatasetSpec>,
+        store: &ObjectStore,
+        fetch: FetchFn<'_>,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<Arc<ReadyDataset>> {
         let claim = (user.to_owned(), wanted.name.clone());
         loop {
             if let Some(dataset) = self.find_ready(user, wanted) {
@@ -128,23 +131,23 @@ impl Datasets {
             if locked(&self.fetching).insert(claim.clone()) {
                 break;
             }
-            pulse()?;
-            std::thread::sleep(PAUSE);
+            keepalive()?;
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let made = self.make_ready(user, wanted, store, fetch, pulse);
+        let made = self.make_ready(user, wanted, store, fetch, keepalive);
         locked(&self.fetching).remove(&claim);
         made.and_then(|dataset| self.trim(0).map(|()| dataset))
     }
 
-    fn find_ready(&self, user: &str, wanted: &Wanted) -> Option<Arc<Dataset>> {
+    fn find_ready(&self, user: &str, wanted: &DatasetSpec) -> Option<Arc<ReadyDataset>> {
         let mut ready = locked(&self.ready);
-        let is_same = |other: &Wanted| other.root == wanted.root && other.name == wanted.name;
-        let at = ready.iter().position(|(owner, _, dataset)| owner == user && is_same(&dataset.wanted))?;
+        let is_same = |other: &DatasetSpec| other.root == wanted.root && other.name == wanted.name;
+        let at = ready.iter().position(|(owner, _, dataset)| owner == user && is_same(&dataset.spec))?;
         let (owner, _, dataset) = ready.remove(at);
         let now = Instant::now();
         ready.push((owner, now, Arc::clone(&dataset)));
         drop(ready);
-        if dataset.check(now.checked_sub(TRUSTED_FOR).unwrap_or(now)).is_ok() {
+        if dataset.check(now.checked_sub(CHECK_TTL).unwrap_or(now)).is_ok() {
             return Some(dataset);
         }
         locked(&self.ready).retain(|(.., other)| !Arc::ptr_eq(other, &dataset));
@@ -154,23 +157,24 @@ impl Datasets {
     fn make_ready(
         &self,
         user: &str,
-        wanted: &Arc<Wanted>,
-        store: &Store,
-        fetch: Fetch<'_>,
-        pulse: Pulse<'_>,
-    ) -> io::Result<Arc<Dataset>> {
+        wanted: &Arc<DatasetSpec>,
+        store: &ObjectStore,
+        fetch: FetchFn<'_>,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<Arc<ReadyDataset>> {
         mutirao_os::create_scratch_dir(&self.scratch)?;
         mutirao_os::create_scratch_dir(&self.dir)?;
-        let shows_changes = shows_changes(&self.dir);
+        let reliable_stamps = shows_changes(&self.dir);
         let files = wanted.tree.files();
-        let copies =
-            Vec::from_iter(files.map(|(name, entry)| self.copy_of(user, &wanted.name, name, *entry, shows_changes)));
-        // A file that was continued is checked in the next round.
-        while self.fetch_missing(user, &copies, store, fetch, pulse)? {}
-        let dataset = Arc::new(Dataset {
-            wanted: Arc::clone(wanted),
+        let copies = Vec::from_iter(
+            files.map(|(name, entry)| self.shared_copy(user, &wanted.name, name, *entry, reliable_stamps)),
+        );
+        // A file whose download was resumed is verified in the next iteration.
+        while self.fetch_missing(user, &copies, store, fetch, keepalive)? {}
+        let dataset = Arc::new(ReadyDataset {
+            spec: Arc::clone(wanted),
             copies,
-            shows_changes,
+            has_reliable_stamps: reliable_stamps,
             scratch: self.scratch.clone(),
             idle: Mutex::default(),
             checked: Mutex::new(Ok(Instant::now())),
@@ -180,59 +184,62 @@ impl Datasets {
         Ok(dataset)
     }
 
-    /// The copy of a file. It is a new one if the last is spoiled.
-    fn copy_of(
+    /// Returns the shared copy of a file, or a new one if the previous copy was modified.
+    fn shared_copy(
         &self,
         user: &str,
-        dataset: &Name,
-        name: &Name,
+        dataset: &TreePath,
+        name: &TreePath,
         entry: FileEntry,
-        shows_changes: bool,
+        reliable_stamps: bool,
     ) -> Arc<SharedCopy> {
         let place =
             format!("{} {} {} {}", dataset.depth(), listing::escape(name), entry.mode, entry.modified.unwrap_or(0));
-        let file = format!("{}-{}", content_name(user, entry.content), letters(&place));
-        let known = self.files().get(&file).and_then(|kept| kept.copy.clone());
+        let file = format!("{}-{}", content_name(user, entry.content), short_hash(&place));
+        let known = self.files().get(&file).and_then(|cached| cached.copy.clone());
         if let Some(copy) = known
-            && (copy.is_intact(shows_changes) || *locked(&copy.state) == State::Unchecked)
+            && (copy.is_intact(reliable_stamps) || *locked(&copy.state) == CopyState::Unchecked)
         {
             return copy;
         }
-        let copy = Arc::new(SharedCopy { path: self.dir.join(&file), entry, state: Mutex::new(State::Unchecked) });
-        self.files()
-            .insert(file, Kept { bytes: entry.content.size, used: SystemTime::now(), copy: Some(Arc::clone(&copy)) });
+        let copy = Arc::new(SharedCopy { path: self.dir.join(&file), entry, state: Mutex::new(CopyState::Unchecked) });
+        self.files().insert(
+            file,
+            CachedFile { bytes: entry.content.size, last_used: SystemTime::now(), copy: Some(Arc::clone(&copy)) },
+        );
         copy
     }
 
-    /// Returns whether anything was missing.
+    /// Fetches the files that are not on disk yet. Returns whether any were missing.
     fn fetch_missing(
         &self,
         user: &str,
         copies: &[Arc<SharedCopy>],
-        store: &Store,
-        fetch: Fetch<'_>,
-        pulse: Pulse<'_>,
+        store: &ObjectStore,
+        fetch: FetchFn<'_>,
+        keepalive: KeepaliveFn<'_>,
     ) -> io::Result<bool> {
         let mut missing = VecDeque::new();
         for copy in copies {
-            if !copy.is_ready(pulse)? {
+            if !copy.is_ready(keepalive)? {
                 missing.push_back(&**copy);
             }
         }
         if missing.is_empty() {
             return Ok(false);
         }
-        let bytes = missing.iter().map(|copy| copy.entry.content.size - copy.arrived()).fold(0, u64::saturating_add);
-        if store.make_room(bytes).is_err() {
-            self.trim(bytes.saturating_sub(store.room()))?;
-            store.make_room(bytes)?;
+        let bytes =
+            missing.iter().map(|copy| copy.entry.content.size - copy.bytes_received()).fold(0, u64::saturating_add);
+        if store.ensure_space(bytes).is_err() {
+            self.trim(bytes.saturating_sub(store.free_bytes()))?;
+            store.ensure_space(bytes)?;
         }
-        missing.retain(|copy| self.fill_locally(user, copy, pulse).is_err());
-        fetch(&mut Missing(missing)).map(|()| true)
+        missing.retain(|copy| self.copy_from_cache(user, copy, keepalive).is_err());
+        fetch(&mut MissingFiles(missing)).map(|()| true)
     }
 
-    /// A file that has only got another name, mode or time need not travel again.
-    fn fill_locally(&self, user: &str, copy: &SharedCopy, pulse: Pulse<'_>) -> io::Result<()> {
+    /// Copies a file from a cached one that differs only in name, mode or time, to avoid another download.
+    fn copy_from_cache(&self, user: &str, copy: &SharedCopy, keepalive: KeepaliveFn<'_>) -> io::Result<()> {
         let content = copy.entry.content;
         if content.size == 0 {
             return copy.receive(0, &mut io::empty());
@@ -243,65 +250,66 @@ impl Datasets {
         let paths = Vec::from_iter(equal.take(MAX_READY).map(|(name, _)| self.dir.join(name)));
         drop(files);
         let whole = paths.iter().find(|path| path.metadata().is_ok_and(|found| found.len() == content.size));
-        copy.receive(0, &mut Pulsing(File::open(whole.ok_or(io::ErrorKind::NotFound)?)?, pulse))
+        copy.receive(0, &mut KeepaliveReader(File::open(whole.ok_or(io::ErrorKind::NotFound)?)?, keepalive))
     }
 
-    /// Reads what has arrived of one of this user's files, from byte `from` on. Those bytes may not be verified yet.
-    pub fn read_arrived(&self, user: &str, content: Object, from: u64) -> io::Result<Box<dyn Read>> {
+    /// Reads the downloaded part of one of this user's files, starting at offset `from`. The data may not be verified
+    /// yet.
+    pub fn read_partial(&self, user: &str, content: Object, from: u64) -> io::Result<Box<dyn Read>> {
         let start = content_name(user, content);
         let files = self.files();
         let equal = files.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start));
-        let copies = Vec::from_iter(equal.filter_map(|(_, kept)| kept.copy.clone()));
+        let copies = Vec::from_iter(equal.filter_map(|(_, cached)| cached.copy.clone()));
         drop(files);
         let is_usable = |copy: &&Arc<SharedCopy>| {
-            copy.arrived() > from && (copy.is_intact(true) || *locked(&copy.state) != State::Spoiled)
+            copy.bytes_received() > from && (copy.is_intact(true) || *locked(&copy.state) != CopyState::Invalidated)
         };
         let mut file = File::open(&copies.iter().find(is_usable).ok_or(io::ErrorKind::NotFound)?.path)?;
         file.seek(SeekFrom::Start(from))?;
         Ok(Box::new(file.take(content.size - from)))
     }
 
-    fn files(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
+    fn files(&self) -> MutexGuard<'_, BTreeMap<String, CachedFile>> {
         let mut files = locked(&self.files);
         if files.is_empty() {
             files.extend(fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(|entry| {
                 let stamp = Stamp::of(&entry.metadata().ok()?);
-                // Each new link has moved the time of change.
-                let used = if cfg!(unix) { stamp.last_change() } else { SystemTime::now() };
-                Some((entry.file_name().into_string().ok()?, Kept { bytes: stamp.size, used, copy: None }))
+                // Each new hard link updates the ctime, so that is the time of last use.
+                let last_used = if cfg!(unix) { stamp.last_change() } else { SystemTime::now() };
+                Some((entry.file_name().into_string().ok()?, CachedFile { bytes: stamp.size, last_used, copy: None }))
             }));
         }
         files
     }
 
-    /// Deletes unused files, the oldest first, until the rest is within the limits and `wanted` bytes have been freed.
+    /// Evicts unused files, oldest first, until the cache is within its limits and `wanted` bytes have been freed.
     pub fn trim(&self, wanted: u64) -> io::Result<()> {
         let mut ready = locked(&self.ready);
         let surplus = if wanted > 0 { ready.len() } else { ready.len().saturating_sub(MAX_READY) };
-        let old = ready.iter().take_while(|(_, used, _)| used.elapsed() > READY_FOR).count();
-        let leaving =
+        let old = ready.iter().take_while(|(_, used, _)| used.elapsed() > READY_TTL).count();
+        let evicted =
             Vec::from_iter(ready.extract_if(..surplus.max(old), |(.., dataset)| Arc::strong_count(dataset) == 1));
-        // Deleting their views takes time.
+        // Release the lock first, because deleting the views of datasets is slow.
         drop(ready);
-        drop(leaving);
+        drop(evicted);
 
         let mut files = self.files();
-        let bytes = files.values().map(|kept| kept.bytes).fold(0, u64::saturating_add);
+        let bytes = files.values().map(|cached| cached.bytes).fold(0, u64::saturating_add);
         let mut excess = wanted.max(bytes.saturating_sub(self.max_bytes.load(Ordering::Relaxed)));
         let now = SystemTime::now();
         let mut unused = Vec::new();
-        for (name, kept) in files.iter_mut() {
-            if kept.copy.as_ref().is_some_and(|copy| Arc::strong_count(copy) > 1) {
-                kept.used = now;
-            } else if excess > 0 || kept.used + KEPT_FOR < now {
-                unused.push((kept.used, name.clone()));
+        for (name, cached) in files.iter_mut() {
+            if cached.copy.as_ref().is_some_and(|copy| Arc::strong_count(copy) > 1) {
+                cached.last_used = now;
+            } else if excess > 0 || cached.last_used + FILE_TTL < now {
+                unused.push((cached.last_used, name.clone()));
             }
         }
         unused.order_by_key(|(used, _)| *used);
         for (used, name) in unused {
-            if excess > 0 || used + KEPT_FOR < now {
+            if excess > 0 || used + FILE_TTL < now {
                 remove_all(&self.dir.join(&name))?;
-                excess = excess.saturating_sub(files.remove(&name).map_or(0, |kept| kept.bytes));
+                excess = excess.saturating_sub(files.remove(&name).map_or(0, |cached| cached.bytes));
             }
         }
         Ok(())
@@ -309,28 +317,29 @@ impl Datasets {
 }
 
 fn content_name(user: &str, content: Object) -> String {
-    letters(&format!("{content} {user}"))
+    short_hash(&format!("{content} {user}"))
 }
 
-fn letters(text: &str) -> String {
+fn short_hash(text: &str) -> String {
     Object::of(text.as_bytes()).to_string()[..32].to_owned()
 }
 
-/// The copies that are still to be fetched.
-struct Missing<'a>(VecDeque<&'a SharedCopy>);
+/// The dataset files that still have to be fetched.
+struct MissingFiles<'a>(VecDeque<&'a SharedCopy>);
 
-impl Sink for Missing<'_> {
+impl ObjectSink for MissingFiles<'_> {
     fn remaining(&self) -> Option<u64> {
-        Some(self.0.iter().map(|copy| copy.entry.content.size - copy.arrived()).fold(0, u64::saturating_add))
+        Some(self.0.iter().map(|copy| copy.entry.content.size - copy.bytes_received()).fold(0, u64::saturating_add))
     }
 
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
-        Ok(self.0.iter().take(BATCH_OBJECTS).map(|copy| (copy.entry.content, copy.arrived())).collect())
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
+        Ok(self.0.iter().take(BATCH_OBJECTS).map(|copy| (copy.entry.content, copy.bytes_received())).collect())
     }
 
-    fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()> {
-        let is_meant = |copy: &&SharedCopy| copy.entry.content == part.0 && (part.1 == 0 || copy.arrived() == part.1);
-        if let Some(at) = self.0.iter().position(is_meant) {
+    fn receive(&mut self, part: ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
+        let is_match =
+            |copy: &&SharedCopy| copy.entry.content == part.0 && (part.1 == 0 || copy.bytes_received() == part.1);
+        if let Some(at) = self.0.iter().position(is_match) {
             self.0[at].receive(part.1, bytes)?;
             self.0.remove(at);
         }

@@ -8,31 +8,31 @@ use crate::tree::tests::{name, tree};
 
 const DATA: &str = "in/data/a=one in/data/sub/b=two in/data/empty= in/data/link>a";
 
-struct Worker {
+struct DatasetFixture {
     dir: tempfile::TempDir,
-    datasets: Datasets,
-    /// In bytes.
+    datasets: DatasetCache,
+    /// The number of bytes fetched.
     fetched: Cell<u64>,
 }
 
-impl Worker {
-    fn start(dir: tempfile::TempDir) -> Worker {
-        let datasets = Datasets::new(dir.path().join("kept"), dir.path().join("work"), u64::MAX, 1);
-        Worker { datasets, dir, fetched: Cell::new(0) }
+impl DatasetFixture {
+    fn start(dir: tempfile::TempDir) -> DatasetFixture {
+        let datasets = DatasetCache::new(dir.path().join("kept"), dir.path().join("work"), u64::MAX, 1);
+        DatasetFixture { datasets, dir, fetched: Cell::new(0) }
     }
 
     fn run(&self, user: &str, files: &str, mut work: impl FnMut(&Path)) -> io::Result<()> {
-        let fetch = |sink: &mut dyn Sink| {
+        let fetch = |sink: &mut dyn ObjectSink| {
             sink.wanted()?.into_iter().try_for_each(|(object, from)| {
                 let bytes = [b"one", b"two", b"new"].into_iter().find(|bytes| Object::of(*bytes) == object).unwrap();
                 self.fetched.set(self.fetched.get() + object.size - from);
-                sink.take((object, from), &mut &bytes[from as usize..])
+                sink.receive((object, from), &mut &bytes[from as usize..])
             })
         };
-        let wanted = Arc::new(Wanted::take(&name("in/data"), &mut tree(files))?);
-        let dataset = self.datasets.provide(user, &wanted, &MemoryDisk::default().store(0), &fetch, &|| Ok(()))?;
+        let wanted = Arc::new(DatasetSpec::take(&name("in/data"), &mut tree(files))?);
+        let dataset = self.datasets.get_or_fetch(user, &wanted, &MemoryDisk::default().store(0), &fetch, &|| Ok(()))?;
         let job = tempfile::tempdir_in(&self.dir)?;
-        dataset.show_in(job.path(), &mut || work(&job.path().join("in/data")))
+        dataset.with_view_in(job.path(), &mut || work(&job.path().join("in/data")))
     }
 }
 
@@ -48,7 +48,7 @@ fn is_original(dir: &Path) {
 fn an_edit_fails_all_jobs_that_share_the_file_and_only_that_file_is_fetched_again() {
     let hidden = "sleep 0.03; chmod u+w a; printf bad > a; chmod u-w a; touch -r empty a";
     for edit in ["chmod u+w a; echo >> a", hidden] {
-        let worker = Worker::start(tempfile::tempdir().unwrap());
+        let worker = DatasetFixture::start(tempfile::tempdir().unwrap());
         let of_other_user = worker.run("rui", DATA, |untouched| {
             worker.run("ana", DATA, |_| drop(worker.run("ana", DATA, shell(edit)).unwrap_err())).unwrap_err();
             is_original(untouched);
@@ -59,8 +59,8 @@ fn an_edit_fails_all_jobs_that_share_the_file_and_only_that_file_is_fetched_agai
 }
 
 #[test]
-fn other_names_fail_only_the_job_that_has_made_them() {
-    let worker = Worker::start(tempfile::tempdir().unwrap());
+fn changed_directory_entries_fail_only_the_job_that_changed_them() {
+    let worker = DatasetFixture::start(tempfile::tempdir().unwrap());
     for edit in ["rm -f a", ": > sub/c", "cp a c; mv -f c a", "ln -sf empty link", "cd ../..; mv in x; ln -s x in"] {
         let edit = format!("chmod u+w . sub; {edit}");
         worker.run("ana", DATA, |_| drop(worker.run("ana", DATA, shell(&edit)).unwrap_err())).unwrap();
@@ -71,11 +71,11 @@ fn other_names_fail_only_the_job_that_has_made_them() {
 }
 
 #[test]
-fn only_missing_bytes_travel_also_after_a_restart() {
-    let first = Worker::start(tempfile::tempdir().unwrap());
+fn only_missing_bytes_are_fetched_even_after_a_restart() {
+    let first = DatasetFixture::start(tempfile::tempdir().unwrap());
     first.run("ana", DATA, is_original).unwrap();
     drop(first.datasets);
-    let worker = Worker::start(first.dir);
+    let worker = DatasetFixture::start(first.dir);
     shell("chmod u+w *; printf t > $(grep -l two *)")(&worker.datasets.dir);
     worker.run("ana", DATA, is_original).unwrap();
     assert_eq!(worker.fetched.take(), 2);

@@ -1,7 +1,7 @@
-//! Shows a dataset to a command, and finds out whether it has stayed as it was.
+//! Exposes a dataset to a command, and detects whether the command has modified it.
 //!
-//! A *view* has read-only directories with hard links, so programs see regular files. Each command has one to itself.
-//! Between commands it waits outside, so that the next one gets it with a single rename.
+//! A *view* consists of read-only directories with hard links, so programs see regular files. Each command has its own
+//! view. Between commands a view is kept in a scratch directory, so that the next command gets it with a single rename.
 
 use std::fs::{self, DirEntry, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,36 +12,36 @@ use std::time::Instant;
 
 use mutirao_os::Stamp;
 
-use super::copy::{SharedCopy, State};
-use super::{Wanted, locked};
-use crate::local::{self, make_place, remove_all};
-use crate::{Name, Node, refused};
+use super::copy::{CopyState, SharedCopy};
+use super::{DatasetSpec, locked};
+use crate::local::{self, prepare_path, remove_all};
+use crate::{TreeNode, TreePath, refused};
 
-/// The most links that are made before the first job starts.
-const LINKS_IN_ADVANCE: usize = 20_000;
+/// The maximum number of hard links created before the first job starts.
+const MAX_PRELINKED: usize = 20_000;
 
-/// One version of a dataset, with all its files on this worker.
-pub struct Dataset {
-    pub wanted: Arc<Wanted>,
-    /// In the order of the files of the tree.
+/// A version of a dataset whose files are all present on this worker.
+pub struct ReadyDataset {
+    pub spec: Arc<DatasetSpec>,
+    /// The shared copies, in the order of the tree's files.
     pub(super) copies: Vec<Arc<SharedCopy>>,
-    pub(super) shows_changes: bool,
-    /// The directory in which views wait.
+    pub(super) has_reliable_stamps: bool,
+    /// The directory that holds idle views.
     pub(super) scratch: PathBuf,
-    /// The views that wait, each with its [`Dataset::shape`].
+    /// The idle views, each with its [`ReadyDataset::layout_digest`].
     pub(super) idle: Mutex<Vec<(PathBuf, u64)>>,
-    /// When the last check has begun, or which file it has found changed.
-    pub(super) checked: Mutex<Result<Instant, Name>>,
+    /// When the last check began, or which file it found changed.
+    pub(super) checked: Mutex<Result<Instant, TreePath>>,
 }
 
-impl Dataset {
-    /// Fails if a file was changed before this time. Jobs that end together share one look at the files.
+impl ReadyDataset {
+    /// Fails if a file was changed before this time. Jobs that finish together share one check.
     pub fn check(&self, time: Instant) -> io::Result<()> {
         let mut checked = locked(&self.checked);
-        if checked.as_ref().is_ok_and(|begun| *begun <= time) {
-            let begun = Instant::now();
-            let changed = self.files().find(|(_, copy)| !copy.is_intact(self.shows_changes));
-            *checked = changed.map_or(Ok(begun), |(name, _)| Err(name.clone()));
+        if checked.as_ref().is_ok_and(|started| *started <= time) {
+            let started = Instant::now();
+            let changed = self.files().find(|(_, copy)| !copy.is_intact(self.has_reliable_stamps));
+            *checked = changed.map_or(Ok(started), |(name, _)| Err(name.clone()));
         }
         checked.as_ref().map(drop).map_err(|name| {
             io::Error::other(format!(
@@ -51,26 +51,26 @@ impl Dataset {
         })
     }
 
-    /// Puts it into `dir` for the time of `work`, which must leave no process behind.
+    /// Puts a view of the dataset into `dir` while `work` runs. `work` must leave no process behind.
     ///
-    /// Fails without that work if it cannot be put there, and afterwards if it was changed.
-    pub fn show_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
-        let name = &self.wanted.name;
-        let view = self.place_in(dir)?;
+    /// Fails before `work` if the view cannot be placed, and afterwards if the dataset was changed.
+    pub fn with_view_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
+        let name = &self.spec.name;
+        let view = self.view_path_in(dir)?;
         if view.symlink_metadata().is_ok() {
             return Err(refused(format!("the dataset {name:?} is read-only, so no output or checkpoint can be in it")));
         }
         let idle = locked(&self.idle).pop();
-        let shape = match idle {
-            Some((path, shape)) if move_directory(&path, &view).is_ok() => Ok(shape),
+        let layout_digest = match idle {
+            Some((path, layout_digest)) if move_directory(&path, &view).is_ok() => Ok(layout_digest),
             _ => self.make_view(&view),
         };
-        let shape = shape.or_else(|error| remove_all(&view).and(Err(error)))?;
+        let layout_digest = layout_digest.or_else(|error| remove_all(&view).and(Err(error)))?;
         work();
         let checked = self.check(Instant::now());
-        // The command may have put a link in the place of a directory above it.
-        self.place_in(dir)?;
-        if self.shape(&view).ok() != Some(shape) {
+        // The command may have replaced a parent directory of the view with a symlink.
+        self.view_path_in(dir)?;
+        if self.layout_digest(&view).ok() != Some(layout_digest) {
             remove_all(&view)?;
             return Err(refused(format!(
                 "the command has added, removed or replaced files in the dataset {name:?}, which is read-only; --input \
@@ -79,67 +79,68 @@ impl Dataset {
         }
         let outside = self.scratch.join(mutirao_auth::nonce());
         if checked.is_ok() && view.is_dir() && move_directory(&view, &outside).is_ok() {
-            locked(&self.idle).push((outside, shape));
+            locked(&self.idle).push((outside, layout_digest));
             return Ok(());
         }
         checked.and(self.remove_view(&view))
     }
 
-    /// Makes the views of a directory in advance, because `tar` takes a file for changed if it gets a link meanwhile.
+    /// Creates the views of a directory in advance, because `tar` reports a file as changed if it gains a hard link
+    /// while being read.
     pub(super) fn make_views(&self, slots: usize) -> io::Result<()> {
-        let count = if self.wanted.directories.is_empty() { 0 } else { LINKS_IN_ADVANCE / self.wanted.tree.len() };
+        let count = if self.spec.directories.is_empty() { 0 } else { MAX_PRELINKED / self.spec.tree.len() };
         for _ in 0..count.min(slots) {
             let view = self.scratch.join(mutirao_auth::nonce());
-            let shape = self.make_view(&view).or_else(|error| remove_all(&view).and(Err(error)))?;
-            locked(&self.idle).push((view, shape));
+            let layout_digest = self.make_view(&view).or_else(|error| remove_all(&view).and(Err(error)))?;
+            locked(&self.idle).push((view, layout_digest));
         }
         Ok(())
     }
 
-    fn files(&self) -> impl Iterator<Item = (&Name, &Arc<SharedCopy>)> {
-        self.wanted.tree.files().map(|(name, _)| name).zip(&self.copies)
+    fn files(&self) -> impl Iterator<Item = (&TreePath, &Arc<SharedCopy>)> {
+        self.spec.tree.files().map(|(name, _)| name).zip(&self.copies)
     }
 
-    /// The path of its view in `dir`. Fails if that would lead through a link.
-    fn place_in(&self, dir: &Path) -> io::Result<PathBuf> {
+    /// The path of the dataset's view in `dir`. Fails if the path would lead through a symlink.
+    fn view_path_in(&self, dir: &Path) -> io::Result<PathBuf> {
         if !dir.symlink_metadata()?.is_dir() {
             return Err(refused("the command has replaced its directory"));
         }
-        let name = &self.wanted.name;
-        Ok(make_place(dir, &name.parent(), true)?.join(name.last().to_path()?))
+        let name = &self.spec.name;
+        Ok(prepare_path(dir, &name.parent(), true)?.join(name.last().to_path()?))
     }
 
-    fn path_in(&self, view: &Path, name: &Name) -> io::Result<PathBuf> {
-        let within = name.within(&self.wanted.name);
+    fn path_in(&self, view: &Path, name: &TreePath) -> io::Result<PathBuf> {
+        let within = name.relative_to(&self.spec.name);
         Ok(if within.is_empty() { view.to_owned() } else { view.join(within.to_path()?) })
     }
 
-    /// Returns its shape.
+    /// Creates a view and returns its layout digest.
     fn make_view(&self, view: &Path) -> io::Result<u64> {
-        for name in &self.wanted.directories {
+        for name in &self.spec.directories {
             fs::create_dir(self.path_in(view, name)?)?;
         }
         for (name, copy) in self.files() {
             let linked = copy.relink(|| fs::hard_link(&copy.path, self.path_in(view, name)?));
             linked.map_err(|error| io::Error::other(format!("cannot make a hard link for {name:?}: {error}")))?;
         }
-        // These come last, because a disk that ignores the case of names could take one for a directory.
-        for (name, node) in self.wanted.tree.iter() {
-            if let Node::Link(text) = node {
-                local::make_link(text, &self.path_in(view, name)?)?;
+        // Symlinks come last, because a case-insensitive disk could mistake one for a directory.
+        for (name, node) in self.spec.tree.iter() {
+            if let TreeNode::Link(text) = node {
+                local::create_symlink(text, &self.path_in(view, name)?)?;
             }
         }
-        if self.copies.iter().any(|copy| *locked(&copy.state) == State::Spoiled) {
+        if self.copies.iter().any(|copy| *locked(&copy.state) == CopyState::Invalidated) {
             self.check(Instant::now())?;
         }
-        self.shape(view)
+        self.layout_digest(view)
     }
 
-    /// A digest of which files a view has under which names. It also makes the directories read-only.
-    fn shape(&self, view: &Path) -> io::Result<u64> {
+    /// Hashes the names and identities of the files in a view. Also makes the view's directories read-only.
+    fn layout_digest(&self, view: &Path) -> io::Result<u64> {
         let top = view.symlink_metadata()?;
         let mut sum = hash_of((top.file_type(), Stamp::of(&top).id, top.created().ok()));
-        for name in &self.wanted.directories {
+        for name in &self.spec.directories {
             let path = self.path_in(view, name)?;
             let found = path.symlink_metadata()?;
             if !found.is_dir() {
@@ -151,15 +152,15 @@ impl Dataset {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
                 let target = entry.file_type()?.is_symlink().then(|| fs::read_link(entry.path())).transpose()?;
-                sum = sum.wrapping_add(hash_of((name, entry.file_name(), identity_of(&entry), target)));
+                sum = sum.wrapping_add(hash_of((name, entry.file_name(), file_id(&entry), target)));
             }
         }
         Ok(sum)
     }
 
-    /// Removes a view that has its shape.
+    /// Removes a view whose layout is unchanged.
     fn remove_view(&self, view: &Path) -> io::Result<()> {
-        for name in &self.wanted.directories {
+        for name in &self.spec.directories {
             set_mode(&self.path_in(view, name)?, 0o755);
         }
         for (name, copy) in self.files() {
@@ -169,16 +170,16 @@ impl Dataset {
     }
 }
 
-impl Drop for Dataset {
+impl Drop for ReadyDataset {
     fn drop(&mut self) {
         for (view, _) in locked(&self.idle).iter() {
-            // What stays is deleted when the worker ends.
+            // Leftovers are deleted when the worker exits.
             let _: io::Result<()> = self.remove_view(view);
         }
     }
 }
 
-/// Only a directory that may be written can get another parent.
+/// Moves a read-only directory, which must be writable during the rename.
 fn move_directory(from: &Path, to: &Path) -> io::Result<()> {
     set_mode(from, 0o755);
     fs::rename(from, to).map(|()| set_mode(to, 0o555))
@@ -197,12 +198,12 @@ fn hash_of(value: impl Hash) -> u64 {
 }
 
 #[cfg(unix)]
-fn identity_of(entry: &DirEntry) -> u64 {
+fn file_id(entry: &DirEntry) -> u64 {
     std::os::unix::fs::DirEntryExt::ino(entry)
 }
 
-/// The standard library does not tell the identity of a file on this system.
+/// The standard library does not expose the identity of a file on this system.
 #[cfg(not(unix))]
-fn identity_of(entry: &DirEntry) -> u64 {
+fn file_id(entry: &DirEntry) -> u64 {
     hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| Stamp::of(&found).size_and_time()))
 }

@@ -3,42 +3,44 @@
 use std::io::{self, ErrorKind};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use super::pool::PAUSE;
-use super::{Action, MAX_LINKS};
-use crate::{LARGE, Pulse};
+use super::pool::POLL_INTERVAL;
+use super::{LinkAction, MAX_LINKS};
+use crate::{KeepaliveFn, LARGE_BYTES};
 
-/// The most large transfers at a time. One more is allowed if it goes the other way or is much smaller.
+/// The maximum number of concurrent large transfers. One more is allowed if it is in the opposite direction or much
+/// smaller.
 const MAX_LARGE: usize = MAX_LINKS - 2;
 
-/// The large transfers that are under way, with their sizes in bytes.
+/// Limits the number of concurrent large transfers, and tracks their sizes in bytes.
 #[derive(Default)]
-pub(super) struct Bulk {
-    running: Mutex<Vec<(Action, u64)>>,
+pub(super) struct BulkLimiter {
+    running: Mutex<Vec<(LinkAction, u64)>>,
     ended: Condvar,
 }
 
-impl Bulk {
-    fn running(&self) -> MutexGuard<'_, Vec<(Action, u64)>> {
+impl BulkLimiter {
+    fn running(&self) -> MutexGuard<'_, Vec<(LinkAction, u64)>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn permit(&self, action: Action, bytes: u64) -> Permit<'_> {
-        Permit { bulk: self, action, bytes, is_held: false }
+    pub(super) fn permit(&self, action: LinkAction, bytes: u64) -> BulkPermit<'_> {
+        BulkPermit { bulk: self, action, bytes, is_held: false }
     }
 }
 
-/// The place of one transfer among the large ones, until it is dropped. A small transfer takes none.
-pub struct Permit<'a> {
-    bulk: &'a Bulk,
-    action: Action,
+/// A permit for one large transfer, released on drop. A small transfer needs none.
+pub struct BulkPermit<'a> {
+    bulk: &'a BulkLimiter,
+    action: LinkAction,
     bytes: u64,
     is_held: bool,
 }
 
-impl Permit<'_> {
-    /// Makes it cover a message of this many bytes. After `ResourceBusy`, give the link back and [`Permit::wait`].
-    pub(super) fn cover(&mut self, bytes: u64) -> io::Result<()> {
-        if self.is_held || bytes < LARGE {
+impl BulkPermit<'_> {
+    /// Acquires the permit if a message of this size needs one. After `ResourceBusy`, release the link and call
+    /// [`BulkPermit::wait`].
+    pub(super) fn try_acquire(&mut self, bytes: u64) -> io::Result<()> {
+        if self.is_held || bytes < LARGE_BYTES {
             return Ok(());
         }
         self.bytes = bytes;
@@ -52,19 +54,19 @@ impl Permit<'_> {
         Ok(())
     }
 
-    /// Waits until the transfer may take a link, and returns whether it had to. Fails only if the pulse does.
-    pub fn wait(&mut self, pulse: Pulse<'_>) -> io::Result<bool> {
+    /// Waits until the transfer may take a link, and returns whether it had to wait. Fails only if the callback does.
+    pub fn wait(&mut self, keepalive: KeepaliveFn<'_>) -> io::Result<bool> {
         let mut has_waited = false;
-        while self.cover(self.bytes).is_err() {
+        while self.try_acquire(self.bytes).is_err() {
             has_waited = true;
-            drop(self.bulk.ended.wait_timeout(self.bulk.running(), PAUSE));
-            pulse()?;
+            drop(self.bulk.ended.wait_timeout(self.bulk.running(), POLL_INTERVAL));
+            keepalive()?;
         }
         Ok(has_waited)
     }
 }
 
-impl Drop for Permit<'_> {
+impl Drop for BulkPermit<'_> {
     fn drop(&mut self) {
         if self.is_held {
             let mut running = self.bulk.running();

@@ -1,4 +1,4 @@
-//! The lines of JSON that begin the requests and answers on a link. Unknown fields are ignored.
+//! The JSON header lines of the requests and answers on a transfer link. Unknown fields are ignored.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -10,37 +10,38 @@ use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 
 use crate::Object;
-use crate::live::Look;
+use crate::live::PeekQuery;
 use crate::store::Folder;
 
-/// An object, and the first of its bytes that is wanted.
-pub type Part = (Object, u64);
+/// An object, and the offset from which it is wanted.
+pub type ObjectPart = (Object, u64);
 
-/// The number of bytes that are wanted of these parts.
-pub fn bytes_of(parts: &[Part]) -> u64 {
+/// The total size of these object parts in bytes.
+pub fn parts_size(parts: &[ObjectPart]) -> u64 {
     parts.iter().map(|(object, from)| object.size.saturating_sub(*from)).fold(0, u64::saturating_add)
 }
 
-/// What a request asks for.
+/// The operation that a request asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Action {
-    /// The roots of the inputs of an attempt, or of the outputs of a job.
+pub enum LinkAction {
+    /// Gets the root listings of an attempt's inputs, or of a job's outputs.
     #[default]
     Roots,
-    /// Objects below these roots.
+    /// Gets objects below the roots.
     Get,
-    /// To store the objects that follow, and to record folders once nothing of them is missing.
+    /// Stores the objects that follow, and records folders once they are complete.
     Put,
-    /// Whether an attempt may start whose worker has reported that it waits for inputs.
+    /// Asks whether an attempt may start after its worker has reported that it waits for inputs.
     Start,
-    /// To make a set from the inputs of a job and newer ones.
+    /// Creates a set from the inputs of a job and newer files.
     Amend,
-    /// To store inherited environment variables or, with a pass, to get those of the attempt.
+    /// Stores inherited environment variables or, with a transfer token, gets those of the attempt.
     Variables,
-    /// The files of a running job. With a pass: to keep this link, on which the worker then answers such requests.
+    /// Reads the files of a running job. With a transfer token, the master keeps this link, and the worker then answers
+    /// such requests on it.
     Look,
-    /// Whether to fetch some objects from another worker.
+    /// Asks whether to fetch some objects from another worker.
     Source,
 }
 
@@ -51,145 +52,147 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 /// The first line of a request.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Request {
-    pub action: Action,
-    /// From the order of an attempt. The request is about its inputs or its outputs.
-    #[serde(skip_serializing_if = "is_default")]
-    pub pass: Option<String>,
-    /// With a pass: it is about the inputs of the job that the worker will probably get next.
+pub struct LinkRequest {
+    pub action: LinkAction,
+    /// The transfer token from an attempt's assignment. The request then concerns that attempt's inputs or outputs.
+    #[serde(rename = "PASS", skip_serializing_if = "is_default")]
+    pub token: Option<String>,
+    /// With a transfer token: the request concerns the inputs of the job that the worker will probably get next.
     #[serde(skip_serializing_if = "is_default")]
     pub next: bool,
-    /// Without a pass: the job whose outputs are wanted.
+    /// Without a transfer token: the job whose outputs are wanted.
     #[serde(skip_serializing_if = "is_default")]
     pub job_id: Option<String>,
-    /// With `JOB_ID`: asks whether the job had an input with this last part of the path.
+    /// With `JOB_ID`: asks whether the job had an input with this file name.
     #[serde(skip_serializing_if = "is_default")]
     pub input: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
-    pub objects: Vec<Part>,
-    /// The last copy of the first object was wrong, so the sender should check its own.
+    pub objects: Vec<ObjectPart>,
+    /// The first object arrived corrupt last time, so the sender should verify its own copy.
     #[serde(skip_serializing_if = "is_default")]
     pub verify: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub folders: Vec<Folder>,
-    /// A set to keep for 24 hours although no job names it.
+    /// An input set to retain for 24 hours, even if no job refers to it.
     #[serde(skip_serializing_if = "is_default")]
     pub hold: Option<String>,
-    /// The ticket of a master that copies folders to another one, or that of a [`Referral`].
+    /// The ticket of a master that replicates folders to another one, or the ticket of a [`ForwarderReferral`].
     #[serde(skip_serializing_if = "is_default")]
     pub ticket: Option<String>,
-    /// With `PUT` and a pass: it is about checkpoints, and says whether the attempt may save any from now on.
+    /// With `PUT` and a transfer token: marks a checkpoint request, and says whether the attempt may save further
+    /// checkpoints.
     #[serde(skip_serializing_if = "is_default")]
     pub saving: Option<bool>,
-    /// With `SAVING`: the folder is the checkpoint with this number.
+    /// With `SAVING`: the number of the checkpoint that the folder contains.
     #[serde(skip_serializing_if = "is_default")]
     pub checkpoint: Option<u32>,
     /// With `SAVING`: why a checkpoint was not saved.
     #[serde(skip_serializing_if = "is_default")]
     pub unsaved: Option<String>,
-    /// With `AMEND`.
+    /// With `AMEND`: the inputs to replace.
     #[serde(skip_serializing_if = "is_default")]
-    pub amendment: Option<Amendment>,
-    /// With `VARIABLES` and without a pass: a new set, and what it stores.
+    pub amendment: Option<InputAmendment>,
+    /// With `VARIABLES` and no transfer token: the name of a new set, and the variables to store in it.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Option<(String, Variables)>,
-    /// With `LOOK`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub look: Look,
-    /// With `JOB_ID`: it is about the inputs of the job.
+    /// With `LOOK`: what to read from the running job's directory.
+    #[serde(rename = "LOOK", skip_serializing_if = "is_default")]
+    pub peek: PeekQuery,
+    /// With `JOB_ID`: asks for the job's inputs instead of its outputs.
     #[serde(skip_serializing_if = "is_default")]
     pub inputs: bool,
-    /// With `PUT`: the attempt was stopped, and this says whether it still has files to send. With `ROOTS`: wait for them.
+    /// With `PUT`: set if the attempt was stopped, and true if it still has files to upload. With `ROOTS`: wait for
+    /// those files.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: Option<bool>,
-    /// With `GET` and `PUT`: the bytes of its objects, so that a lender knows a large transfer in advance.
+    /// With `GET` and `PUT`: the total size of the objects, so that a lender recognises a large transfer in advance.
     #[serde(skip_serializing_if = "is_default")]
     pub bytes: u64,
-    /// With `SOURCE`: how other workers get the objects from the one that asks.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub holder: Option<Holder>,
-    /// With `SOURCE` and `GET`: the number of a fetch that has got a [`Route`].
+    /// With `SOURCE`: how other workers can get the objects from the requesting worker.
+    #[serde(rename = "HOLDER", skip_serializing_if = "Option::is_none")]
+    pub forwarder: Option<ForwarderInfo>,
+    /// With `SOURCE` and `GET`: the fetch id from an earlier [`FetchRoute`].
     #[serde(skip_serializing_if = "is_default")]
     pub fetch: Option<u64>,
-    /// With `SOURCE` and `FETCH`. `BYTES` then counts those that have arrived.
+    /// With `SOURCE` and `FETCH`: the state of the fetch. `BYTES` then counts the bytes received.
     #[serde(skip_serializing_if = "is_default")]
-    pub state: FetchState,
-    /// With `GET` at a worker: the objects of the ticket that come before `OBJECTS`.
+    pub state: ForwardedFetchState,
+    /// With a `GET` sent to a worker: the objects that the ticket covers and that precede `OBJECTS`.
     #[serde(skip_serializing_if = "is_default")]
     pub received: Vec<Object>,
-    /// Whether the sender can decode compressed objects. The link writes it.
+    /// Whether the sender can decode compressed objects. The link sets this field itself.
     #[serde(skip_serializing)]
     pub zstd: bool,
 }
 
-/// What a worker that forwards objects tells its master.
+/// The contact details that a worker which forwards objects sends to its master.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct Holder {
+pub struct ForwarderInfo {
     pub address: SocketAddr,
     /// The fingerprint of the worker's certificate, which receivers pin.
     pub fingerprint: String,
-    /// Signs the tickets for the cache that gets these objects. Only the master learns it.
+    /// The key that signs tickets for the cache that receives these objects. It is shared only with the master.
     pub key: String,
-    /// Its clock in seconds, by which tickets expire.
+    /// The worker's clock in seconds, by which tickets expire.
     pub clock: u64,
 }
 
-/// What a worker reports about a fetch.
+/// The state of a fetch, as its worker reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum FetchState {
+pub enum ForwardedFetchState {
     #[default]
     Receiving,
-    /// It needs another source.
+    /// The fetch needs another source.
     SourceFailed,
     Complete,
-    /// It has ended because an object did not have its hash.
+    /// The fetch ended because an object did not match its hash.
     Damaged,
-    /// It has ended for another reason.
+    /// The fetch ended for another reason.
     Stopped,
 }
 
-/// The answer to `SOURCE`.
+/// The answer to a `SOURCE` request: where a worker should fetch objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Route {
-    /// The number of the fetch.
+pub struct FetchRoute {
+    /// The id that the master has assigned to the fetch.
     pub fetch: u64,
-    /// The ascending positions of the requested objects that are left for another fetch.
+    /// The indices, in ascending order, of the requested objects that are deferred to another fetch.
     pub skipped: Vec<usize>,
-    /// `None` stands for the master.
-    pub source: Option<Referral>,
+    /// The worker to fetch from. `None` means the master.
+    pub source: Option<ForwarderReferral>,
 }
 
-/// The way to a worker that has some objects or is receiving them.
+/// How to reach a worker that has some objects or is receiving them.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct Referral {
+pub struct ForwarderReferral {
     pub address: SocketAddr,
     /// The fingerprint of that worker's certificate. The receiver rejects any other certificate.
     pub fingerprint: String,
     pub ticket: String,
 }
 
-/// Which inputs of a job are replaced by what.
+/// A request to replace some inputs of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub struct Amendment {
-    /// The set with the newer inputs.
+pub struct InputAmendment {
+    /// The input set that contains the new files.
     pub from: String,
-    /// The files and directories of that set that the job gets, escaped as in a listing.
+    /// The paths to take from the set `from`, escaped as in a listing.
     pub paths: Vec<String>,
-    /// Whether the set is for a new job that takes the place of this one, and inherits its checkpoint.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub for_heir: bool,
+    /// Whether the new set is for a job that replaces this one and inherits its checkpoint.
+    #[serde(rename = "FOR_HEIR", default, skip_serializing_if = "std::ops::Not::not")]
+    pub for_replacement: bool,
 }
 
 /// The first line of an answer.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Answer {
-    /// A word of [`ERRORS`].
+pub struct LinkAnswer {
+    /// An error code from [`ERRORS`].
     #[serde(skip_serializing_if = "is_default")]
     pub error: Option<String>,
     /// The code of a [`Cause`], if the error has one.
@@ -199,57 +202,58 @@ pub struct Answer {
     pub detail: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub roots: Vec<Object>,
-    /// The root of what the job gets from its predecessors.
+    /// The root listing of the files that the job gets from its dependencies.
     #[serde(skip_serializing_if = "is_default")]
     pub after: Option<Object>,
-    /// The root of the newest checkpoint of the job.
+    /// The root listing of the job's latest checkpoint.
     #[serde(skip_serializing_if = "is_default")]
     pub checkpoint: Option<Object>,
-    /// A newer checkpoint may be on its way, so ask again.
+    /// Whether to retry the request, because a newer checkpoint may still be uploading.
     #[serde(skip_serializing_if = "is_default")]
     pub wait: bool,
-    /// The outputs are plain files, which only `/results` serves.
+    /// Whether the outputs are plain files, which are only available from `/results`.
     #[serde(skip_serializing_if = "is_default")]
     pub plain: bool,
-    /// The answer to `INPUT`.
+    /// After `INPUT`: whether the job had an input with that file name.
     #[serde(skip_serializing_if = "is_default")]
     pub is_input: bool,
     /// After `AMEND`: the name of the new set.
     #[serde(skip_serializing_if = "is_default")]
     pub set: String,
-    /// After `AMEND`: the paths in the new set that have replaced nothing.
+    /// After `AMEND`: the paths in the new set that did not replace an existing input.
     #[serde(skip_serializing_if = "is_default")]
     pub added: Vec<String>,
-    /// After `PUT`: what to send next. Without any, the folders are stored.
+    /// After `PUT`: the objects to send next. If empty, the folders are stored.
     #[serde(skip_serializing_if = "is_default")]
-    pub missing: Vec<Part>,
-    /// After `VARIABLES` with a pass.
+    pub missing: Vec<ObjectPart>,
+    /// After `VARIABLES` with a transfer token: the attempt's inherited environment variables.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: Variables,
-    /// The answer to `LOOK` lists escaped paths here. Regular files also have their size in bytes.
+    /// After `LOOK`: the escaped paths, each with its size in bytes if it is a regular file.
     #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<(String, Option<u64>)>,
-    /// After `LOOK` with a path: a part of the file. It follows the line as an object.
+    /// After `LOOK` with a path: a range of the file. It is sent as an object after the header line.
     #[serde(skip)]
     pub data: Vec<u8>,
-    /// With that part: the size of the whole file in bytes.
+    /// With `data`: the size of the whole file in bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub size: u64,
-    /// After `INPUTS`: whether these are the inputs that the job ran with. Earlier releases leave it out, and send outputs.
+    /// After `INPUTS`: whether these are exactly the inputs that the job ran with. Earlier releases omit this field and
+    /// send the outputs instead.
     #[serde(skip_serializing_if = "is_default")]
     pub is_exact: Option<bool>,
-    /// After `ROOTS` with `NEXT`: the inputs of that job that are datasets, escaped as in a listing.
+    /// After `ROOTS` with `NEXT`: the paths of the next job's datasets, escaped as in a listing.
     #[serde(skip_serializing_if = "is_default")]
     pub datasets: Option<Vec<String>>,
-    /// After `SOURCE`.
+    /// After `SOURCE`: where to fetch the objects.
     #[serde(skip_serializing_if = "is_default")]
-    pub route: Option<Route>,
-    /// As in a request.
+    pub route: Option<FetchRoute>,
+    /// Whether the sender can decode compressed objects.
     #[serde(skip_serializing)]
     pub zstd: bool,
 }
 
-/// The errors on the wire. Any other kind is `FAILED`.
+/// Maps wire error codes to error kinds. Any other kind is sent as `FAILED`.
 const ERRORS: [(&str, ErrorKind); 8] = [
     ("BUSY", ErrorKind::ResourceBusy),
     ("FULL", ErrorKind::StorageFull),
@@ -261,34 +265,34 @@ const ERRORS: [(&str, ErrorKind); 8] = [
     ("FAILED", ErrorKind::Other),
 ];
 
-/// The refusal of inputs for a set that has plain files.
+/// The error for uploading inputs to a set that already contains plain files.
 #[derive(Debug, thiserror::Error)]
 #[error("the set has plain files already")]
 pub struct HasPlainInputs;
 
 impl HasPlainInputs {
-    /// This refusal as an error.
+    /// Wraps this error in an `io::Error`.
     pub fn error() -> io::Error {
         io::Error::new(ErrorKind::InvalidInput, HasPlainInputs)
     }
 
-    /// Whether an error is this refusal.
+    /// Whether an `io::Error` wraps this error.
     pub fn is(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|inner| inner.is::<HasPlainInputs>())
     }
 }
 
-impl Answer {
-    /// The answer that reports an error.
-    pub fn of(error: &io::Error) -> Answer {
-        let word = ERRORS.iter().find(|(_, kind)| *kind == error.kind()).map_or("FAILED", |(word, _)| word);
+impl LinkAnswer {
+    /// Creates an answer that reports `error`.
+    pub fn from_error(error: &io::Error) -> LinkAnswer {
+        let code = ERRORS.iter().find(|(_, kind)| *kind == error.kind()).map_or("FAILED", |(code, _)| code);
         let cause = HasPlainInputs::is(error).then(|| Cause::HasPlainInputs.as_str().to_owned());
-        Answer { error: Some(word.to_owned()), cause, detail: Some(error.to_string()), ..Answer::default() }
+        LinkAnswer { error: Some(code.to_owned()), cause, detail: Some(error.to_string()), ..LinkAnswer::default() }
     }
 
-    pub(super) fn checked(self) -> io::Result<Answer> {
+    pub(super) fn into_result(self) -> io::Result<LinkAnswer> {
         let Some(error) = &self.error else { return Ok(self) };
-        let kind = ERRORS.iter().find(|(word, _)| word == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
+        let kind = ERRORS.iter().find(|(code, _)| code == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
         let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
         if sentences::of_transfer(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
             return Err(HasPlainInputs::error());

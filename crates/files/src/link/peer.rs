@@ -1,7 +1,7 @@
-//! The side of a link that asks. A request that is cut goes on where it was, on another link.
+//! The requesting side of a link. An interrupted request resumes on another link.
 //!
-//! It fails when the master refuses it, when the pulse says so, or after some time without progress. Bytes in
-//! either direction are progress, and so is waiting for a turn, here or at the master.
+//! A request fails when the master refuses it, when the keepalive callback fails, or after a timeout without progress.
+//! Bytes in either direction count as progress, and so does queueing, here or at the master.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,185 +10,199 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::time::Backoff;
 
-use super::{Action, Answer, Link, Part, Permit, Pool, Request, bytes_of, cut, is_cut};
-use crate::listing::{self, Listings};
-use crate::store::{BATCH_OBJECTS, Folder, Intake, Pin, Scope, Store};
-use crate::{LARGE, Object, Pulse, Pulsing, Source, Tree};
+use super::{
+    BulkPermit, LinkAction, LinkAnswer, LinkPool, LinkRequest, ObjectPart, TransferLink, disconnect_error,
+    is_disconnect, parts_size,
+};
+use crate::listing::{self, ListingMap};
+use crate::store::{AccessScope, BATCH_OBJECTS, Folder, ObjectPin, ObjectStore, StoreWriter};
+use crate::{KeepaliveFn, KeepaliveReader, LARGE_BYTES, Object, ObjectSource, Tree};
 
-/// Opens a link. Its argument says whether an earlier try has failed.
-pub type Dial<'a> = &'a dyn Fn(bool) -> io::Result<Link>;
+/// A callback that opens a link. Its argument says whether an earlier attempt has failed.
+pub type ConnectFn<'a> = &'a dyn Fn(bool) -> io::Result<TransferLink>;
 
-/// Fetches what a sink wants with the help of other workers. It may leave any part of that to the caller.
-pub type Forwarded<'a> = &'a dyn Fn(&Peer<'_>, &mut dyn Sink) -> io::Result<()>;
+/// Fetches the objects that a sink wants from other workers. It may leave any of them to the caller.
+pub type ForwardedFetchFn<'a> = &'a dyn Fn(&TransferPeer<'_>, &mut dyn ObjectSink) -> io::Result<()>;
 
-/// A thread claims no further objects once it has this many bytes, so that others can share the work.
+/// A thread stops claiming objects once it has claimed this many bytes, so that other threads can share the work.
 const CLAIM_BYTES: u64 = 64 << 20;
 
-/// The same with forwarding, where a fetch must last long enough to reveal a slow source.
+/// The claim limit with forwarding, where a fetch must last long enough to reveal a slow source.
 const FORWARDED_CLAIM_BYTES: u64 = 4 << 30;
 
-/// Takes objects that are fetched.
-pub trait Sink {
-    /// What is wanted next, in this order. It is asked again until it wants nothing.
-    fn wanted(&mut self) -> io::Result<Vec<Part>>;
-    /// Takes one of them. `InvalidData` says that it does not have its hash, and is still wanted. They come in order,
-    /// but [`Forwarded`] may skip some.
-    fn take(&mut self, part: Part, bytes: &mut dyn Read) -> io::Result<()>;
-    /// How many bytes it still wants in all, if it knows that.
+/// Receives fetched objects.
+pub trait ObjectSink {
+    /// The objects to fetch next, in order. Called repeatedly until it returns none.
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>>;
+    /// Receives one wanted object. `InvalidData` means that it does not match its hash and is still wanted. Objects
+    /// arrive in order, but [`ForwardedFetchFn`] may skip some.
+    fn receive(&mut self, part: ObjectPart, bytes: &mut dyn Read) -> io::Result<()>;
+    /// The total number of bytes still wanted, if known.
     fn remaining(&self) -> Option<u64> {
         None
     }
-    /// Makes the objects that it has taken readable for other threads.
+    /// Makes the received objects readable for other threads.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// A master, as one thread sees it for one task.
-pub struct Peer<'a> {
-    pub pool: &'a Pool,
-    /// `None`: the master parks links in the pool.
-    pub dial: Option<Dial<'a>>,
-    /// What all requests say about their subject, such as a pass.
-    pub about: Request,
-    /// How long the master may be unreachable. With zero, only a master that has answered before is waited for.
-    pub patience: Duration,
-    /// Whether to wait until the master has room, instead of failing.
-    pub waits_for_room: bool,
-    pub pulse: Pulse<'a>,
-    /// Gets the number of bytes that have moved since its last call.
+/// One thread's handle for sending transfer requests to a master.
+pub struct TransferPeer<'a> {
+    pub pool: &'a LinkPool,
+    /// Opens a link. `None` if the master opens the links and parks them in the pool.
+    pub connect: Option<ConnectFn<'a>>,
+    /// The fields that all requests share, such as the transfer token.
+    pub template: LinkRequest,
+    /// How long the master may be unreachable. If zero, a request is retried only once the master has responded.
+    pub timeout: Duration,
+    /// Whether to wait until the master has disk space, instead of failing.
+    pub waits_for_space: bool,
+    pub keepalive: KeepaliveFn<'a>,
+    /// Called with the number of bytes transferred since the previous call.
     pub progress: &'a dyn Fn(u64),
-    /// Gets the number of bytes that are still to move, whenever they are counted.
+    /// Called with the number of bytes still to transfer, whenever that is recomputed.
     pub remaining: &'a dyn Fn(u64),
-    pub forwarded: Option<Forwarded<'a>>,
+    pub forwarded: Option<ForwardedFetchFn<'a>>,
 }
 
 /// Counts the bytes that are read.
-struct Counting<'a, R>(R, &'a dyn Fn(u64));
+struct CountingReader<'a, R>(R, &'a dyn Fn(u64));
 
-impl<R: Read> Read for Counting<'_, R> {
+impl<R: Read> Read for CountingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).inspect(|count| (self.1)(*count as u64))
     }
 }
 
-impl<'a> Peer<'a> {
-    /// A peer that waits for [`crate::AWAY`], and reports no progress.
-    pub fn new(pool: &'a Pool, dial: Option<Dial<'a>>, about: Request, pulse: Pulse<'a>) -> Peer<'a> {
-        Peer {
+impl<'a> TransferPeer<'a> {
+    /// Creates a peer that uses [`crate::RECONNECT_TIMEOUT`] as its timeout and reports no progress.
+    pub fn new(
+        pool: &'a LinkPool,
+        connect: Option<ConnectFn<'a>>,
+        template: LinkRequest,
+        keepalive: KeepaliveFn<'a>,
+    ) -> TransferPeer<'a> {
+        TransferPeer {
             pool,
-            dial,
-            about,
-            patience: crate::AWAY,
-            waits_for_room: false,
-            pulse,
+            connect,
+            template,
+            timeout: crate::RECONNECT_TIMEOUT,
+            waits_for_space: false,
+            keepalive,
             progress: &|_| {},
             remaining: &|_| {},
             forwarded: None,
         }
     }
 
-    /// Repeats `exchange` until it succeeds or is given up. It calls its second argument when it has got further.
-    fn persist<T>(
+    /// Retries `exchange` until it succeeds, fails permanently or times out. `exchange` calls its second argument to
+    /// report progress.
+    fn with_retries<T>(
         &self,
-        mut permit: Permit<'_>,
-        mut exchange: impl FnMut(&mut Link, &dyn Fn(), &mut Permit<'_>) -> io::Result<T>,
+        mut permit: BulkPermit<'_>,
+        mut exchange: impl FnMut(&mut TransferLink, &dyn Fn(), &mut BulkPermit<'_>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let since = Cell::new(Instant::now());
-        let patience = Cell::new(self.patience);
-        let has_advanced = || {
-            since.set(Instant::now());
-            patience.set(if self.patience.is_zero() { crate::AWAY } else { self.patience });
+        let last_progress = Cell::new(Instant::now());
+        let timeout = Cell::new(self.timeout);
+        let on_progress = || {
+            last_progress.set(Instant::now());
+            timeout.set(if self.timeout.is_zero() { crate::RECONNECT_TIMEOUT } else { self.timeout });
         };
-        let mut pauses = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         let mut has_failed = false;
         loop {
-            if permit.wait(self.pulse)? {
-                since.set(Instant::now());
+            if permit.wait(self.keepalive)? {
+                last_progress.set(Instant::now());
             }
-            let open = self.dial.map(|dial| move || dial(has_failed));
+            let open = self.connect.map(|connect| move || connect(has_failed));
             let mut is_reused = false;
-            let outcome = self.pool.take(open.as_ref().map(|open| open as _), self.pulse).and_then(|mut lease| {
-                is_reused = lease.is_reused;
-                let outcome = exchange(&mut lease.link, &has_advanced, &mut permit);
-                if !outcome.as_ref().is_err_and(is_cut) {
-                    lease.give_back();
-                }
-                outcome
-            });
+            let outcome =
+                self.pool.acquire(open.as_ref().map(|open| open as _), self.keepalive).and_then(|mut pooled| {
+                    is_reused = pooled.is_reused;
+                    let outcome = exchange(&mut pooled.link, &on_progress, &mut permit);
+                    if !outcome.as_ref().is_err_and(is_disconnect) {
+                        pooled.release();
+                    }
+                    outcome
+                });
             let Err(error) = outcome else { return outcome };
-            (self.pulse)()?;
+            (self.keepalive)()?;
             match error.kind() {
-                ErrorKind::ResourceBusy => has_advanced(),
-                ErrorKind::StorageFull if self.waits_for_room => has_advanced(),
-                _ if is_cut(&error) && is_reused => continue,
-                _ if is_cut(&error) && since.get().elapsed() < patience.get() => has_failed = true,
+                ErrorKind::ResourceBusy => on_progress(),
+                ErrorKind::StorageFull if self.waits_for_space => on_progress(),
+                _ if is_disconnect(&error) && is_reused => continue,
+                _ if is_disconnect(&error) && last_progress.get().elapsed() < timeout.get() => has_failed = true,
                 _ => return Err(error),
             }
-            std::thread::sleep(pauses.fail());
+            std::thread::sleep(backoff.fail());
         }
     }
 
-    /// Asks for the roots.
-    pub fn roots(&self) -> io::Result<Answer> {
-        self.ask(Action::Roots)
+    /// Requests the root listings.
+    pub fn roots(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Roots)
     }
 
-    /// Fails unless the attempt of the pass may start.
-    pub fn start(&self) -> io::Result<Answer> {
-        self.ask(Action::Start)
+    /// Fails unless the attempt named by the transfer token may start.
+    pub fn start(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Start)
     }
 
-    /// Has the set of an amendment made.
-    pub fn amend(&self) -> io::Result<Answer> {
-        self.ask(Action::Amend)
+    /// Asks the master to create a set with amended inputs.
+    pub fn amend(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Amend)
     }
 
     /// Stores or fetches inherited environment variables.
-    pub fn variables(&self) -> io::Result<Answer> {
-        self.ask(Action::Variables)
+    pub fn variables(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Variables)
     }
 
     /// Lists or reads the files of a running job.
-    pub fn look(&self) -> io::Result<Answer> {
-        self.ask(Action::Look)
+    pub fn peek(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Look)
     }
 
-    /// Asks where to fetch objects, or reports on such a fetch. A lender first gets them from its borrower.
-    pub fn source(&self) -> io::Result<Answer> {
-        self.ask(Action::Source)
+    /// Asks where to fetch objects, or reports the progress of such a fetch. A lender first fetches the objects from
+    /// its borrower.
+    pub fn source(&self) -> io::Result<LinkAnswer> {
+        self.request(LinkAction::Source)
     }
 
-    fn ask(&self, action: Action) -> io::Result<Answer> {
-        let request = Request { action, ..self.about.clone() };
-        self.persist(self.pool.permit(action, bytes_of(&request.objects)), |link, _, _| {
+    fn request(&self, action: LinkAction) -> io::Result<LinkAnswer> {
+        let request = LinkRequest { action, ..self.template.clone() };
+        self.with_retries(self.pool.permit(action, parts_size(&request.objects)), |link, _, _| {
             link.send(&request).and_then(|()| link.end())?;
             let mut answer = link.read_relayed_answer(&|relayed| {
                 (self.progress)(relayed);
-                (self.pulse)()
+                (self.keepalive)()
             })?;
-            if action == Action::Look && link.next_object()?.is_some() {
-                Pulsing(&mut *link, self.pulse).take(crate::live::CHUNK).read_to_end(&mut answer.data)?;
+            if action == LinkAction::Look && link.next_object()?.is_some() {
+                KeepaliveReader(&mut *link, self.keepalive)
+                    .take(crate::live::CHUNK_BYTES)
+                    .read_to_end(&mut answer.data)?;
             }
             link.skip_rest().map(|()| answer)
         })
     }
 
-    /// Asks for the roots until no newer checkpoint is on its way. The link is free in between, because that may need it.
-    pub fn newest_roots(&self) -> io::Result<Answer> {
-        let mut pauses = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
+    /// Polls for the roots until no newer checkpoint is being uploaded. The link is released in between, because the
+    /// upload may need it.
+    pub fn newest_roots(&self) -> io::Result<LinkAnswer> {
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
         loop {
             let answer = self.roots()?;
             if !answer.wait {
                 return Ok(answer);
             }
-            (self.pulse)()?;
-            std::thread::sleep(pauses.fail());
+            (self.keepalive)()?;
+            std::thread::sleep(backoff.fail());
         }
     }
 
-    /// Fetches objects until the sink wants no more.
-    pub fn get(&self, sink: &mut dyn Sink) -> io::Result<()> {
+    /// Fetches objects until the sink has all that it needs.
+    pub fn get(&self, sink: &mut dyn ObjectSink) -> io::Result<()> {
         if let Some(bytes) = sink.remaining() {
             (self.remaining)(bytes);
         }
@@ -196,32 +210,33 @@ impl<'a> Peer<'a> {
         self.get_from_master(sink)
     }
 
-    fn get_from_master(&self, sink: &mut dyn Sink) -> io::Result<()> {
-        let mut doubted = None;
+    fn get_from_master(&self, sink: &mut dyn ObjectSink) -> io::Result<()> {
+        let mut suspect = None;
         let mut wanted = Some(sink.wanted()?);
         if wanted.as_ref().is_some_and(Vec::is_empty) {
             return Ok(());
         }
-        let permit = self.pool.permit(Action::Get, wanted.as_deref().map_or(0, bytes_of));
-        self.persist(permit, |link, has_advanced, permit| {
+        let permit = self.pool.permit(LinkAction::Get, wanted.as_deref().map_or(0, parts_size));
+        self.with_retries(permit, |link, on_progress, permit| {
             loop {
                 let objects = wanted.take().map_or_else(|| sink.wanted(), Ok)?;
                 let Some((first, _)) = objects.first() else { return Ok(()) };
-                let verify = doubted == Some(*first);
-                let bytes = bytes_of(&objects);
-                permit.cover(bytes)?;
-                let request = Request { action: Action::Get, objects, verify, bytes, ..self.about.clone() };
+                let verify = suspect == Some(*first);
+                let bytes = parts_size(&objects);
+                permit.try_acquire(bytes)?;
+                let request = LinkRequest { action: LinkAction::Get, objects, verify, bytes, ..self.template.clone() };
                 link.send(&request).and_then(|()| link.end())?;
-                // Bytes that were counted on their way to a lender do not count again when they arrive here.
+                // Bytes already counted while the lender was fetching them must not be counted again when they arrive
+                // here.
                 let counted = Cell::new(0_u64);
                 link.read_relayed_answer(&|relayed| {
-                    has_advanced();
+                    on_progress();
                     counted.set(counted.get().saturating_add(relayed));
                     (self.progress)(relayed);
-                    (self.pulse)()
+                    (self.keepalive)()
                 })?;
                 let progress = |bytes: u64| {
-                    has_advanced();
+                    on_progress();
                     (self.progress)(bytes.saturating_sub(counted.get()));
                     counted.set(counted.get().saturating_sub(bytes));
                 };
@@ -229,12 +244,14 @@ impl<'a> Peer<'a> {
                     if link.next_object()? != Some(part) {
                         return Err(io::Error::other("the master has sent something else than it was asked for"));
                     }
-                    match sink.take(part, &mut Counting(Pulsing(&mut *link, self.pulse), &progress)) {
-                        Err(error) if error.kind() == ErrorKind::InvalidData && doubted != Some(part.0) => {
-                            doubted = Some(part.0);
+                    match sink
+                        .receive(part, &mut CountingReader(KeepaliveReader(&mut *link, self.keepalive), &progress))
+                    {
+                        Err(error) if error.kind() == ErrorKind::InvalidData && suspect != Some(part.0) => {
+                            suspect = Some(part.0);
                             break;
                         }
-                        taken => taken?,
+                        result => result?,
                     }
                 }
                 link.skip_rest()?;
@@ -243,95 +260,114 @@ impl<'a> Peer<'a> {
     }
 
     /// Fetches listings into memory.
-    pub fn load(&self, listings: &[Object]) -> io::Result<Listings> {
-        let mut sink = InMemory { wanted: listings.iter().copied().collect(), found: Listings::new() };
+    pub fn load_listings(&self, listings: &[Object]) -> io::Result<ListingMap> {
+        let mut sink = MemorySink { wanted: listings.iter().copied().collect(), found: ListingMap::new() };
         self.get_from_master(&mut sink).map(|()| sink.found)
     }
 
-    /// Fetches the objects that a store lacks in this scope. Threads that want the same objects share the work. `pin`
-    /// gets them all.
-    pub fn fetch(&self, store: &Store, scope: Scope, objects: &[Object], pin: &Pin) -> io::Result<()> {
+    /// Fetches the objects that a store lacks in this scope, and adds all of `objects` to `pin`. Threads that want the
+    /// same objects share the work.
+    pub fn fetch(
+        &self,
+        store: &ObjectStore,
+        scope: AccessScope,
+        objects: &[Object],
+        pin: &ObjectPin,
+    ) -> io::Result<()> {
         pin.add(objects);
-        // In one claim with a large object, a script that other jobs need too would arrive only with that.
-        let (small, large): (Vec<_>, Vec<_>) = objects.iter().copied().partition(|object| object.size < 4 * LARGE);
+        // Claim small objects separately, so that a script which other jobs also need does not wait for a large object.
+        let (small, large): (Vec<_>, Vec<_>) =
+            objects.iter().copied().partition(|object| object.size < 4 * LARGE_BYTES);
         let mut groups = [small, large].into_iter().filter(|group| !group.is_empty());
         groups.try_for_each(|group| self.fetch_group(store, scope, group, pin))
     }
 
-    fn fetch_group(&self, store: &Store, scope: Scope, mut wanted: Vec<Object>, pin: &Pin) -> io::Result<()> {
+    fn fetch_group(
+        &self,
+        store: &ObjectStore,
+        scope: AccessScope,
+        mut wanted: Vec<Object>,
+        pin: &ObjectPin,
+    ) -> io::Result<()> {
         let max_bytes = if self.forwarded.is_some() { FORWARDED_CLAIM_BYTES } else { CLAIM_BYTES };
         loop {
             let claim = store.claim(scope, &mut wanted, max_bytes)?;
-            let arriving = self.pool.arriving().clone();
-            let parts = wanted.iter().map(|object| (*object, arriving.get(&(scope, *object)).copied().unwrap_or(0)));
-            (self.remaining)(bytes_of(&Vec::from_iter(parts)));
+            let in_flight = self.pool.in_flight().clone();
+            let parts = wanted.iter().map(|object| (*object, in_flight.get(&(scope, *object)).copied().unwrap_or(0)));
+            (self.remaining)(parts_size(&Vec::from_iter(parts)));
             if wanted.is_empty() {
                 return Ok(());
             }
-            (self.pulse)()?;
-            let intake = store.intake(scope, pin);
-            let mut sink = IntoStore { pool: self.pool, store, scope, objects: &claim.objects, intake };
+            (self.keepalive)()?;
+            let writer = store.writer(scope, pin);
+            let mut sink = StoreSink { pool: self.pool, store, scope, objects: &claim.objects, writer };
             let fetched = self.get(&mut sink);
-            // What has arrived is kept for the next attempt.
-            let flushed = sink.intake.flush();
-            self.pool.arriving().retain(|(of, object), _| *of != scope || !claim.objects.contains(object));
+            // Keep the objects received so far for the next attempt.
+            let flushed = sink.writer.flush();
+            self.pool
+                .in_flight()
+                .retain(|(other_scope, object), _| *other_scope != scope || !claim.objects.contains(object));
             fetched.and(flushed)?;
         }
     }
 
-    /// Fetches the listings of a tree with at most `most` entries into a store, and reads it.
-    pub fn fetch_tree(&self, store: &Store, scope: Scope, root: Object, most: usize) -> io::Result<Tree> {
+    /// Fetches the listings of a tree with at most `limit` entries into a store, and reads the tree.
+    pub fn fetch_tree(&self, store: &ObjectStore, scope: AccessScope, root: Object, limit: usize) -> io::Result<Tree> {
         let pin = store.pin()?;
-        listing::read(root, most, &mut |level| {
-            let load = || self.fetch(store, scope, level, &pin).and_then(|()| store.reader().load_all(level));
-            // The store forgets a listing that it finds damaged.
-            load().or_else(|error| if error.kind() == ErrorKind::InvalidData { load() } else { Err(error) })
+        listing::read(root, limit, &mut |level| {
+            let load_listings = || self.fetch(store, scope, level, &pin).and_then(|()| store.reader().load_all(level));
+            // The store drops a listing that turns out to be corrupt, so a second attempt fetches it again.
+            load_listings()
+                .or_else(|error| if error.kind() == ErrorKind::InvalidData { load_listings() } else { Err(error) })
         })
     }
 
-    /// Uploads what the master lacks of some folders, and returns when they are stored. `first`: objects that are sent
-    /// without asking, to save a round trip. `announce` gets the bytes that each further round has to send.
+    /// Uploads the objects of these folders that the master lacks, and returns when they are stored. The objects in
+    /// `first` are sent without asking, to save a round trip. `announce` is called with the size of each further round.
     pub fn put(
         &self,
         folders: Vec<Folder>,
         first: &[Object],
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
         announce: &dyn Fn(u64),
     ) -> io::Result<()> {
-        let mut request = Request { action: Action::Put, folders, ..self.about.clone() };
+        let mut request = LinkRequest { action: LinkAction::Put, folders, ..self.template.clone() };
         let mut last_missing = 0;
-        self.persist(self.pool.permit(Action::Put, 0), |link, has_advanced, permit| {
+        self.with_retries(self.pool.permit(LinkAction::Put, 0), |link, on_progress, permit| {
             let mut parts = Vec::from_iter(first.iter().filter(|object| object.size > 0).map(|object| (*object, 0)));
             let mut repeats = 0;
-            // Sending the same bytes again is no progress, or a master that always cuts them would never be given up.
+            // Resending the same bytes is not progress. Otherwise an upload to a master that always disconnects would
+            // never time out.
             let mut is_new = false;
             loop {
-                request.bytes = bytes_of(&parts);
-                permit.cover(request.bytes)?;
+                request.bytes = parts_size(&parts);
+                permit.try_acquire(request.bytes)?;
                 if is_new {
                     last_missing = request.bytes;
                 }
-                let pulse = move || {
+                let keepalive = move || {
                     if is_new {
-                        has_advanced();
+                        on_progress();
                     }
-                    (self.pulse)()
+                    (self.keepalive)()
                 };
                 link.send(&request)?;
-                let mut unread = Ok(());
+                let mut read_result = Ok(());
                 for (object, from) in &parts {
                     let bytes = source.read(*object, *from);
-                    // Only a cut ends the message at once, without sending the rest of the object.
-                    let go_on = || pulse().map_err(cut);
-                    unread = link
-                        .send_object((*object, *from), bytes.map(|it| Counting(Pulsing(it, &go_on), self.progress)))?;
-                    if unread.is_err() {
+                    // Only a disconnect error aborts the message without sending the rest of the object.
+                    let keep_sending = || keepalive().map_err(disconnect_error);
+                    read_result = link.send_object(
+                        (*object, *from),
+                        bytes.map(|it| CountingReader(KeepaliveReader(it, &keep_sending), self.progress)),
+                    )?;
+                    if read_result.is_err() {
                         break;
                     }
                 }
                 link.end()?;
-                let answer = link.read_answer(&pulse).and_then(|answer| link.skip_rest().map(|()| answer));
-                let missing = unread.and(answer)?.missing;
+                let answer = link.read_answer(&keepalive).and_then(|answer| link.skip_rest().map(|()| answer));
+                let missing = read_result.and(answer)?.missing;
                 if missing.is_empty() {
                     return Ok(());
                 }
@@ -339,29 +375,29 @@ impl<'a> Peer<'a> {
                 if repeats > 2 {
                     return Err(io::Error::other("the master does not keep the files that it is sent"));
                 }
-                is_new = bytes_of(&missing) != last_missing;
+                is_new = parts_size(&missing) != last_missing;
                 if is_new {
-                    has_advanced();
+                    on_progress();
                 }
-                announce(bytes_of(&missing));
-                (self.remaining)(bytes_of(&missing));
+                announce(parts_size(&missing));
+                (self.remaining)(parts_size(&missing));
                 parts = missing;
             }
         })
     }
 }
 
-struct InMemory {
+struct MemorySink {
     wanted: VecDeque<Object>,
-    found: Listings,
+    found: ListingMap,
 }
 
-impl Sink for InMemory {
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
+impl ObjectSink for MemorySink {
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
         Ok(self.wanted.iter().take(BATCH_OBJECTS).map(|object| (*object, 0)).collect())
     }
 
-    fn take(&mut self, (object, _): Part, bytes: &mut dyn Read) -> io::Result<()> {
+    fn receive(&mut self, (object, _): ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
         let mut content = Vec::new();
         bytes.read_to_end(&mut content)?;
         object.check(Object::of(&content))?;
@@ -371,36 +407,36 @@ impl Sink for InMemory {
     }
 }
 
-struct IntoStore<'a> {
-    pool: &'a Pool,
-    store: &'a Store,
-    scope: Scope,
+struct StoreSink<'a> {
+    pool: &'a LinkPool,
+    store: &'a ObjectStore,
+    scope: AccessScope,
     objects: &'a [Object],
-    intake: Intake<'a>,
+    writer: StoreWriter<'a>,
 }
 
-impl Sink for IntoStore<'_> {
+impl ObjectSink for StoreSink<'_> {
     fn flush(&mut self) -> io::Result<()> {
-        self.intake.flush()
+        self.writer.flush()
     }
 
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
-        self.intake.flush()?;
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
+        self.writer.flush()?;
         let missing = self.store.missing(self.scope, self.objects)?;
-        self.store.make_room(missing.iter().map(|(object, from)| object.size - from).sum())?;
+        self.store.ensure_space(missing.iter().map(|(object, from)| object.size - from).sum())?;
         Ok(missing)
     }
 
-    fn take(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<()> {
+    fn receive(&mut self, (object, from): ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
         let pool = self.pool;
         let key = (self.scope, object);
         let arrived = Cell::new(from);
         let count = |count: u64| {
             arrived.set(arrived.get() + count);
-            if object.size >= LARGE {
-                pool.arriving().insert(key, arrived.get());
+            if object.size >= LARGE_BYTES {
+                pool.in_flight().insert(key, arrived.get());
             }
         };
-        self.intake.receive(object, from, &mut Counting(bytes, &count))
+        self.writer.receive(object, from, &mut CountingReader(bytes, &count))
     }
 }

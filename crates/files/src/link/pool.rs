@@ -1,6 +1,7 @@
-//! The open links to one master. A request takes one and gives it back, so that the next needs no new connection.
+//! A pool of open links to one master, so that requests can reuse connections.
 //!
-//! A lender that cannot call its borrower has a pool too. The borrower opens the links, and they are *parked* in it.
+//! A lender that cannot connect to its borrower has a pool too. The borrower opens the links, and they are *parked* in
+//! the pool.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,88 +9,89 @@ use std::net::IpAddr;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::bulk::{Bulk, Permit};
-use super::{Action, Link, cut};
-use crate::store::Scope;
-use crate::{Object, Pulse, STALLED};
+use super::bulk::{BulkLimiter, BulkPermit};
+use super::{LinkAction, TransferLink, disconnect_error};
+use crate::store::AccessScope;
+use crate::{KeepaliveFn, Object, STALL_TIMEOUT};
 
-/// The most links to one master. Each has a thread there.
+/// The maximum number of links to one master. Each link occupies a thread on the master.
 pub const MAX_LINKS: usize = 8;
 
 /// How long a request waits for a parked link. The borrower opens one within a round trip or two.
-const PARKED_WITHIN: Duration = Duration::from_secs(5);
+const PARK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a thread waits for a link before it looks whether it is still wanted.
-pub(super) const PAUSE: Duration = Duration::from_millis(100);
+/// How often a thread that waits for a link checks for cancellation.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
-struct State {
-    /// The newest is the last.
-    idle: Vec<(Link, Instant)>,
+struct LinkPoolState {
+    /// The idle links, newest last.
+    idle: Vec<(TransferLink, Instant)>,
     in_use: usize,
     local_ip: Option<IpAddr>,
 }
 
-/// See the module.
+/// The open links to one master.
 #[derive(Default)]
-pub struct Pool {
-    state: Mutex<State>,
+pub struct LinkPool {
+    state: Mutex<LinkPoolState>,
     changed: Condvar,
-    bulk: Bulk,
-    arriving: Mutex<HashMap<(Scope, Object), u64>>,
+    bulk: BulkLimiter,
+    in_flight: Mutex<HashMap<(AccessScope, Object), u64>>,
 }
 
-/// A link that is in use. It is closed when this is dropped, unless [`Lease::give_back`] is called.
-pub struct Lease<'a> {
-    pub link: Link,
-    /// Whether it was open before. The other side may have closed it since.
+/// A link checked out of the pool. Dropping it closes the link, unless [`PooledLink::release`] is called.
+pub struct PooledLink<'a> {
+    pub link: TransferLink,
+    /// Whether the link was already open. The other side may have closed it since.
     pub is_reused: bool,
-    place: Place<'a>,
+    in_use_guard: InUseGuard<'a>,
 }
 
-struct Place<'a>(&'a Pool);
+struct InUseGuard<'a>(&'a LinkPool);
 
-impl Drop for Place<'_> {
+impl Drop for InUseGuard<'_> {
     fn drop(&mut self) {
         self.0.state().in_use -= 1;
         self.0.changed.notify_one();
     }
 }
 
-impl Lease<'_> {
-    /// Lets the next request use the link, if its last answer was read to the end.
-    pub fn give_back(self) {
-        if self.link.is_reusable && self.link.is_answered && self.link.left.is_none() {
-            self.place.0.park(self.link);
+impl PooledLink<'_> {
+    /// Returns the link to the pool if its last answer was read completely.
+    pub fn release(self) {
+        if self.link.is_reusable && self.link.is_answered && self.link.remaining.is_none() {
+            self.in_use_guard.0.park(self.link);
         }
     }
 }
 
-impl Pool {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl LinkPool {
+    fn state(&self) -> MutexGuard<'_, LinkPoolState> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        // The other side has closed these.
-        state.idle.retain(|(_, since)| since.elapsed() < STALLED);
+        // The other side has closed links that were idle for this long.
+        state.idle.retain(|(_, since)| since.elapsed() < STALL_TIMEOUT);
         state
     }
 
-    /// The permit for a transfer of this many bytes. Wait for it before taking a link.
-    pub fn permit(&self, action: Action, bytes: u64) -> Permit<'_> {
+    /// Creates a permit for a transfer of this size. Wait for the permit before acquiring a link.
+    pub fn permit(&self, action: LinkAction, bytes: u64) -> BulkPermit<'_> {
         self.bulk.permit(action, bytes)
     }
 
-    /// How many bytes have arrived of each large object that some thread is fetching into a store.
-    pub(super) fn arriving(&self) -> MutexGuard<'_, HashMap<(Scope, Object), u64>> {
-        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The number of bytes received so far for each large object that is being fetched into a store.
+    pub(super) fn in_flight(&self) -> MutexGuard<'_, HashMap<(AccessScope, Object), u64>> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This machine's address on the link that was opened last. It is a loopback address if the master is here too.
+    /// The local IP address of the most recently opened link. It is a loopback address if the master is on this
+    /// machine.
     pub fn local_ip(&self) -> Option<IpAddr> {
         self.state().local_ip
     }
 
-    /// Adds a link.
-    pub fn park(&self, link: Link) {
+    /// Adds an idle link to the pool.
+    pub fn park(&self, link: TransferLink) {
         let mut state = self.state();
         if state.idle.len() >= 2 * MAX_LINKS {
             state.idle.remove(0);
@@ -99,17 +101,20 @@ impl Pool {
     }
 
     /// Closes the links that have been idle for too long.
-    pub fn tidy(&self) {
+    pub fn close_idle(&self) {
         drop(self.state());
     }
 
-    /// Whether a link is waiting for a request.
     pub fn has_idle(&self) -> bool {
         !self.state().idle.is_empty()
     }
 
-    /// Takes an idle link, or else opens one. Without `open` it waits for a parked one.
-    pub fn take(&self, open: Option<&dyn Fn() -> io::Result<Link>>, pulse: Pulse<'_>) -> io::Result<Lease<'_>> {
+    /// Acquires an idle link or opens a new one. Without `open`, waits for a link to be parked.
+    pub fn acquire(
+        &self,
+        open: Option<&dyn Fn() -> io::Result<TransferLink>>,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<PooledLink<'_>> {
         let mut since = Instant::now();
         loop {
             let mut state = self.state();
@@ -117,21 +122,21 @@ impl Pool {
             if idle.is_some() || (open.is_some() && state.in_use < MAX_LINKS) {
                 state.in_use += 1;
                 drop(state);
-                let place = Place(self);
+                let in_use_guard = InUseGuard(self);
                 let is_reused = idle.is_some();
                 let link = idle.map(Ok).or_else(|| open.map(|open| open())).expect("one of them is there")?;
                 if !is_reused {
                     self.state().local_ip = link.local_ip;
                 }
-                return Ok(Lease { link, is_reused, place });
+                return Ok(PooledLink { link, is_reused, in_use_guard });
             }
             if state.in_use > 0 {
                 since = Instant::now();
-            } else if since.elapsed() > PARKED_WITHIN {
-                return Err(cut("it has opened no connection for files"));
+            } else if since.elapsed() > PARK_TIMEOUT {
+                return Err(disconnect_error("it has opened no connection for files"));
             }
-            drop(self.changed.wait_timeout(state, PAUSE));
-            pulse()?;
+            drop(self.changed.wait_timeout(state, POLL_INTERVAL));
+            keepalive()?;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Recognises this program's own credentials, which are never sent as a part of a directory.
+//! Recognises mutirão's own credentials, so that they are never uploaded as part of a directory.
 
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
@@ -8,13 +8,13 @@ use mutirao_auth::AnyClaims;
 use mutirao_os::{Stamp, state_directory};
 use mutirao_wire::Token;
 
-/// The contents of the files with the token, the secret and the private key that this process was given.
+/// The contents of the token, secret and private key files that this process uses.
 pub static CREDENTIALS_IN_USE: OnceLock<Vec<Vec<u8>>> = OnceLock::new();
 
-/// No token, secret or key has more bytes.
+/// The maximum size of a token, secret or key.
 const MAX_BYTES: u64 = 8 << 10;
 
-/// Whether this is the state directory, the directory of a lab in it, or a file with a token, a secret or a key.
+/// Whether the path is the state directory, a lab directory inside it, or a file that contains a token, secret or key.
 pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     if found.is_dir() {
@@ -31,7 +31,7 @@ pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
     if CREDENTIALS_IN_USE.get().into_iter().flatten().any(is_copy_of) {
         return true;
     }
-    // Reading every small file would undo the cache of hashes.
+    // Reading every small file would defeat the hash cache.
     let is_suspect = Stamp::of(found).mode & 0o077 == 0 || name.contains("token") || name.contains("secret");
     let Some(Ok(text)) = is_suspect.then(|| fs::read_to_string(path)) else { return false };
     let text = text.trim();
@@ -42,7 +42,7 @@ pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
 fn real_state_directory() -> Option<&'static Path> {
     static REAL: OnceLock<PathBuf> = OnceLock::new();
     if REAL.get().is_none() {
-        // It may not exist yet, so a failure is not remembered.
+        // The state directory may not exist yet, so a failure is not cached.
         let _: Result<(), _> = REAL.set(fs::canonicalize(state_directory().ok()?).ok()?);
     }
     REAL.get().map(PathBuf::as_path)

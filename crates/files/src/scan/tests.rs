@@ -15,53 +15,53 @@ fn directory(words: &str) -> tempfile::TempDir {
     dir
 }
 
-/// The files and links that a job would get.
-fn found(base: &Path, typed: &str, exclusions: &Exclusions) -> io::Result<String> {
-    let mut scan = Scan::default();
-    scan.add(Name::of_path(Path::new(typed)).unwrap(), base, Path::new(typed), exclusions)?;
-    let word = |(name, node): (&Name, &Node)| match node {
-        Node::Directory => None,
-        Node::File(_) => Some(name.to_string()),
-        Node::Link(text) => Some(format!("{name}>{}", String::from_utf8_lossy(text))),
+/// Scans an input, and lists the files and symlinks that a job would get.
+fn scanned_paths(base: &Path, typed: &str, exclusions: &Exclusions) -> io::Result<String> {
+    let mut scan = InputScan::default();
+    scan.add(TreePath::from_path(Path::new(typed)).unwrap(), base, Path::new(typed), exclusions)?;
+    let word = |(name, node): (&TreePath, &TreeNode)| match node {
+        TreeNode::Directory => None,
+        TreeNode::File(_) => Some(name.to_string()),
+        TreeNode::Link(text) => Some(format!("{name}>{}", String::from_utf8_lossy(text))),
     };
     Ok(Vec::from_iter(scan.tree.iter().filter_map(word)).join(" "))
 }
 
 #[test]
-fn links_inside_an_input_stay_and_others_are_followed() {
+fn symlinks_inside_an_input_are_preserved_and_others_are_followed() {
     let dir = directory("in/lib/a=1 in/lib64>lib in/lib/up>../lib64/a in/.#a>ana@desk.7 in/out>../far far/b=2 far/c>b");
     let expected = "in/.#a>ana@desk.7 in/lib/a in/lib/up>../lib64/a in/lib64>lib in/out/b in/out/c>b";
-    assert_eq!(found(dir.path(), "in", &Exclusions::default()).unwrap(), expected);
+    assert_eq!(scanned_paths(dir.path(), "in", &Exclusions::default()).unwrap(), expected);
     symlink("/nowhere", dir.path().join("far/lost")).unwrap();
-    assert!(found(dir.path(), "in", &Exclusions::default()).unwrap_err().to_string().contains("leads nowhere"));
+    assert!(scanned_paths(dir.path(), "in", &Exclusions::default()).unwrap_err().to_string().contains("leads nowhere"));
 }
 
 #[test]
 fn patterns_follow_the_rules_of_gitignore_and_never_hide_the_input_itself() {
     let dir =
         directory("p/a.log=1 p/keep.log=1 p/build/x=1 p/src/build=1 p/src/y.tmp=1 p/z.tmp=1 p/out/r=1 p/.git/h=1");
-    // As Notepad saves it.
+    // A BOM and CR LF line endings, as Notepad writes them.
     fs::write(dir.path().join(IGNORE_FILE), "\u{feff}*.log\r\n!keep.log\r\nbuild/\r\n.mutiraoignore\r\n").unwrap();
     fs::write(dir.path().join("p/src").join(IGNORE_FILE), "# CR alone ends a line too\r/*.tmp\r").unwrap();
     let exclusions = Exclusions::new(&[".git".to_owned()], Some(&dir.path().join("p/out"))).unwrap();
     for typed in [".", "p"] {
-        assert_eq!(found(dir.path(), typed, &exclusions).unwrap(), "p/keep.log p/src/build p/z.tmp", "{typed}");
+        assert_eq!(scanned_paths(dir.path(), typed, &exclusions).unwrap(), "p/keep.log p/src/build p/z.tmp", "{typed}");
     }
-    assert_eq!(found(dir.path(), "p/a.log", &exclusions).unwrap(), "p/a.log");
+    assert_eq!(scanned_paths(dir.path(), "p/a.log", &exclusions).unwrap(), "p/a.log");
     for pattern in ["p/src", "./p/src", "/src"] {
         let exclusions = Exclusions::new(&[pattern.to_owned()], None).unwrap();
-        assert!(!found(dir.path(), "p", &exclusions).unwrap().contains("src"), "{pattern}");
+        assert!(!scanned_paths(dir.path(), "p", &exclusions).unwrap().contains("src"), "{pattern}");
     }
 }
 
 #[test]
-fn a_remembered_hash_is_not_used_after_an_edit_that_keeps_the_size_and_the_time() {
+fn a_cached_hash_is_not_used_after_an_edit_that_preserves_size_and_mtime() {
     let dir = directory("in/small=old");
     let input = dir.path().join("in");
     fs::write(input.join("large"), vec![0; 9 << 20]).unwrap();
     let content = || {
-        let mut scan = Scan { hashes: Some(dir.path().join("hashes")), ..Scan::default() };
-        scan.add(Name::default(), &input, Path::new("."), &Exclusions::default()).unwrap();
+        let mut scan = InputScan { hash_cache_dir: Some(dir.path().join("hashes")), ..InputScan::default() };
+        scan.add(TreePath::default(), &input, Path::new("."), &Exclusions::default()).unwrap();
         scan.tree.get(&name("large")).cloned()
     };
     let before = content();
@@ -72,5 +72,5 @@ fn a_remembered_hash_is_not_used_after_an_edit_that_keeps_the_size_and_the_time(
     let edited = vec![1; 9 << 20];
     fs::write(input.join("large"), &edited).unwrap();
     File::open(input.join("large")).unwrap().set_modified(time).unwrap();
-    assert!(matches!(content(), Some(Node::File(file)) if file.content == Object::of(&edited)));
+    assert!(matches!(content(), Some(TreeNode::File(file)) if file.content == Object::of(&edited)));
 }

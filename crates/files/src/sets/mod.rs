@@ -1,14 +1,14 @@
-//! The form in which curl and earlier releases know files: a *set* has folders of plain files, which travel over HTTP,
-//! one connection for each.
+//! The file transfer format for curl and earlier releases: a *set* has folders of plain files, which are sent over
+//! HTTP, one connection for each.
 //!
-//! A file at the top with an ordinary name travels as it is, and the file [`EXECUTABLES`] says whether it is
-//! executable. All others travel in tar archives, which hold only files and directories. Times and links do not travel.
+//! A top-level file with an ordinary name is sent as it is, and the file [`EXECUTABLES`] says whether it is executable.
+//! All others are sent in tar archives, which hold only files and directories. Times and symlinks are not preserved.
 //!
 //! ```text
 //!   remote   lists, uploads and downloads the plain files of a folder
 //!   pack     presents a tree as plain files
 //!   unpack   reads plain files as a tree
-//!   bundle   the outputs of all predecessors of a job as one plain file
+//!   bundle   the outputs of all dependencies of a job as one plain file
 //! ```
 //!
 //! [`EXECUTABLES`]: mutirao_wire::files::EXECUTABLES
@@ -25,33 +25,33 @@ use std::time::Duration;
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::Stream;
 use mutirao_wire::Address;
-pub use pack::{Parcel, PlainFile};
-pub use remote::Remote;
-pub use unpack::{Keep, Unpacker};
+pub use pack::{PackedTree, PlainFile};
+pub use remote::RemoteFolder;
+pub use unpack::{StoreFileFn, Unpacker};
 
-use crate::STALLED;
+use crate::STALL_TIMEOUT;
 
-/// What a folder holds.
+/// The kind of files that a folder holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holding {
+pub enum FolderKind {
     Inputs,
     Outputs,
     /// The inputs of an app, which are all in one archive.
     App,
 }
 
-/// Connects to a master. Also returns what to send as `Host`: a master accepts any IP address, but only the names that
-/// it knows.
-pub(crate) fn connect(to: &Address, tls: Option<&Certificates>, patience: Duration) -> io::Result<(Stream, Address)> {
+/// Connects to a master. Also returns the IP address to use as the `Host` header, because a master accepts any IP
+/// address but only known host names.
+pub(crate) fn connect(to: &Address, tls: Option<&Certificates>, timeout: Duration) -> io::Result<(Stream, Address)> {
     let mut stream = Err(ErrorKind::AddrNotAvailable.into());
     for socket in mutirao_transport::routes::to(to).to_string().to_socket_addrs()? {
-        stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, patience));
+        stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, timeout));
     }
     let stream = Stream::new(stream?, None);
     stream.socket.set_nodelay(true)?;
-    let stream = stream.secure(tls, &to.host, patience)?;
-    stream.socket.set_read_timeout(Some(STALLED))?;
-    stream.socket.set_write_timeout(Some(STALLED))?;
+    let stream = stream.secure(tls, &to.host, timeout)?;
+    stream.socket.set_read_timeout(Some(STALL_TIMEOUT))?;
+    stream.socket.set_write_timeout(Some(STALL_TIMEOUT))?;
     let host = Address::of(stream.socket.peer_addr()?);
     Ok((stream, host))
 }

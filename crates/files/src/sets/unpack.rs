@@ -1,4 +1,4 @@
-//! Reads the plain files of a folder as a tree. A wrong archive gives an error of the kind `InvalidInput`.
+//! Converts the plain files and tar archives of a folder into a tree. An invalid archive fails with `InvalidInput`.
 
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -7,89 +7,92 @@ use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::files::{EXECUTABLES, Listing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, is_archive};
 use tar::EntryType;
 
-use super::Holding;
-use super::pack::NO_TIME;
-use crate::attached::{OURS, aside};
-use crate::{FileEntry, Name, Node, Object, Tree, refused};
+use super::FolderKind;
+use super::pack::FIXED_MTIME;
+use crate::attached::{INTERNAL_OUTPUTS, hidden_name};
+use crate::{FileEntry, Object, Tree, TreeNode, TreePath, refused};
 
-/// The most bytes between the contents of two files in an archive. They are read into memory.
+/// The maximum size of the headers between two files in an archive. Headers are read into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
 
-/// Takes the content of a file with this size, and returns its name.
-pub type Keep<'a> = &'a mut dyn FnMut(u64, &mut dyn Read) -> io::Result<Object>;
+/// Stores the content of a file with this size, and returns its content address.
+pub type StoreFileFn<'a> = &'a mut dyn FnMut(u64, &mut dyn Read) -> io::Result<Object>;
 
-/// The tree of one folder while it is being read.
+/// Builds a tree from the plain files of one folder.
 pub struct Unpacker {
     pub tree: Tree,
-    holding: Holding,
+    folder_kind: FolderKind,
     executables: SortedSet<String>,
-    /// The entries of all archives so far.
+    /// The number of entries in all archives so far.
     packed: usize,
 }
 
 impl Unpacker {
-    pub fn new(holding: Holding) -> Unpacker {
-        Unpacker { tree: Tree::default(), holding, executables: SortedSet::new(), packed: 0 }
+    pub fn new(folder_kind: FolderKind) -> Unpacker {
+        Unpacker { tree: Tree::default(), folder_kind, executables: SortedSet::new(), packed: 0 }
     }
 
     /// The names and sizes of the files of a folder, in the order in which to add them.
-    pub fn in_order(listing: &Listing) -> Vec<(String, u64)> {
+    pub fn sorted_files(listing: &Listing) -> Vec<(String, u64)> {
         let mut files = Vec::from_iter(listing.files.clone());
         files.order_by_key(|(name, _)| (name != EXECUTABLES, is_archive(name)));
         files
     }
 
-    /// Adds one of them. It need not read `bytes` to the end.
-    pub fn add(&mut self, name: &str, size: u64, bytes: &mut dyn Read, keep: Keep<'_>) -> io::Result<()> {
+    /// Adds one plain file. It may not read `bytes` to the end.
+    pub fn add(&mut self, name: &str, size: u64, bytes: &mut dyn Read, store_file: StoreFileFn<'_>) -> io::Result<()> {
         if name == EXECUTABLES {
-            // This has room for the longest names of all files.
+            // The limit suffices even if all files have names of maximum length.
             let names = io::read_to_string(bytes.take(256 * MAX_FILES as u64))?;
             self.executables.extend(names.lines().map(str::to_owned));
             return Ok(());
         }
         if is_archive(name) {
-            return self.unpack(bytes, keep);
+            return self.unpack(bytes, store_file);
         }
-        let path = |name: &str| Name::parse(name).ok_or_else(|| refused(format!("{name:?} is no name of a file")));
-        if name == PARAMS_FILE && self.holding == Holding::Inputs {
-            self.tree.insert(path(PARAMS_MARK)?, Node::File(FileEntry::plain(Object::of(&[]))))?;
+        let path = |name: &str| TreePath::parse(name).ok_or_else(|| refused(format!("{name:?} is no name of a file")));
+        if name == PARAMS_FILE && self.folder_kind == FolderKind::Inputs {
+            self.tree.insert(path(PARAMS_MARK)?, TreeNode::File(FileEntry::plain(Object::of(&[]))))?;
         }
         let mode = if self.executables.contains(name) { 0o755 } else { 0o644 };
-        self.add_file(path(name)?, FileEntry { content: keep(size, bytes)?, mode, modified: None })
+        self.add_file(path(name)?, FileEntry { content: store_file(size, bytes)?, mode, modified: None })
     }
 
-    /// A later file replaces an earlier one, as with `tar x`, unless that is one of our outputs.
-    fn add_file(&mut self, name: Name, file: FileEntry) -> io::Result<()> {
-        if let Some(Node::File(earlier)) = self.tree.get(&name).cloned() {
+    /// A later file replaces an earlier one, as with `tar x`, unless the earlier one is an internal output.
+    fn add_file(&mut self, name: TreePath, file: FileEntry) -> io::Result<()> {
+        if let Some(TreeNode::File(earlier)) = self.tree.get(&name).cloned() {
             self.tree.remove(&name);
-            if let Some(ours) = name.at_top().filter(|top| self.holding == Holding::Outputs && OURS.contains(top)) {
-                self.tree.insert(aside(ours), Node::File(earlier))?;
+            if let Some(internal) = name
+                .top_level_name()
+                .filter(|top| self.folder_kind == FolderKind::Outputs && INTERNAL_OUTPUTS.contains(top))
+            {
+                self.tree.insert(hidden_name(internal), TreeNode::File(earlier))?;
             }
         }
-        self.tree.insert(name, Node::File(file))
+        self.tree.insert(name, TreeNode::File(file))
     }
 
-    fn unpack(&mut self, from: &mut dyn Read, keep: Keep<'_>) -> io::Result<()> {
+    fn unpack(&mut self, from: &mut dyn Read, store_file: StoreFileFn<'_>) -> io::Result<()> {
         let allowed = Cell::new(MAX_HEADER_BYTES);
-        let mut archive = tar::Archive::new(Limited { from, allowed: &allowed });
+        let mut archive = tar::Archive::new(ArchiveReader { from, allowed: &allowed });
         for entry in archive.entries()? {
-            let mut entry = entry.map_err(wrong_archive)?;
+            let mut entry = entry.map_err(invalid_archive)?;
             allowed.set(entry.size().saturating_add(MAX_HEADER_BYTES));
             self.packed += 1;
             if self.packed > MAX_TREE_ENTRIES {
                 return Err(refused(format!("the archives hold more than {MAX_TREE_ENTRIES} files and directories")));
             }
-            let path = entry.path().map_err(wrong_archive)?.into_owned();
+            let path = entry.path().map_err(invalid_archive)?.into_owned();
             let header = entry.header();
             let mode = if header.mode().is_ok_and(|mode| mode & 0o100 != 0) { 0o755 } else { 0o644 };
-            let seconds = header.mtime().ok().filter(|seconds| ![0, NO_TIME].contains(seconds));
+            let seconds = header.mtime().ok().filter(|seconds| ![0, FIXED_MTIME].contains(seconds));
             let modified = seconds.and_then(|seconds| i64::try_from(seconds).ok()?.checked_mul(1_000_000_000));
-            match (Name::of_path(&path), header.entry_type()) {
+            match (TreePath::from_path(&path), header.entry_type()) {
                 (_, EntryType::XGlobalHeader) => {}
                 (Some(name), EntryType::Directory) if name.is_empty() => {}
-                (Some(name), EntryType::Directory) => self.tree.insert(name, Node::Directory)?,
+                (Some(name), EntryType::Directory) => self.tree.insert(name, TreeNode::Directory)?,
                 (Some(name), EntryType::Regular) if !name.is_empty() => {
-                    self.add_file(name, FileEntry { content: keep(entry.size(), &mut entry)?, mode, modified })?;
+                    self.add_file(name, FileEntry { content: store_file(entry.size(), &mut entry)?, mode, modified })?;
                 }
                 (Some(_), _) => {
                     return Err(refused(format!("{path:?} in an archive is neither a file nor a directory")));
@@ -103,14 +106,14 @@ impl Unpacker {
     }
 }
 
-/// The bytes of an archive. It fails when more are read than `allowed`, and at their end, which a complete archive
-/// announces earlier. So a file that is cut never passes for a short one.
-struct Limited<'a, R> {
+/// Reads an archive. Fails after more than `allowed` bytes, and at end of file, which a complete archive never reaches.
+/// A truncated file is therefore never mistaken for a short one.
+struct ArchiveReader<'a, R> {
     from: R,
     allowed: &'a Cell<u64>,
 }
 
-impl<R: Read> Read for Limited<'_, R> {
+impl<R: Read> Read for ArchiveReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.from.by_ref().take(self.allowed.get()).read(buffer)?;
         if count == 0 && !buffer.is_empty() {
@@ -121,7 +124,7 @@ impl<R: Read> Read for Limited<'_, R> {
     }
 }
 
-fn wrong_archive(error: io::Error) -> io::Error {
+fn invalid_archive(error: io::Error) -> io::Error {
     refused(format!("an archive cannot be read: {}", mutirao_wire::text::printable(&error.to_string())))
 }
 
@@ -142,12 +145,12 @@ mod tests {
     }
 
     fn unpacked(mut archive: &[u8]) -> io::Result<Tree> {
-        let mut unpacker = Unpacker::new(Holding::Inputs);
-        unpacker.unpack(&mut archive, &mut |size, from| Object::of_reader(from, size)).map(|()| unpacker.tree)
+        let mut unpacker = Unpacker::new(FolderKind::Inputs);
+        unpacker.unpack(&mut archive, &mut |size, from| Object::from_reader(from, size)).map(|()| unpacker.tree)
     }
 
     #[test]
-    fn archives_with_links_with_names_that_lead_out_or_without_an_end_are_refused() {
+    fn archives_with_links_escaping_paths_or_no_end_marker_are_refused() {
         let good = archive_with("./a/b", EntryType::Regular, &[7; 2000]);
         assert_eq!(unpacked(&good).unwrap().file("a/b").unwrap().content, Object::of(&[7; 2000]));
         let names = ["../x", "a/../../x", "/x", "."].map(|name| archive_with(name, EntryType::Regular, b""));

@@ -1,26 +1,29 @@
-//! The objects that a master or a worker keeps. Each is stored once, however many jobs and users have it.
+//! The content-addressed object store of a master or a worker. Each object is stored once, however many jobs and users
+//! refer to it.
 //!
-//! **A hash is a name, not a right.** The store knows for each [`Scope`] which objects were sent in it. An object that
-//! only others have sent counts as missing, so nobody learns that it exists, and nobody gets it by naming it.
+//! **Knowing a hash grants no access.** The store records which objects were sent in each [`AccessScope`]. An object
+//! that only others have sent counts as missing, so nobody learns that it exists, and nobody gets it by naming it.
 //!
-//! A *folder* is a record that gives some roots a name: the inputs of a set, or the outputs of an attempt. What the
-//! folders of live sets stand for is kept, and so is what a [`Pin`] holds. All else is a cache; see `trim`.
+//! A *folder* is a record that names some roots: the inputs of a set, or the outputs of an attempt. Objects are kept if
+//! they are reachable from the folders of live sets or held by an [`ObjectPin`]. Everything else is a cache; see
+//! `trim`.
 //!
-//! On the [`Disk`], a large object is a file of its own. Small objects and records are gathered in *packs*, so that
-//! thousands cost one sync. No file ever changes. The index is in memory, and is read from the files at first use.
+//! On the [`StoreDisk`], each large object has its own file. Small objects and records are grouped into *packs*, so
+//! that thousands of them need only one sync. Files are immutable. The index is kept in memory, and is rebuilt from the
+//! files on first use.
 //!
 //! ```text
-//!   index    which file has what, and the format of packs
-//!   intake   checks and stores what arrives
-//!   trim     deletes from the cache;  checkpoints: keeps only the newest of each job
+//!   index    maps objects to files, and defines the pack format
+//!   writer   verifies and stores incoming objects
+//!   trim     evicts cached files;  checkpoints: keeps only the newest checkpoints of each job
 //! ```
 
 mod checkpoints;
 mod index;
-mod intake;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trim;
+mod writer;
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -28,73 +31,73 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use index::{FileId, Index};
-pub use intake::Intake;
+use index::{FileId, StoreIndex};
 use serde::{Deserialize, Serialize};
+pub use writer::StoreWriter;
 
-use crate::listing::{self, Listings, Survey};
-use crate::{Object, ReadSeek, Source, Tree};
+use crate::listing::{self, ListingMap, ReachableObjects};
+use crate::{Object, ObjectSource, ReadSeek, Tree};
 
-/// One request asks for at most this many objects.
+/// The maximum number of objects in one request.
 pub const BATCH_OBJECTS: usize = 8192;
 
-/// The size and the number of the listings that are kept in memory for the orders of jobs.
-const SHORT_LISTING: u64 = 512;
+/// The maximum size and number of the listings that are cached in memory for job assignments.
+const SHORT_LISTING_BYTES: u64 = 512;
 const MAX_SHORT_LISTINGS: usize = 4096;
 
-/// How long a thread waits for objects that another one fetches, before it looks whether it is still wanted.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often a thread that waits for another thread's fetch checks for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Those who may know of each other's files: one user, or the jobs of one neighbour.
+/// An isolation domain within which files are shared: one user, or the jobs of one neighbour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Scope(u128);
+pub struct AccessScope(u128);
 
-impl Scope {
+impl AccessScope {
     /// The name under which a worker stores plain files of this scope. It must never change.
     pub fn record_name(self, name: &str) -> String {
         format!("Scope({}) {name}", self.0)
     }
 
-    /// The scope with this description.
-    pub fn of(text: &str) -> Scope {
+    /// Derives a scope from a string that identifies it.
+    pub fn of(text: &str) -> AccessScope {
         let hash = Object::of(text.as_bytes()).hash;
-        Scope(u128::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes")))
+        AccessScope(u128::from_be_bytes(*hash.first_chunk().expect("a hash has 32 bytes")))
     }
 }
 
-/// The name of a file on the [`Disk`]. Both parts have only letters, digits and `-`.
+/// The name of a file on the [`StoreDisk`]. Both parts have only letters, digits and `-`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct FileName {
-    /// The name of its only object, or that of a pack.
+pub struct StoreFileName {
+    /// The name of the file's only object, or the name of a pack.
     pub content: String,
     pub scope: String,
-    /// False while it grows, and after a transfer was cut.
+    /// False while the file is being written, and after an interrupted transfer.
     pub is_complete: bool,
 }
 
-/// A file that is being written. Dropping it keeps what was added, as a file that is not complete.
-pub trait Writing {
-    /// After an error the file is gone.
+/// A store file that is open for writing. Dropping the writer leaves the data as an incomplete file.
+pub trait StoreFileWriter {
+    /// Appends to the file. An error deletes the file.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
-    /// Makes it complete and durable.
-    fn end(self: Box<Self>) -> io::Result<()>;
+    /// Marks the file as complete and makes it durable.
+    fn commit(self: Box<Self>) -> io::Result<()>;
 }
 
-/// Where a store keeps its files.
-pub trait Disk: Send + Sync {
-    /// All files, each with its size in bytes and the time when it was written.
-    fn list(&self) -> io::Result<Vec<(FileName, u64, SystemTime)>>;
-    fn read(&self, name: &FileName) -> io::Result<Box<dyn ReadSeek>>;
-    /// Begins a file of about `size` bytes, or continues it at byte `from`. Fails with `ResourceBusy` while somebody
-    /// else writes it, and with `InvalidInput` if it has fewer than `from` bytes.
-    fn write(&self, name: &FileName, from: u64, size: u64) -> io::Result<Box<dyn Writing + '_>>;
-    /// It is no error if the file does not exist.
-    fn remove(&self, name: &FileName) -> io::Result<()>;
-    /// The bytes that are free for files.
-    fn room(&self) -> u64;
+/// The storage backend of an object store.
+pub trait StoreDisk: Send + Sync {
+    /// Lists all files with their sizes in bytes and their modification times.
+    fn list(&self) -> io::Result<Vec<(StoreFileName, u64, SystemTime)>>;
+    fn read(&self, name: &StoreFileName) -> io::Result<Box<dyn ReadSeek>>;
+    /// Creates a file of about `size` bytes, or resumes it at offset `from`. Fails with `ResourceBusy` if another
+    /// writer has it open, and with `InvalidInput` if it is shorter than `from`.
+    fn write(&self, name: &StoreFileName, from: u64, size: u64) -> io::Result<Box<dyn StoreFileWriter + '_>>;
+    /// Deletes a file. A missing file is not an error.
+    fn remove(&self, name: &StoreFileName) -> io::Result<()>;
+    /// The disk space available for files, in bytes.
+    fn free_bytes(&self) -> u64;
 }
 
-/// Some roots under a name.
+/// A named list of root listings: the inputs of a set, or the outputs of an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct Folder {
@@ -102,69 +105,70 @@ pub struct Folder {
     /// The name of the folder in its set.
     #[serde(default)]
     pub folder: String,
-    /// The trees that are merged into one directory. Where two have the same name, the earlier one counts.
+    /// The trees that are merged into one directory. If two contain the same path, the earlier one wins.
     pub roots: Vec<Object>,
 }
 
-/// Keeps only those of some sets whose files are needed.
-pub type Needs = Box<dyn Fn(&mut HashSet<String>) -> io::Result<()> + Send + Sync>;
+/// Filters a collection of set names, keeping the sets whose files are still needed.
+pub type RetainLiveSetsFn = Box<dyn Fn(&mut HashSet<String>) -> io::Result<()> + Send + Sync>;
 
-/// Gives up at most this many results that are only kept while there is room. Returns the set and the job of each.
-pub type Evict = Box<dyn Fn(usize) -> io::Result<Vec<(mutirao_wire::SetName, mutirao_wire::JobId)>> + Send + Sync>;
+/// Evicts at most this many of the results that are kept only while there is disk space. Returns the set and the job of
+/// each.
+pub type EvictResultsFn =
+    Box<dyn Fn(usize) -> io::Result<Vec<(mutirao_wire::SetName, mutirao_wire::JobId)>> + Send + Sync>;
 
-/// Keeps objects in the store as long as it exists, also those that arrive later.
+/// Protects objects from eviction until it is dropped, including objects that are stored after being pinned.
 #[derive(Clone)]
-pub struct Pin(Arc<Mutex<HashSet<Object>>>);
+pub struct ObjectPin(Arc<Mutex<HashSet<Object>>>);
 
-impl Pin {
-    /// Call it before asking whether the store has them.
+impl ObjectPin {
+    /// Pins objects. Call this before checking whether the store has them.
     pub fn add(&self, objects: &[Object]) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(objects);
     }
 }
 
-/// See the module.
-pub struct Store {
-    disk: Box<dyn Disk>,
-    needs: Needs,
+/// The content-addressed store of a master or a worker.
+pub struct ObjectStore {
+    disk: Box<dyn StoreDisk>,
+    retain_live_sets: RetainLiveSetsFn,
     /// Called when the disk is full although the cache is empty.
-    pub evict: Option<Evict>,
-    /// Asks the other caches on the disk to give way until this many bytes are free.
+    pub evict: Option<EvictResultsFn>,
+    /// Asks the other caches on the disk to evict files until this many bytes are free.
     pub reclaim: Box<dyn Fn(u64) + Send + Sync>,
-    /// The limit of the cache in bytes.
-    /// The limit of the cache. A new one counts from the next trimming.
+    /// The size limit of the cache in bytes. A change takes effect at the next trim.
     pub max_cache_bytes: AtomicU64,
-    /// `None` until it is read from the disk.
-    index: Mutex<Option<Index>>,
-    /// Signals the end of a [`Claim`].
+    /// The index, which is loaded from the disk on first use.
+    index: Mutex<Option<StoreIndex>>,
+    /// Notified when a [`FetchClaim`] is dropped.
     released: Condvar,
     trimming: Mutex<()>,
-    short_listings: Mutex<Listings>,
+    short_listings: Mutex<ListingMap>,
 }
 
 /// The locked index.
-struct Locked<'a>(MutexGuard<'a, Option<Index>>);
+struct IndexGuard<'a>(MutexGuard<'a, Option<StoreIndex>>);
 
-impl std::ops::Deref for Locked<'_> {
-    type Target = Index;
+impl std::ops::Deref for IndexGuard<'_> {
+    type Target = StoreIndex;
 
-    fn deref(&self) -> &Index {
+    fn deref(&self) -> &StoreIndex {
         self.0.as_ref().expect("the index is read before it is handed out")
     }
 }
 
-impl std::ops::DerefMut for Locked<'_> {
-    fn deref_mut(&mut self) -> &mut Index {
+impl std::ops::DerefMut for IndexGuard<'_> {
+    fn deref_mut(&mut self) -> &mut StoreIndex {
         self.0.as_mut().expect("the index is read before it is handed out")
     }
 }
 
-impl Store {
-    /// Does not touch the disk yet.
-    pub fn new(disk: Box<dyn Disk>, needs: Needs, max_cache_bytes: u64) -> Store {
-        Store {
+impl ObjectStore {
+    /// Creates a store without accessing the disk.
+    pub fn new(disk: Box<dyn StoreDisk>, retain_live_sets: RetainLiveSetsFn, max_cache_bytes: u64) -> ObjectStore {
+        ObjectStore {
             disk,
-            needs,
+            retain_live_sets,
             evict: None,
             reclaim: Box::new(drop),
             max_cache_bytes: max_cache_bytes.into(),
@@ -175,39 +179,39 @@ impl Store {
         }
     }
 
-    fn index(&self) -> io::Result<Locked<'_>> {
+    fn index(&self) -> io::Result<IndexGuard<'_>> {
         let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
         if index.is_none() {
-            *index = Some(Index::read(&*self.disk)?);
+            *index = Some(StoreIndex::load(&*self.disk)?);
         }
-        Ok(Locked(index))
+        Ok(IndexGuard(index))
     }
 
-    /// A new pin that holds nothing yet.
-    pub fn pin(&self) -> io::Result<Pin> {
-        let pin = Pin(Arc::default());
+    /// Creates an empty pin.
+    pub fn pin(&self) -> io::Result<ObjectPin> {
+        let pin = ObjectPin(Arc::default());
         let mut index = self.index()?;
         index.pins.retain(|pin| pin.strong_count() > 0);
         index.pins.push(Arc::downgrade(&pin.0));
         Ok(pin)
     }
 
-    /// Those of some objects that were not sent in this scope, each with the number of its bytes that have arrived.
-    pub fn missing(&self, scope: Scope, objects: &[Object]) -> io::Result<Vec<(Object, u64)>> {
+    /// Returns the objects that were not sent in this scope, each with the number of its bytes received so far.
+    pub fn missing(&self, scope: AccessScope, objects: &[Object]) -> io::Result<Vec<(Object, u64)>> {
         let mut index = self.index()?;
         let mut missing = Vec::new();
         for object in objects {
             if !index.has(scope, *object) {
-                missing.push((*object, index.arrived(scope, *object)));
+                missing.push((*object, index.bytes_received(scope, *object)));
             }
         }
         Ok(missing)
     }
 
-    /// Reserves a batch of the missing objects for the caller to fetch, so that no other thread fetches them too.
-    /// Objects that are there are removed from `wanted`. If others fetch all the rest, it waits a moment for them, and
-    /// the claim is empty. It takes no further objects once it has `max_bytes`.
-    pub fn claim(&self, scope: Scope, wanted: &mut Vec<Object>, max_bytes: u64) -> io::Result<Claim<'_>> {
+    /// Reserves a batch of missing objects for the caller to fetch, so that no other thread fetches them too. Stored
+    /// objects are removed from `wanted`. If other threads are fetching all the rest, waits briefly and returns an
+    /// empty claim. Stops adding objects once the claim has `max_bytes`.
+    pub fn claim(&self, scope: AccessScope, wanted: &mut Vec<Object>, max_bytes: u64) -> io::Result<FetchClaim<'_>> {
         let mut index = self.index()?;
         wanted.retain(|object| !index.has(scope, *object));
         let mut objects = Vec::new();
@@ -222,24 +226,24 @@ impl Store {
             }
         }
         if objects.is_empty() && !wanted.is_empty() {
-            drop(self.released.wait_timeout(index.0, PAUSE));
+            drop(self.released.wait_timeout(index.0, POLL_INTERVAL));
         }
-        Ok(Claim { store: self, scope, objects })
+        Ok(FetchClaim { store: self, scope, objects })
     }
 
-    /// The roots of a folder, if there is such a record.
+    /// The roots of a folder, or `None` if the folder is not recorded.
     pub fn roots(&self, set: &str, folder: &str) -> io::Result<Option<Vec<Object>>> {
         Ok(self.index()?.roots(set, folder))
     }
 
-    /// Like [`Store::roots`], but it never waits. `None` may also mean that the store is busy.
-    pub fn roots_at_once(&self, set: &str, folder: &str) -> Option<Vec<Object>> {
+    /// A non-blocking version of [`ObjectStore::roots`]. Also returns `None` if the store is busy.
+    pub fn try_roots(&self, set: &str, folder: &str) -> Option<Vec<Object>> {
         self.index.try_lock().ok()?.as_mut()?.roots(set, folder)
     }
 
-    /// Keeps a listing in memory for a while, if it is short.
-    pub fn remember_listing(&self, root: Object) {
-        let Some(Ok(bytes)) = (root.size <= SHORT_LISTING).then(|| self.reader().load(root)) else { return };
+    /// Caches a listing in memory if it is small enough.
+    pub fn cache_listing(&self, root: Object) {
+        let Some(Ok(bytes)) = (root.size <= SHORT_LISTING_BYTES).then(|| self.reader().load(root)) else { return };
         let mut all = self.short_listings.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= MAX_SHORT_LISTINGS {
             all.clear();
@@ -247,28 +251,30 @@ impl Store {
         all.insert(root, bytes);
     }
 
-    /// A listing that was remembered. It never waits for the disk.
-    pub fn listing_at_once(&self, root: Object) -> Option<String> {
+    /// Returns a listing from the in-memory cache. Never waits for the disk.
+    pub fn cached_listing(&self, root: Object) -> Option<String> {
         String::from_utf8(self.short_listings.lock().ok()?.get(&root)?.clone()).ok()
     }
 
-    /// Says that the jobs which these sets were made for have come and gone. Returns whether the store has any of them.
+    /// Reports that the jobs for which these sets were created have been removed. Returns whether the store has any of
+    /// the sets.
     pub fn release(&self, sets: &[String]) -> io::Result<bool> {
         let mut index = self.index()?;
         let now = Instant::now();
         Ok(sets.iter().filter(|set| index.release(set, now)).count() > 0)
     }
 
-    /// Reads objects, whoever has sent them. The caller decides who may have them.
-    pub fn reader(&self) -> Reader<'_> {
-        Reader { store: self, open: None }
+    /// Returns a reader for objects of any scope. The caller is responsible for access control.
+    pub fn reader(&self) -> StoreReader<'_> {
+        StoreReader { store: self, open: None }
     }
 
-    /// Reads what has arrived of an object in this scope, from byte `from` on. Those bytes may not be verified yet.
-    pub fn read_arrived(&self, scope: Scope, object: Object, from: u64) -> io::Result<Box<dyn Read>> {
+    /// Reads the part of an object received so far in this scope, starting at offset `from`. The data may not be
+    /// verified yet.
+    pub fn read_partial(&self, scope: AccessScope, object: Object, from: u64) -> io::Result<Box<dyn Read>> {
         let mut index = self.index()?;
         let (name, start) = match index.has(scope, object) {
-            true => index.place(object).map(|(_, name, start)| (name, start))?,
+            true => index.locate(object).map(|(_, name, start)| (name, start))?,
             false => (Arc::new(scope.file(object.to_string(), false)), 0),
         };
         drop(index);
@@ -277,72 +283,72 @@ impl Store {
         Ok(Box::new(file.take(object.size.saturating_sub(from))))
     }
 
-    /// The CRC-32 of a large object, if this process has computed that while it verified the hash.
+    /// The CRC-32 of a large object, if this process computed it while verifying the hash.
     pub(crate) fn checksum(&self, object: Object) -> Option<u32> {
         let mut index = self.index().ok()?;
-        let (id, ..) = index.place(object).ok()?;
+        let (id, ..) = index.locate(object).ok()?;
         index.files.get(&id)?.contents.checksum
     }
 
-    /// Fails with `NotFound` unless the store has all these objects, from whomever.
+    /// Fails with `NotFound` unless the store has all these objects, in any scope.
     pub fn check_presence(&self, objects: &[Object]) -> io::Result<()> {
         let mut index = self.index()?;
-        objects.iter().filter(|object| object.size > 0).try_for_each(|object| index.place(*object).map(drop))
+        objects.iter().filter(|object| object.size > 0).try_for_each(|object| index.locate(*object).map(drop))
     }
 
-    /// Reads an object, and forgets it if it does not have its hash any more. The error is then `InvalidData`.
+    /// Rehashes an object. If it is corrupt, removes it from the store and fails with `InvalidData`.
     pub fn verify(&self, object: Object) -> io::Result<()> {
-        let found = self.reader().read(object, 0).and_then(|bytes| Object::of_reader(bytes, object.size));
+        let found = self.reader().read(object, 0).and_then(|bytes| Object::from_reader(bytes, object.size));
         match found.and_then(|found| object.check(found)) {
             Ok(()) => Ok(()),
             Err(error) => {
                 log::warn!("a stored file is damaged, and has to be sent again: {error}");
-                self.forget(object)?;
+                self.invalidate(object)?;
                 Err(io::Error::new(ErrorKind::InvalidData, format!("a stored file is damaged: {error}")))
             }
         }
     }
 
-    /// Forgets a damaged object, so that it counts as missing.
-    pub fn forget(&self, object: Object) -> io::Result<()> {
-        let own_file = self.index()?.forget(object);
+    /// Removes a corrupt object, so that it counts as missing.
+    pub fn invalidate(&self, object: Object) -> io::Result<()> {
+        let own_file = self.index()?.remove_object(object);
         own_file.map_or(Ok(()), |name| self.disk.remove(&name))
     }
 
-    /// All objects that these roots stand for. Fails if a listing is missing.
-    pub fn survey(&self, roots: &[Object]) -> io::Result<Survey> {
+    /// All objects reachable from these roots. Fails if a listing is missing.
+    pub fn reachable_objects(&self, roots: &[Object]) -> io::Result<ReachableObjects> {
         let mut reader = self.reader();
-        let mut survey = Survey::default();
+        let mut reachable = ReachableObjects::default();
         for root in roots {
-            survey.add(*root, &mut |listing| reader.load(listing).map(Some))?;
+            reachable.add(*root, &mut |listing| reader.load(listing).map(Some))?;
         }
-        Ok(survey)
+        Ok(reachable)
     }
 
-    /// The trees of these roots as one, in which each may have `most` entries.
-    pub fn tree(&self, roots: &[Object], most: usize) -> io::Result<Tree> {
+    /// Merges the trees of these roots, each of which may have at most `limit` entries.
+    pub fn tree(&self, roots: &[Object], limit: usize) -> io::Result<Tree> {
         let mut reader = self.reader();
         let mut merged = Tree::default();
         for root in roots {
-            let tree = listing::read(*root, most, &mut |level| reader.load_all(level))?;
+            let tree = listing::read(*root, limit, &mut |level| reader.load_all(level))?;
             if merged.is_empty() {
                 merged = tree;
             } else {
-                merged.underlay(&tree);
+                merged.merge_missing(&tree);
             }
         }
         Ok(merged)
     }
 }
 
-/// Objects that one thread is fetching.
-pub struct Claim<'a> {
-    store: &'a Store,
-    scope: Scope,
+/// A thread's reservation of the objects that it is fetching. Released on drop.
+pub struct FetchClaim<'a> {
+    store: &'a ObjectStore,
+    scope: AccessScope,
     pub objects: Vec<Object>,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for FetchClaim<'_> {
     fn drop(&mut self) {
         if self.objects.is_empty() {
             return;
@@ -357,13 +363,13 @@ impl Drop for Claim<'_> {
 }
 
 /// Reads objects of a store. It keeps the last file open, because the next object is usually in the same pack.
-pub struct Reader<'a> {
-    store: &'a Store,
+pub struct StoreReader<'a> {
+    store: &'a ObjectStore,
     open: Option<(FileId, Box<dyn ReadSeek>)>,
 }
 
-impl Reader<'_> {
-    /// The bytes of a listing. If they are damaged, the store forgets them.
+impl StoreReader<'_> {
+    /// Reads and verifies a listing. A corrupt listing is removed from the store.
     pub fn load(&mut self, listing: Object) -> io::Result<Vec<u8>> {
         listing::check_size(listing)?;
         let mut bytes = Vec::new();
@@ -371,24 +377,24 @@ impl Reader<'_> {
         match read.and_then(|_| listing.check(Object::of(&bytes))) {
             Ok(()) => Ok(bytes),
             Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) => {
-                self.store.forget(listing).and(Err(error))
+                self.store.invalidate(listing).and(Err(error))
             }
             Err(error) => Err(error),
         }
     }
 
-    /// The same for several.
-    pub fn load_all(&mut self, listings: &[Object]) -> io::Result<Listings> {
+    /// Loads several listings.
+    pub fn load_all(&mut self, listings: &[Object]) -> io::Result<ListingMap> {
         listings.iter().map(|listing| Ok((*listing, self.load(*listing)?))).collect()
     }
 }
 
-impl Source for Reader<'_> {
+impl ObjectSource for StoreReader<'_> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         if from >= object.size {
             return Ok(Box::new(io::empty()));
         }
-        let (id, name, start) = self.store.index()?.place(object)?;
+        let (id, name, start) = self.store.index()?.locate(object)?;
         let file = match self.open.take().filter(|(open, _)| *open == id) {
             Some((_, file)) => file,
             None => self.store.disk.read(&name)?,

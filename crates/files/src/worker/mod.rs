@@ -1,8 +1,8 @@
-//! Gives each run a directory with its inputs, and finds out what the run has written there.
+//! Prepares a working directory with the inputs of each run, and detects what the run has written there.
 //!
-//! The files are copies of objects in the store, so no run can change what the next one sees. Afterwards, what the run
-//! has created or changed is removed from the directory, which then waits as a *spare*. The next run gets the spare that
-//! is most like its inputs, and only the differences are copied.
+//! Inputs are copied from the store, so a run cannot affect the next one. After a run, its new and modified files are
+//! removed, and the directory is kept as a *spare*. The next run gets the spare that best matches its inputs, and only
+//! the differences are copied.
 
 mod outputs;
 #[cfg(all(test, unix))]
@@ -19,67 +19,70 @@ use mutirao_auth::nonce;
 use mutirao_os::{Stamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_sorted::Order;
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
-pub use outputs::Outputs;
+pub use outputs::RunOutputs;
 
-use crate::local::{self, at, remove_all};
-use crate::store::Store;
-use crate::{FileEntry, Hasher, LARGE, Name, Node, Pulse, Pulsing, Source, Tree, pass_on};
+use crate::local::{self, remove_all, with_path};
+use crate::store::ObjectStore;
+use crate::{
+    FileEntry, KeepaliveFn, KeepaliveReader, LARGE_BYTES, ObjectHasher, ObjectSource, Tree, TreeNode, TreePath,
+    for_each_chunk,
+};
 
-/// The directory of the files, inside that of a run.
+/// The subdirectory of a run's directory that holds the job's files.
 pub const FILES: &str = "files";
 
-/// A spare that no run has used for this long is deleted.
-const KEPT_FOR: Duration = Duration::from_secs(3600);
+/// Spare directories that have been unused for this long are deleted.
+const SPARE_TTL: Duration = Duration::from_secs(3600);
 
 const MAX_SPARES: usize = 256;
 
-/// How many files of a tree are looked up to tell how much a spare is like it.
+/// How many files of a tree are sampled to estimate how similar a spare is to it.
 const SAMPLES: usize = 64;
 
-/// The file that a job finds in `$INPUT`: the input named `stdin`, or else the only one.
-pub fn main_input(tree: &Tree, datasets: &[Name]) -> Option<Name> {
-    let has_dataset = |top: &Name| datasets.iter().any(|dataset| dataset.first() == *top);
+/// The file that `$INPUT` points to: the input named `stdin`, or else the job's only input.
+pub fn main_input(tree: &Tree, datasets: &[TreePath]) -> Option<TreePath> {
+    let has_dataset = |top: &TreePath| datasets.iter().any(|dataset| dataset.first() == *top);
     let mut at_top =
-        tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.at_top() != Some(PARAMS_FILE));
+        tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.top_level_name() != Some(PARAMS_FILE));
     let only = if let (Some((only, _)), None) = (at_top.next(), at_top.next()) { Some(only.clone()) } else { None };
-    [Name::parse(STDIN_FILE), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(Node::File(_))))
+    [TreePath::parse(STDIN_FILE), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(TreeNode::File(_))))
 }
 
-/// An input in a directory.
-struct Placed {
-    node: Node,
+/// An input that was placed in the directory of a run.
+struct PlacedInput {
+    node: TreeNode,
     stamp: Stamp,
-    /// Whether the file was so new at the start of the run that a change may not show in its stamp.
-    is_unsettled: bool,
+    /// Whether the file was written so shortly before the run that a change might not alter its stamp.
+    is_racy: bool,
 }
 
-impl Placed {
-    /// Whether it has not been touched, as far as a stamp shows.
-    fn is_as_placed(&self, found: &Metadata) -> bool {
+impl PlacedInput {
+    /// Whether the input is untouched, as far as its stamp shows.
+    fn is_unchanged(&self, found: &Metadata) -> bool {
         let now = Stamp::of(found);
         match self.node {
-            Node::Directory => found.is_dir() && (now.mode, now.owner) == (self.stamp.mode, self.stamp.owner),
-            Node::File(_) => found.is_file() && now == self.stamp,
-            Node::Link(_) => found.is_symlink() && now == self.stamp,
+            TreeNode::Directory => found.is_dir() && (now.mode, now.owner) == (self.stamp.mode, self.stamp.owner),
+            TreeNode::File(_) => found.is_file() && now == self.stamp,
+            TreeNode::Link(_) => found.is_symlink() && now == self.stamp,
         }
     }
 }
 
-/// The directory of a run. It is deleted when this is dropped.
+/// The working directory of a run, which is deleted on drop.
 pub struct Checkout {
-    /// Holds [`FILES`], and beside it what is too long for the result.
+    /// The directory that holds [`FILES`] and, beside it, output that is too long for the result.
     root: PathBuf,
-    /// The empty name stands for [`FILES`] itself.
-    placed: HashMap<Name, Placed>,
-    /// Whether stamps show every change on its disk.
-    shows_changes: bool,
-    /// What the run has created or changed, without what is below these names. `None` until that was looked for.
+    /// The placed inputs by path. The empty path stands for [`FILES`] itself.
+    placed: HashMap<TreePath, PlacedInput>,
+    /// Whether file stamps reveal every change on this file system.
+    has_reliable_stamps: bool,
+    /// The topmost paths that the run has created or changed. `None` until the outputs have been scanned.
     changed: Option<Vec<PathBuf>>,
-    /// The size of the inputs.
+    /// The total size of the inputs in bytes.
     pub bytes: u64,
-    used: Instant,
-    /// When it was given to the run.
-    provided: SystemTime,
+    last_used: Instant,
+    /// When the directory was given to the run.
+    checked_out_at: SystemTime,
 }
 
 impl Drop for Checkout {
@@ -90,68 +93,70 @@ impl Drop for Checkout {
     }
 }
 
-/// The spares of a worker.
+/// The directories of finished runs that a worker keeps for reuse.
 #[derive(Default)]
-pub struct Spares(Mutex<Vec<Checkout>>);
+pub struct SpareCheckouts(Mutex<Vec<Checkout>>);
 
-impl Spares {
+impl SpareCheckouts {
     fn all(&self) -> MutexGuard<'_, Vec<Checkout>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `root` the directory of a run with this tree, whose objects are in the store, and with the directories
-    /// above the paths in `outputs`.
+    /// Creates a run's directory at `root` and fills it with `tree`, whose objects must be in the store. Also creates
+    /// the parent directories of `outputs`.
     ///
-    /// Fails with `StorageFull` if the disk has no room. After `InvalidData`, the store has forgotten objects that were
-    /// damaged; fetch them and try again.
-    pub fn provide(
+    /// Fails with `StorageFull` if the disk is full. `InvalidData` means that corrupt objects were removed from the
+    /// store; fetch them and retry.
+    pub fn check_out(
         &self,
         tree: &Tree,
-        outputs: &[Name],
-        store: &Store,
+        outputs: &[TreePath],
+        store: &ObjectStore,
         root: &Path,
-        pulse: Pulse<'_>,
+        keepalive: KeepaliveFn<'_>,
     ) -> io::Result<Checkout> {
         let spare = self.take_best(tree).and_then(|spare| spare.move_to(root).ok());
         let mut checkout = spare.map_or_else(|| Checkout::create(root), Ok)?;
         let without_links;
-        let tree = if tree.has_links() && !local::takes_links(root) {
+        let tree = if tree.has_links() && !local::supports_symlinks(root) {
             without_links = tree.without_links()?;
             &without_links
         } else {
             tree
         };
-        if checkout.remove_others(tree, outputs).is_err() {
+        if checkout.remove_stale(tree, outputs).is_err() {
             drop(checkout);
             checkout = Checkout::create(root)?;
         }
         let missing = Vec::from_iter(tree.iter().filter(|(name, _)| !checkout.placed.contains_key(name)));
-        let size = |(_, node): &(_, &Node)| if let Node::File(file) = node { file.content.size } else { 0 };
+        let size = |(_, node): &(_, &TreeNode)| if let TreeNode::File(file) = node { file.content.size } else { 0 };
         let bytes = missing.iter().map(size).fold(0, u64::saturating_add);
-        if bytes > 0 && bytes > store.room() {
+        if bytes > 0 && bytes > store.free_bytes() {
             self.trim(0);
-            store.make_room(bytes)?;
+            store.ensure_space(bytes)?;
         }
-        checkout.add(&missing, store, pulse)?;
+        checkout.add(&missing, store, keepalive)?;
         for output in outputs {
-            // If an input is in the way, the command will say so.
+            // If an input conflicts with this directory, the command will report the error itself.
             let _: io::Result<()> = checkout.add_directory(output.parent());
         }
         checkout.bytes = tree.bytes();
-        checkout.provided = SystemTime::now();
+        checkout.checked_out_at = SystemTime::now();
         Ok(checkout)
     }
 
-    /// The spare that saves most copying. A large one that has little in common with the tree is left for others.
+    /// Takes the spare that saves the most copying. A large spare that has little in common with `tree` is left for
+    /// other runs.
     fn take_best(&self, tree: &Tree) -> Option<Checkout> {
         let step = tree.len().div_ceil(SAMPLES).max(1);
         let samples = Vec::from_iter(tree.iter().step_by(step));
-        let cost = |node: &Node| 4096 + if let Node::File(file) = node { file.content.size } else { 0 };
+        let cost = |node: &TreeNode| 4096 + if let TreeNode::File(file) = node { file.content.size } else { 0 };
         let all: u64 = samples.iter().map(|(_, node)| cost(node)).sum();
         let mut spares = self.all();
         let mut best = None;
         for (at, spare) in spares.iter().enumerate().rev() {
-            let has = |(name, node): &&(&Name, &Node)| spare.placed.get(name).is_some_and(|it| it.node == **node);
+            let has =
+                |(name, node): &&(&TreePath, &TreeNode)| spare.placed.get(name).is_some_and(|it| it.node == **node);
             let common: u64 = samples.iter().filter(has).map(|(_, node)| cost(node)).sum();
             let is_worth_it = common.saturating_mul(8 * step as u64) >= spare.bytes || spare.bytes <= 4 * tree.bytes();
             if is_worth_it && best.is_none_or(|(most, _)| common > most) {
@@ -164,25 +169,25 @@ impl Spares {
         best.map(|(_, at)| spares.remove(at))
     }
 
-    /// Takes the directory of a run that has ended as a spare, if it can be one. `max_bytes` limits all spares.
-    pub fn take_back(&self, mut checkout: Checkout, max_bytes: u64) {
+    /// Keeps the directory of a finished run as a spare, if it is reusable. `max_bytes` limits the size of all spares.
+    pub fn recycle(&self, mut checkout: Checkout, max_bytes: u64) {
         let Some(changed) = checkout.changed.take().filter(|_| checkout.bytes < max_bytes) else { return };
         if changed.iter().try_for_each(|path| remove_all(path)).is_ok() {
-            checkout.used = Instant::now();
+            checkout.last_used = Instant::now();
             self.all().push(checkout);
             self.trim(max_bytes);
         }
     }
 
-    /// Deletes spares until at most `max_bytes` are left, and those that are too old.
+    /// Deletes expired spares, and then further ones until their total size is at most `max_bytes`.
     pub fn trim(&self, max_bytes: u64) {
-        // These are dropped after the lock, because deleting takes time.
+        // Removed spares are dropped after the lock is released, because deleting them is slow.
         let mut removed = Vec::new();
         let mut spares = self.all();
         let mut bytes: u64 = spares.iter().map(|spare| spare.bytes.max(1)).sum();
         while spares
             .first()
-            .is_some_and(|it| bytes > max_bytes || spares.len() > MAX_SPARES || it.used.elapsed() > KEPT_FOR)
+            .is_some_and(|it| bytes > max_bytes || spares.len() > MAX_SPARES || it.last_used.elapsed() > SPARE_TTL)
         {
             bytes -= spares[0].bytes.max(1);
             removed.push(spares.remove(0));
@@ -192,51 +197,51 @@ impl Spares {
 }
 
 impl Checkout {
-    /// Takes over a directory that may not exist, and has no inputs.
-    pub fn of(root: &Path) -> Checkout {
+    /// Takes ownership of a directory that has no inputs and may not exist.
+    pub fn adopt(root: &Path) -> Checkout {
         let placed = HashMap::new();
         Checkout {
             root: root.to_owned(),
             placed,
-            shows_changes: false,
+            has_reliable_stamps: false,
             changed: None,
             bytes: 0,
-            used: Instant::now(),
-            provided: SystemTime::now(),
+            last_used: Instant::now(),
+            checked_out_at: SystemTime::now(),
         }
     }
 
     fn create(root: &Path) -> io::Result<Checkout> {
-        let mut checkout = Checkout::of(root);
+        let mut checkout = Checkout::adopt(root);
         let dir = checkout.dir();
-        create_scratch_dir(&dir).map_err(at(&dir))?;
-        checkout.shows_changes = shows_changes(&dir);
-        checkout.note(Name::default(), Node::Directory, &dir.symlink_metadata()?);
+        create_scratch_dir(&dir).map_err(with_path(&dir))?;
+        checkout.has_reliable_stamps = shows_changes(&dir);
+        checkout.record_input(TreePath::default(), TreeNode::Directory, &dir.symlink_metadata()?);
         Ok(checkout)
     }
 
-    /// The directory with the inputs.
+    /// The directory that contains the job's files.
     pub fn dir(&self) -> PathBuf {
         self.root.join(FILES)
     }
 
-    /// Lets what is at this path count as written by the run.
-    pub fn count_as_output(&mut self, path: &Name) {
+    /// Treats everything at or below this path as written by the run.
+    pub fn count_as_output(&mut self, path: &TreePath) {
         self.placed.retain(|name, _| name != path && !name.is_below(path));
     }
 
-    /// Gives the inputs that are read-only at the client that mode, or else makes them writable again. A spare keeps
-    /// whichever it had last.
+    /// Makes the inputs that are read-only at the client read-only here too, or writable again. A spare keeps the last
+    /// setting.
     pub fn protect_read_only(&mut self, is_protected: bool) -> io::Result<()> {
         let dir = self.dir();
         for (name, placed) in &mut self.placed {
-            let Node::File(entry) = placed.node else { continue };
+            let TreeNode::File(entry) = placed.node else { continue };
             let mode = entry.mode | if is_protected { 0o400 } else { 0o600 };
             if entry.mode & 0o200 == 0 && placed.stamp.mode != mode {
                 let file = File::open(dir.join(name.to_path()?))?;
                 local::set_mode(&file, mode);
                 placed.stamp = Stamp::of(&file.metadata()?);
-                placed.is_unsettled = true;
+                placed.is_racy = true;
             }
         }
         Ok(())
@@ -248,33 +253,33 @@ impl Checkout {
         Ok(self)
     }
 
-    fn note(&mut self, name: Name, node: Node, metadata: &Metadata) {
-        let is_unsettled = matches!(node, Node::File(_));
-        self.placed.insert(name, Placed { node, stamp: Stamp::of(metadata), is_unsettled });
+    fn record_input(&mut self, name: TreePath, node: TreeNode, metadata: &Metadata) {
+        let is_racy = matches!(node, TreeNode::File(_));
+        self.placed.insert(name, PlacedInput { node, stamp: Stamp::of(metadata), is_racy });
     }
 
-    /// Whether the directory itself is still ours. If it has become a link, the files behind it are not.
+    /// Whether the directory itself is unchanged. If it has become a symlink, the files behind it must not be touched.
     fn is_intact(&self) -> bool {
-        let own = self.placed.get(&Name::default());
-        own.zip(self.dir().symlink_metadata().ok()).is_some_and(|(own, found)| own.is_as_placed(&found))
+        let own = self.placed.get(&TreePath::default());
+        own.zip(self.dir().symlink_metadata().ok()).is_some_and(|(own, found)| own.is_unchanged(&found))
     }
 
-    /// Removes everything that is not as `tree` has it, except for directories above `outputs`.
-    fn remove_others(&mut self, tree: &Tree, outputs: &[Name]) -> io::Result<()> {
+    /// Removes everything that differs from `tree`, except for the parent directories of `outputs`.
+    fn remove_stale(&mut self, tree: &Tree, outputs: &[TreePath]) -> io::Result<()> {
         if !self.is_intact() {
             return Err(ErrorKind::NotFound.into());
         }
         let dir = self.dir();
         let mut before = std::mem::take(&mut self.placed);
         self.placed.reserve(before.len());
-        self.placed.extend(before.remove_entry(&Name::default()));
-        walk(&dir, &Name::default(), &mut |name, path, found| {
-            let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&Node::Directory);
+        self.placed.extend(before.remove_entry(&TreePath::default()));
+        walk(&dir, &TreePath::default(), &mut |name, path, found| {
+            let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&TreeNode::Directory);
             let wanted = tree.get(name).or_else(above_output);
-            let is_right = |it: &Placed| it.is_as_placed(found) && wanted == Some(&it.node);
+            let is_right = |it: &PlacedInput| it.is_unchanged(found) && wanted == Some(&it.node);
             match before.remove_entry(name).filter(|(_, it)| is_right(it)) {
                 Some((name, mut placed)) => {
-                    placed.is_unsettled = placed.is_unsettled && !placed.stamp.settles_in().is_zero();
+                    placed.is_racy = placed.is_racy && !placed.stamp.settles_in().is_zero();
                     self.placed.insert(name, placed);
                     Ok(found.is_dir())
                 }
@@ -283,33 +288,38 @@ impl Checkout {
         })
     }
 
-    /// Creates a directory and those above it. They count as inputs, so they stay in a spare and are no outputs.
-    fn add_directory(&mut self, name: Name) -> io::Result<()> {
+    /// Creates a directory and its ancestors. They count as inputs, so they stay in a spare and are not outputs.
+    fn add_directory(&mut self, name: TreePath) -> io::Result<()> {
         if !self.placed.contains_key(&name) {
             self.add_directory(name.parent())?;
-            let path = local::make_place(&self.dir(), &name, true)?;
-            self.note(name, Node::Directory, &path.symlink_metadata()?);
+            let path = local::prepare_path(&self.dir(), &name, true)?;
+            self.record_input(name, TreeNode::Directory, &path.symlink_metadata()?);
         }
         Ok(())
     }
 
-    /// Creates these entries, of which each directory comes before what it holds.
-    fn add(&mut self, entries: &[(&Name, &Node)], store: &Store, pulse: Pulse<'_>) -> io::Result<()> {
+    /// Creates these entries. Each directory must come before its contents.
+    fn add(
+        &mut self,
+        entries: &[(&TreePath, &TreeNode)],
+        store: &ObjectStore,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<()> {
         let dir = self.dir();
         let mut reader = store.reader();
         let mut damage = Ok(());
-        // Files without a time are a little older than all that the run writes.
+        // Files without a modification time are dated slightly before anything that the run writes.
         let now = nanoseconds_of(SystemTime::now() - Duration::from_secs(5));
         for (name, node) in entries {
             let path = dir.join(name.to_path()?);
             let made = match node {
-                Node::Directory => fs::create_dir(&path),
-                Node::Link(text) => local::make_link(text, &path),
-                Node::File(file) => match reader.read(file.content, 0).and_then(|bytes| {
-                    write_file(&path, file, store.checksum(file.content), now, &mut Pulsing(bytes, pulse))
+                TreeNode::Directory => fs::create_dir(&path),
+                TreeNode::Link(text) => local::create_symlink(text, &path),
+                TreeNode::File(file) => match reader.read(file.content, 0).and_then(|bytes| {
+                    write_file(&path, file, store.checksum(file.content), now, &mut KeepaliveReader(bytes, keepalive))
                 }) {
                     Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) => {
-                        store.forget(file.content)?;
+                        store.invalidate(file.content)?;
                         damage = Err(io::Error::new(ErrorKind::InvalidData, format!("the input {name:?}: {error}")));
                         continue;
                     }
@@ -320,33 +330,33 @@ impl Checkout {
                 ErrorKind::AlreadyExists => io::Error::other(format!(
                     "the disk of the worker cannot tell the input {name:?} from another one; it may ignore the case of names"
                 )),
-                // A limit of this worker says nothing about the next one.
+                // Another worker may not have this limit, so the error must not be permanent.
                 ErrorKind::InvalidInput | ErrorKind::FileTooLarge => io::Error::other(format!("the input {name:?}: {error}")),
                 kind => io::Error::new(kind, format!("the worker cannot write the input {name:?}: {error}")),
             });
-            self.note((*name).clone(), (*node).clone(), &made?);
+            self.record_input((*name).clone(), (*node).clone(), &made?);
         }
-        if self.shows_changes && !entries.is_empty() {
+        if self.has_reliable_stamps && !entries.is_empty() {
             self.await_stamps()?;
         }
         damage
     }
 
-    /// A new file is read again after the run, because a change may not show in its stamp. If that would take long, it
-    /// waits instead until the clock of the disk has moved past all stamps.
+    /// Newly written files are rehashed after the run, because a change might not alter their stamps. If that would be
+    /// slow, this waits instead until the file system's clock has passed all the stamps.
     fn await_stamps(&mut self) -> io::Result<()> {
-        let unsettled = || self.placed.values().filter(|it| it.is_unsettled);
-        if unsettled().map(|it| it.stamp.size + 4096).sum::<u64>() < 4 * LARGE {
+        let racy = || self.placed.values().filter(|it| it.is_racy);
+        if racy().map(|it| it.stamp.size + 4096).sum::<u64>() < 4 * LARGE_BYTES {
             return Ok(());
         }
-        let newest = unsettled().map(|it| it.stamp.changed).max();
+        let newest = racy().map(|it| it.stamp.changed).max();
         let probe = self.root.join(nonce());
-        // The coarsest clocks move every two seconds.
+        // The coarsest file systems have a timestamp resolution of two seconds.
         let until = Instant::now() + Duration::from_secs(3);
         while Instant::now() < until {
             fs::write(&probe, "x")?;
             if Some(Stamp::at(&probe)?.changed) > newest {
-                self.placed.values_mut().for_each(|it| it.is_unsettled = false);
+                self.placed.values_mut().for_each(|it| it.is_racy = false);
                 break;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -355,8 +365,8 @@ impl Checkout {
     }
 }
 
-/// Copies an object to a new file. The store is not synced and jobs can reach it, so the bytes are checked: against the
-/// `checksum` from the verification of their hash, which is much faster, or else against the hash.
+/// Copies an object to a new file and verifies it, because the store is not synced and jobs can modify it. Uses the
+/// CRC-32 `checksum` if there is one, which is much faster, and the hash otherwise.
 pub(crate) fn write_file(
     path: &Path,
     entry: &FileEntry,
@@ -365,26 +375,26 @@ pub(crate) fn write_file(
     bytes: &mut dyn Read,
 ) -> io::Result<()> {
     let mut file = File::create_new(path)?;
-    let mut hasher = Hasher::new();
-    let mut summer = crc32fast::Hasher::new();
-    pass_on(bytes.chain(io::repeat(0)).take(entry.content.size), |piece| {
+    let mut hasher = ObjectHasher::new();
+    let mut crc = crc32fast::Hasher::new();
+    for_each_chunk(bytes.chain(io::repeat(0)).take(entry.content.size), |chunk| {
         if checksum.is_some() {
-            summer.update(piece);
+            crc.update(chunk);
         } else {
-            hasher.update(piece);
+            hasher.update(chunk);
         }
-        file.write_all(piece)
+        file.write_all(chunk)
     })??;
     match checksum {
         None => entry.content.check(hasher.finish())?,
-        Some(checksum) if checksum == summer.finalize() => {}
+        Some(checksum) if checksum == crc.finalize() => {}
         Some(_) => return Err(io::Error::new(ErrorKind::InvalidData, "its cached copy is damaged")),
     }
-    // A job may change its copy of an input that is read-only at the client, unless its changes are merged.
+    // A job may modify its copy of an input that is read-only on the client, unless its changes will be merged.
     local::set_mode(&file, entry.mode | 0o600);
     local::set_modified(&file, entry.modified.unwrap_or(now));
-    // A process that another thread is just starting has the file open for writing too, and until it has closed it the
-    // file cannot be executed. It also shares this lock, so the second lock waits for that.
+    // A process that another thread is spawning may have inherited the writable descriptor, and the file cannot be
+    // executed until that is closed. The process also inherits this lock, so locking again waits for the close.
     if entry.is_executable() && file.lock().is_ok() {
         drop(file);
         File::open(path)?.lock_shared()?;
@@ -392,13 +402,14 @@ pub(crate) fn write_file(
     Ok(())
 }
 
-/// Gets the name, the path and the metadata of an entry, and returns whether to enter it.
-type Visit<'a> = &'a mut dyn FnMut(&Name, &Path, &Metadata) -> io::Result<bool>;
+/// A callback that receives an entry's name, path and metadata, and returns whether to descend into it.
+type VisitFn<'a> = &'a mut dyn FnMut(&TreePath, &Path, &Metadata) -> io::Result<bool>;
 
-/// Visits everything below `dir`, whose name is `name`, in the order of the names. Links are not followed.
-fn walk(dir: &Path, name: &Name, visit: Visit<'_>) -> io::Result<()> {
+/// Recursively visits the entries of `dir`, whose tree path is `name`, in sorted order. Symlinks are not followed.
+fn walk(dir: &Path, name: &TreePath, visit: VisitFn<'_>) -> io::Result<()> {
     let read = |entry: io::Result<fs::DirEntry>| entry.and_then(|entry| Ok((entry.file_name(), entry.metadata()?)));
-    let mut entries: Vec<_> = fs::read_dir(dir).and_then(|entries| entries.map(read).collect()).map_err(at(dir))?;
+    let mut entries: Vec<_> =
+        fs::read_dir(dir).and_then(|entries| entries.map(read).collect()).map_err(with_path(dir))?;
     entries.order_by(|(one, _), (other, _)| one.cmp(other));
     for (part, metadata) in entries {
         let path = dir.join(&part);

@@ -1,4 +1,4 @@
-//! Finds the outputs of a run: everything in its directory that is new, or has another content, time or mode.
+//! Finds the outputs of a run: the entries of its directory that are new, or whose content, mtime or mode has changed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -10,66 +10,70 @@ use std::time::Duration;
 use mutirao_auth::nonce;
 use mutirao_os::Stamp;
 
-use super::{Checkout, Placed, walk};
-use crate::attached::{DELETED_FILE, OURS, aside};
-use crate::local::{Local, Origin, hash_file, make_place};
+use super::{Checkout, PlacedInput, walk};
+use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, hidden_name};
+use crate::local::{LocalObjects, ObjectOrigin, hash_file, prepare_path};
 use crate::project::{PARENT, is_environment, outermost};
-use crate::{FileEntry, MAX_ENTRIES, Name, Node, Tree, too_large};
+use crate::{FileEntry, MAX_ENTRIES, Tree, TreeNode, TreePath, too_large};
 
-/// What the worker itself keeps beside the directory of a run, apart from [`OURS`].
-const BESIDE: [&str; 4] = [super::FILES, "checkpoint", "setup-inputs", "unpacked"];
+/// The entries that the worker itself keeps beside the directory of a run, apart from [`INTERNAL_OUTPUTS`].
+const WORKER_ENTRIES: [&str; 4] = [super::FILES, "checkpoint", "setup-inputs", "unpacked"];
 
-/// What a run has written.
+/// The files that a run has written.
 #[derive(Default)]
-pub struct Outputs {
+pub struct RunOutputs {
     pub tree: Tree,
-    /// Where the bytes are, as long as the [`Checkout`] exists.
-    pub local: Local,
-    /// The names of special files, of links that lead out, and of what is in a directory and cannot be sent. They do
-    /// not fail the job, because programs leave much in directories that nobody wants.
+    /// The locations of the output files, valid as long as the [`Checkout`] exists.
+    pub local: LocalObjects,
+    /// The names of special files, of escaping symlinks, and of files in subdirectories that cannot be sent. They do
+    /// not fail the job, because programs leave many unwanted files in directories.
     pub left_behind: Vec<String>,
-    /// Why files at the top cannot be sent. They fail the job.
+    /// Error messages for top-level files that cannot be uploaded. Such files fail the job.
     pub refusals: Vec<String>,
-    /// The inputs that are gone, without what was below them. Only [`Checkout::changes`] looks for them.
-    pub deleted: Vec<Name>,
-    /// The first directory whose permissions the run has set. Only [`Checkout::changes`] looks for it.
-    pub directory_with_mode: Option<Name>,
-    /// The files that are too large or unreadable, each with the sentence that says so.
-    lost: Vec<(Name, String)>,
-    /// The size of the largest file that the master takes.
+    /// The deleted inputs, excluding the contents of deleted directories. Only [`Checkout::changes`] fills this in.
+    pub deleted: Vec<TreePath>,
+    /// The first directory whose permissions the run has changed. Only [`Checkout::changes`] sets this.
+    pub directory_with_mode: Option<TreePath>,
+    /// The files that are too large or unreadable, each with its error message.
+    lost: Vec<(TreePath, String)>,
+    /// The master's file size limit.
     max_bytes: u64,
 }
 
 impl Checkout {
-    /// Looks at everything in the directory.
-    pub fn outputs(&mut self, max_bytes: u64) -> io::Result<Outputs> {
-        self.survey(max_bytes, false)
+    /// Scans the whole directory for outputs.
+    pub fn outputs(&mut self, max_bytes: u64) -> io::Result<RunOutputs> {
+        self.scan_outputs(max_bytes, false)
     }
 
-    /// Like [`Checkout::outputs`], for a client that has the inputs: it lists the deleted ones, and keeps links to them.
-    pub fn changes(&mut self, max_bytes: u64) -> io::Result<Outputs> {
-        self.survey(max_bytes, true)
+    /// Like [`Checkout::outputs`], for a client that already has the inputs: also lists deleted inputs, and preserves
+    /// symlinks to inputs.
+    pub fn changes(&mut self, max_bytes: u64) -> io::Result<RunOutputs> {
+        self.scan_outputs(max_bytes, true)
     }
 
-    fn survey(&mut self, max_bytes: u64, is_merged: bool) -> io::Result<Outputs> {
-        let mut outputs = Outputs { max_bytes, ..Outputs::default() };
+    fn scan_outputs(&mut self, max_bytes: u64, is_merged: bool) -> io::Result<RunOutputs> {
+        let mut outputs = RunOutputs { max_bytes, ..RunOutputs::default() };
         let dir = self.dir();
         if !dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
             return Ok(outputs);
         }
         let mut changed: Vec<PathBuf> = Vec::new();
         let mut unseen = if is_merged { self.placed.keys().collect() } else { BTreeSet::new() };
-        unseen.remove(&Name::default());
-        self.adopt_parent(&mut outputs)?;
-        walk(&dir, &Name::default(), &mut |name, path, found| {
+        unseen.remove(&TreePath::default());
+        self.collect_parent_writes(&mut outputs)?;
+        walk(&dir, &TreePath::default(), &mut |name, path, found| {
             unseen.remove(name);
             let placed = self.placed.get(name);
-            if is_merged && found.is_dir() && self.usual_mode(placed).is_some_and(|it| it != Stamp::of(found).mode) {
+            if is_merged
+                && found.is_dir()
+                && self.default_dir_mode(placed).is_some_and(|it| it != Stamp::of(found).mode)
+            {
                 outputs.directory_with_mode.get_or_insert_with(|| name.clone());
             }
-            let is_doubtful = |it: &Placed| found.is_file() && (it.is_unsettled || !self.shows_changes);
-            let is_untouched = placed.is_some_and(|it| it.is_as_placed(found));
-            if is_untouched && !placed.is_some_and(is_doubtful) {
+            let needs_rehash = |it: &PlacedInput| found.is_file() && (it.is_racy || !self.has_reliable_stamps);
+            let is_untouched = placed.is_some_and(|it| it.is_unchanged(found));
+            if is_untouched && !placed.is_some_and(needs_rehash) {
                 return Ok(found.is_dir());
             }
             let is_output = outputs.add(name, path, found, placed);
@@ -81,13 +85,13 @@ impl Checkout {
         })?;
         outputs.deleted = unseen.iter().copied().filter(|name| !unseen.contains(&name.parent())).cloned().collect();
         if is_merged {
-            // Environments are never merged, so their links to an interpreter are not missed.
-            let is_installed = |above: &Name| above.to_path().is_ok_and(|path| is_environment(&dir.join(path)));
+            // Package environments are never merged, so there is no need to report their symlinks to an interpreter.
+            let is_installed = |above: &TreePath| above.to_path().is_ok_and(|path| is_environment(&dir.join(path)));
             outputs
                 .left_behind
-                .retain(|left| Name::parse(left).is_none_or(|left| outermost(&left, is_installed).is_none()));
+                .retain(|left| TreePath::parse(left).is_none_or(|left| outermost(&left, is_installed).is_none()));
         } else {
-            outputs.replace_loose_links(&dir);
+            outputs.replace_dangling_links(&dir);
         }
         let beside = fs::read_dir(&self.root)?.flatten().filter(|entry| entry.file_name() != super::FILES);
         changed.extend(beside.map(|entry| entry.path()));
@@ -95,11 +99,14 @@ impl Checkout {
         Ok(outputs)
     }
 
-    /// Moves what the run has written to `..` into [`PARENT`], so that it is delivered.
-    fn adopt_parent(&self, outputs: &mut Outputs) -> io::Result<()> {
+    /// Moves files that the run has written to `..` into [`PARENT`], so that they are delivered as outputs.
+    fn collect_parent_writes(&self, outputs: &mut RunOutputs) -> io::Result<()> {
         let entries = Vec::from_iter(fs::read_dir(&self.root)?.flatten());
-        for entry in entries.iter().filter(|it| !BESIDE.iter().chain(&OURS).any(|ours| it.file_name() == *ours)) {
-            let parent = make_place(&self.dir(), &Name::default().child(PARENT.as_ref()), true);
+        for entry in entries
+            .iter()
+            .filter(|it| !WORKER_ENTRIES.iter().chain(&INTERNAL_OUTPUTS).any(|internal| it.file_name() == *internal))
+        {
+            let parent = prepare_path(&self.dir(), &TreePath::default().child(PARENT.as_ref()), true);
             if parent.and_then(|parent| fs::rename(entry.path(), parent.join(entry.file_name()))).is_err() {
                 outputs.left_behind.push(format!("../{}", entry.file_name().display()));
             }
@@ -107,69 +114,75 @@ impl Checkout {
         Ok(())
     }
 
-    /// The paths in `../..` that have changed during the run, apart from those for which `is_ours` holds. All runs share
-    /// that directory, so another one may have written them.
-    pub fn strays(&self, is_ours: fn(&str) -> bool) -> Vec<String> {
-        // The clock of a disk may lag by one tick of the kernel.
-        let began = self.provided - Duration::from_millis(10);
+    /// The paths in `../..` that have changed during the run, apart from those for which `is_known` holds. All runs
+    /// share that directory, so another one may have written them.
+    pub fn stray_writes(&self, is_known: fn(&str) -> bool) -> Vec<String> {
+        // File timestamps may lag behind the system clock by one kernel tick.
+        let began = self.checked_out_at - Duration::from_millis(10);
         let is_new = |found: &Metadata| Stamp::of(found).last_change() >= began;
         let has_changed = |entry: &fs::DirEntry| {
             let mut has_new = entry.metadata().is_ok_and(|found| is_new(&found));
-            let _: io::Result<()> = walk(&entry.path(), &Name::default(), &mut |_, _, found| {
+            let _: io::Result<()> = walk(&entry.path(), &TreePath::default(), &mut |_, _, found| {
                 has_new |= is_new(found);
                 Ok(found.is_dir() && !has_new)
             });
             has_new
         };
         let entries = self.root.parent().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
-        let strays = entries.filter(|entry| !is_ours(&entry.file_name().to_string_lossy()) && has_changed(entry));
-        strays.map(|entry| format!("../../{}", entry.file_name().display())).collect()
+        let stray_writes =
+            entries.filter(|entry| !is_known(&entry.file_name().to_string_lossy()) && has_changed(entry));
+        stray_writes.map(|entry| format!("../../{}", entry.file_name().display())).collect()
     }
 
-    /// The permissions that a directory has unless the run has chosen others.
-    fn usual_mode(&self, placed: Option<&Placed>) -> Option<u32> {
-        // Asking for the umask would change it for a moment, also for other threads.
-        static OF_NEW: OnceLock<Option<u32>> = OnceLock::new();
+    /// The permissions that a directory has if the run has not changed them.
+    fn default_dir_mode(&self, placed: Option<&PlacedInput>) -> Option<u32> {
+        // Probe with a new directory, because reading the umask would briefly change it for all threads.
+        static NEW_DIR_MODE: OnceLock<Option<u32>> = OnceLock::new();
         let probe = || {
             let path = self.root.join(nonce());
             let mode = fs::create_dir(&path).and_then(|()| Stamp::at(&path)).ok()?.mode;
             fs::remove_dir(path).ok().and(Some(mode))
         };
-        placed.filter(|it| it.node == Node::Directory).map(|it| it.stamp.mode).or_else(|| *OF_NEW.get_or_init(probe))
+        placed
+            .filter(|it| it.node == TreeNode::Directory)
+            .map(|it| it.stamp.mode)
+            .or_else(|| *NEW_DIR_MODE.get_or_init(probe))
     }
 
-    /// Whether an input has this name, and something is still there.
-    pub fn has_input(&self, name: &Name) -> bool {
+    /// Whether this path is an input and still exists.
+    pub fn has_input(&self, name: &TreePath) -> bool {
         self.placed.contains_key(name) && name.to_path().is_ok_and(|path| self.dir().join(path).exists())
     }
 
-    /// Waits until every later write to an input shows in its stamp.
-    pub fn settle(&self) {
+    /// Waits until any further write to an input is certain to change its stamp.
+    pub fn wait_for_stable_stamps(&self) {
         let newest = self.placed.values().map(|it| it.stamp).max_by_key(|stamp| stamp.changed);
         std::thread::sleep(newest.map(|stamp| stamp.settles_in()).unwrap_or_default());
     }
 
-    /// Whether the run has written at or below this name, even if nothing is different. It needs [`Checkout::settle`]
-    /// before the run, and [`Checkout::outputs`] after it.
-    pub fn is_touched(&self, name: &Name) -> bool {
+    /// Whether the run has written at or below this path, even without changing the content. Requires
+    /// [`Checkout::wait_for_stable_stamps`] before the run and [`Checkout::outputs`] after it.
+    pub fn is_touched(&self, name: &TreePath) -> bool {
         let path = name.to_path().map(|path| self.dir().join(path));
         path.is_ok_and(|path| self.changed.iter().flatten().any(|changed| changed.starts_with(&path)))
     }
 
-    /// Adds the list of deleted inputs to the outputs, for a result that has no room for it.
-    pub fn add_deleted(&mut self, outputs: &mut Outputs, list: &str) -> io::Result<()> {
+    /// Adds the list of deleted inputs as an output file, for when it does not fit into the result.
+    pub fn add_deleted(&mut self, outputs: &mut RunOutputs, list: &str) -> io::Result<()> {
         let path = self.root.join(DELETED_FILE);
         fs::write(&path, list)?;
-        outputs.add_file(&aside(DELETED_FILE), &path, &path.symlink_metadata()?, None);
+        outputs.add_file(&hidden_name(DELETED_FILE), &path, &path.symlink_metadata()?, None);
         self.changed.iter_mut().for_each(|changed| changed.push(path.clone()));
         Ok(())
     }
 
-    /// Adds one of our outputs that is beside the directory, if it is there.
-    pub fn add_ours(&mut self, outputs: &mut Outputs, plain: &str) {
+    /// Adds an internal output, which the worker has written beside the directory, if it exists.
+    pub fn add_internal(&mut self, outputs: &mut RunOutputs, plain: &str) {
         let path = self.root.join(plain);
         let Ok(found) = path.symlink_metadata() else { return };
-        let name = Name::parse(plain).filter(|name| outputs.tree.get(name).is_none()).unwrap_or_else(|| aside(plain));
+        let name = TreePath::parse(plain)
+            .filter(|name| outputs.tree.get(name).is_none())
+            .unwrap_or_else(|| hidden_name(plain));
         if found.is_file() {
             outputs.add_file(&name, &path, &found, None);
         }
@@ -177,13 +190,13 @@ impl Checkout {
     }
 }
 
-impl Outputs {
-    /// Why the output with this name cannot be sent, if the run has written it.
-    pub fn why_lost(&self, name: &Name) -> Option<String> {
+impl RunOutputs {
+    /// The reason why this output cannot be uploaded, if the run has written it.
+    pub fn loss_reason(&self, name: &TreePath) -> Option<String> {
         if let Some((_, why)) = self.lost.iter().find(|(lost, _)| lost == name) {
             return Some(why.clone());
         }
-        let mut left = self.left_behind.iter().filter_map(|left| Name::parse(left.trim_end_matches('/')));
+        let mut left = self.left_behind.iter().filter_map(|left| TreePath::parse(left.trim_end_matches('/')));
         left.any(|left| *name == left || name.is_below(&left)).then(|| {
             format!(
                 "the output {name:?} is lost: it is no regular file, or the job has more than {MAX_ENTRIES} outputs"
@@ -191,22 +204,22 @@ impl Outputs {
         })
     }
 
-    /// Lets the files at the top that cannot be sent stay behind, without failing the job.
+    /// Leaves top-level files that cannot be sent on the worker, instead of failing the job.
     pub fn leave_refused_behind(&mut self) {
         self.refusals.clear();
         self.left_behind
             .extend(self.lost.iter().filter(|(name, _)| name.depth() == 1).map(|(name, _)| name.to_string()));
     }
 
-    /// Adds an entry that may have been touched, unless it is still the input that was `placed` there. Returns whether
-    /// it is something else, also if that cannot be sent.
-    fn add(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
-        let is_reserved = name.depth() == 1 && OURS.iter().any(|ours| aside(ours) == *name);
+    /// Adds a possibly modified entry, unless it still equals the input that was `placed` there. Returns whether it
+    /// differs, even if it cannot be sent.
+    fn add(&mut self, name: &TreePath, path: &Path, found: &Metadata, placed: Option<&PlacedInput>) -> bool {
+        let is_reserved = name.depth() == 1 && INTERNAL_OUTPUTS.iter().any(|internal| hidden_name(internal) == *name);
         let node = match found.file_type() {
-            _ if is_reserved || self.tree.len() + OURS.len() >= MAX_ENTRIES => None,
+            _ if is_reserved || self.tree.len() + INTERNAL_OUTPUTS.len() >= MAX_ENTRIES => None,
             kind if kind.is_file() => return self.add_file(name, path, found, placed),
-            kind if kind.is_dir() => can_enter(path).then_some(Node::Directory),
-            _ => fs::read_link(path).ok().map(|text| Node::Link(text.into_os_string().into_encoded_bytes())),
+            kind if kind.is_dir() => can_enter(path).then_some(TreeNode::Directory),
+            _ => fs::read_link(path).ok().map(|text| TreeNode::Link(text.into_os_string().into_encoded_bytes())),
         };
         if node.is_some() && node.as_ref() == placed.map(|it| &it.node) {
             return false;
@@ -217,20 +230,20 @@ impl Outputs {
         true
     }
 
-    fn add_file(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
+    fn add_file(&mut self, name: &TreePath, path: &Path, found: &Metadata, placed: Option<&PlacedInput>) -> bool {
         let now = Stamp::of(found);
         let before = placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
         let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };
         let hashed = is_allowed(if before.is_some() { 0 } else { now.size }).and_then(|()| hash_file(path));
-        if let (Ok((content, _)), Some(Placed { node: Node::File(input), .. })) = (&hashed, before)
+        if let (Ok((content, _)), Some(PlacedInput { node: TreeNode::File(input), .. })) = (&hashed, before)
             && input.content == *content
         {
             return false;
         }
         let added = hashed.and_then(|(content, stamp)| {
             is_allowed(content.size)?;
-            self.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
-            self.tree.insert(name.clone(), Node::File(FileEntry::stamped(content, stamp)))
+            self.local.files.insert(content, ObjectOrigin::Path(path.to_owned(), stamp));
+            self.tree.insert(name.clone(), TreeNode::File(FileEntry::from_stamp(content, stamp)))
         });
         if let Err(error) = added {
             let why = format!("the output {name:?} is lost: {error}");
@@ -244,12 +257,13 @@ impl Outputs {
         true
     }
 
-    /// A link whose target is no output would lead nowhere at the client. One that leads to a file in the directory
-    /// becomes a copy of that, and any other is left behind.
-    fn replace_loose_links(&mut self, dir: &Path) {
-        let is_loose =
-            |(name, node): &(&Name, &Node)| matches!(node, Node::Link(_)) && self.tree.resolve(name).is_none();
-        for name in Vec::from_iter(self.tree.iter().filter(is_loose).map(|(name, _)| name.clone())) {
+    /// Replaces symlinks whose target is not an output, because they would dangle at the client. A symlink to a file in
+    /// the directory becomes a copy of that file, and any other is left behind.
+    fn replace_dangling_links(&mut self, dir: &Path) {
+        let is_dangling = |(name, node): &(&TreePath, &TreeNode)| {
+            matches!(node, TreeNode::Link(_)) && self.tree.resolve(name).is_none()
+        };
+        for name in Vec::from_iter(self.tree.iter().filter(is_dangling).map(|(name, _)| name.clone())) {
             self.tree.remove(&name);
             let real = name.to_path().and_then(|path| fs::canonicalize(dir.join(path))).ok();
             let real = real.filter(|real| fs::canonicalize(dir).is_ok_and(|dir| real.starts_with(dir)));
@@ -261,7 +275,7 @@ impl Outputs {
     }
 }
 
-/// Whether a directory can be listed, and its entries can be reached.
+/// Whether a directory can be listed and traversed.
 fn can_enter(dir: &Path) -> bool {
     fs::read_dir(dir)
         .is_ok_and(|mut entries| entries.next().is_none_or(|first| first.and_then(|it| it.metadata()).is_ok()))

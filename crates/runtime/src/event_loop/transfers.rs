@@ -8,7 +8,7 @@
 use std::io;
 
 use mutirao_core::CoreInput;
-use mutirao_files::link::cut;
+use mutirao_files::link::disconnect_error;
 use mutirao_http::FileRequest;
 use mutirao_state_machine::{LinkId, Outcome, RunId};
 use mutirao_wire::batch::BatchAnswer;
@@ -105,6 +105,6 @@ impl MailboxSender {
     ) -> io::Result<T> {
         let (sender, answer) = crossbeam_channel::bounded(1);
         self.run_on_loop(move |reactor| drop(sender.send(reactor.with_transfers(query))));
-        answer.recv().map_err(|_| cut("the node has stopped"))
+        answer.recv().map_err(|_| disconnect_error("the node has stopped"))
     }
 }

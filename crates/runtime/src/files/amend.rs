@@ -7,9 +7,9 @@ use std::io::{self, ErrorKind};
 use std::iter;
 
 use mutirao_auth::Rights;
-use mutirao_files::link::{Amendment, Answer, Request};
-use mutirao_files::store::{Folder, Scope};
-use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Tree, listing, refused};
+use mutirao_files::link::{InputAmendment, LinkAnswer, LinkRequest};
+use mutirao_files::store::{AccessScope, Folder};
+use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreePath, listing, refused};
 use mutirao_wire::checkpoint::{INHERITED, series_of};
 use mutirao_wire::files::{INPUTS, STDIN_FILE};
 use mutirao_wire::spelling::spelled;
@@ -39,9 +39,9 @@ pub(super) struct AmendGrant {
 }
 
 impl Transfers<'_> {
-    pub(super) fn grant_amendment(&self, rights: &Rights, request: &Request) -> io::Result<AmendGrant> {
+    pub(super) fn grant_amendment(&self, rights: &Rights, request: &LinkRequest) -> io::Result<AmendGrant> {
         let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
-        let (job, Amendment { from, paths, for_heir: for_replacement }) =
+        let (job, InputAmendment { from, paths, for_replacement }) =
             both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
         let newer = self.stored_set(rights, request, &from, false)?;
         let view = self.core.view();
@@ -71,9 +71,9 @@ impl Transfers<'_> {
 
 impl AmendGrant {
     /// Stores the new set. This is idempotent.
-    pub(super) fn execute(&self, shared: &SharedFiles, keepalive: Pulse<'_>) -> io::Result<Answer> {
-        let mut answer = Answer { set: self.name.clone(), ..Answer::default() };
-        let mut writer = shared.store.intake(Scope::of(MASTER_SCOPE), &shared.store.pin()?);
+    pub(super) fn execute(&self, shared: &SharedFiles, keepalive: KeepaliveFn<'_>) -> io::Result<LinkAnswer> {
+        let mut answer = LinkAnswer { set: self.name.clone(), ..LinkAnswer::default() };
+        let mut writer = shared.store.writer(AccessScope::of(MASTER_SCOPE), &shared.store.pin()?);
         let mut folders = Vec::new();
         if shared.store.roots(&self.set, INPUTS)?.is_none() {
             shared.check_no_plain_inputs(&self.set)?;
@@ -115,8 +115,8 @@ fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -
         let (node, name) = found.ok_or_else(|| refused("expected PATHS that the set FROM has"))?;
         let target = if keeps_paths { name.clone() } else { target_path(&name, tree) };
         placed.insert(target.clone(), node.clone())?;
-        for (below, node) in newer.below(&name) {
-            placed.insert(target.join(&below.within(&name)), node.clone())?;
+        for (below, node) in newer.descendants(&name) {
+            placed.insert(target.join(&below.relative_to(&name)), node.clone())?;
         }
         targets.push(target);
     }
@@ -125,19 +125,20 @@ fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -
         tree.remove(target);
     }
     placed.iter().try_for_each(|(name, node)| tree.insert(name.clone(), node.clone()))?;
-    if tree.len() > MAX_ENTRIES { Err(listing::too_many(MAX_ENTRIES)) } else { Ok(added) }
+    if tree.len() > MAX_ENTRIES { Err(listing::too_many_entries(MAX_ENTRIES)) } else { Ok(added) }
 }
 
 /// The longest suffix of a path that begins with an entry of `tree`, or else the path's last component.
-fn target_path(path: &Name, tree: &Tree) -> Name {
-    let mut suffixes =
-        iter::successors(Some(path.clone()), |suffix| (suffix.depth() > 1).then(|| suffix.within(&suffix.first())));
+fn target_path(path: &TreePath, tree: &Tree) -> TreePath {
+    let mut suffixes = iter::successors(Some(path.clone()), |suffix| {
+        (suffix.depth() > 1).then(|| suffix.relative_to(&suffix.first()))
+    });
     suffixes.find(|suffix| tree.get(&suffix.first()).is_some()).unwrap_or_else(|| path.last())
 }
 
 #[cfg(test)]
 mod tests {
-    use mutirao_files::{FileEntry, Node};
+    use mutirao_files::{FileEntry, TreeNode};
 
     use super::*;
 
@@ -145,7 +146,7 @@ mod tests {
         let mut tree = Tree::default();
         for path in paths.split(' ') {
             let file = FileEntry::plain(Object::of(content.as_bytes()));
-            tree.insert(Name::parse(path).unwrap(), Node::File(file)).unwrap();
+            tree.insert(TreePath::parse(path).unwrap(), TreeNode::File(file)).unwrap();
         }
         tree
     }

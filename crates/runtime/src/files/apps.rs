@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use mutirao_auth::nonce;
-use mutirao_files::sets::Remote;
+use mutirao_files::sets::RemoteFolder;
 use mutirao_files::worker::Checkout;
 use mutirao_group::apps::ProcessLaunch;
 use mutirao_sorted::SortedMap;
@@ -118,14 +118,14 @@ impl Transfers<'_> {
 }
 
 /// Downloads a set unless it is already stored, trying each source in order. If all fail, returns the last error.
-fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<()> {
+fn fetch_set(store: &FileStore, set: &str, sources: Vec<RemoteFolder>) -> io::Result<()> {
     let name = archive_name(1);
-    let fetch = |mut remote: Remote| {
-        remote.patience = CONNECT_TIMEOUT;
+    let fetch = |mut remote: RemoteFolder| {
+        remote.timeout = CONNECT_TIMEOUT;
         let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
         let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
         remote.read(&name, 0, |from| {
-            mutirao_files::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
+            mutirao_files::for_each_chunk(io::Read::take(from, bytes), |piece| upload.append(piece))?
         })?;
         upload.end().map(drop)
     };
@@ -148,14 +148,15 @@ impl Transfers<'_> {
     ) -> impl FnOnce() -> io::Result<Checkout> + use<> {
         let set = launch.spec.input.clone().unwrap_or_default();
         let master = self.core.view().current_master().map(|(at, link)| (at.clone(), link));
-        let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_for_link(link), &set, launch.ticket.clone()));
+        let remote =
+            master.map(|(at, link)| RemoteFolder::for_node(at, self.tls_for_link(link), &set, launch.ticket.clone()));
         let shared = Arc::clone(&self.files.shared);
         self.files.mark_used(self.scheduler.now);
         let path = self.files.scratch.join(nonce());
         move || {
-            let provide = |mut remote: Remote| {
+            let provide = |mut remote: RemoteFolder| {
                 remote.stop = stop.clone();
-                remote.patience = CONNECT_TIMEOUT;
+                remote.timeout = CONNECT_TIMEOUT;
                 let listing = remote.list()?;
                 if listing.files.is_empty() {
                     let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };

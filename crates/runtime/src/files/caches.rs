@@ -47,7 +47,7 @@ pub(super) fn serve_space_requests(state: PathBuf, shared: Weak<SharedFiles>) {
         while shared.strong_count() > 0 {
             if let (Ok(text), Some(shared)) = (fs::read_to_string(state.join(REQUEST_FILE)), shared.upgrade()) {
                 // Errors are ignored: the master reports it if the disk is still full.
-                let _: io::Result<()> = shared.store.make_room(text.parse().unwrap_or(1));
+                let _: io::Result<()> = shared.store.ensure_space(text.parse().unwrap_or(1));
                 let _: io::Result<()> = fs::remove_file(state.join(REQUEST_FILE));
             }
             thread::sleep(POLL_INTERVAL);
@@ -73,19 +73,19 @@ impl CacheReclaimer {
         let Some(shared) = self.0.upgrade() else { return };
         shared.spares.trim(0);
         // With no free space, the shortfall is unknown. The caller reports a disk that stays full.
-        let free = shared.store.room();
+        let free = shared.store.free_bytes();
         let _: io::Result<()> = shared.datasets.trim(if free == 0 { u64::MAX } else { bytes.saturating_sub(free) });
         shared.setups.free_space(bytes);
     }
 }
 
 impl mutirao_service::setup::CacheDisk for CacheReclaimer {
-    fn room(&self) -> u64 {
-        self.0.upgrade().map_or(u64::MAX, |shared| shared.store.room())
+    fn free_bytes(&self) -> u64 {
+        self.0.upgrade().map_or(u64::MAX, |shared| shared.store.free_bytes())
     }
 
     fn clear_other_caches(&self) {
         // No disk has that much space, so this fails after it has deleted all that it can.
-        let _: Option<io::Result<()>> = self.0.upgrade().map(|shared| shared.store.make_room(u64::MAX));
+        let _: Option<io::Result<()>> = self.0.upgrade().map(|shared| shared.store.ensure_space(u64::MAX));
     }
 }

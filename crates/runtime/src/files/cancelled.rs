@@ -6,8 +6,8 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use mutirao_files::link::Request;
-use mutirao_files::store::{Folder, Scope};
+use mutirao_files::link::LinkRequest;
+use mutirao_files::store::{AccessScope, Folder};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::files::{attempt_of, folder_of};
@@ -72,7 +72,7 @@ impl Transfers<'_> {
         &mut self,
         folder: &str,
         lender: Option<String>,
-        request: &Request,
+        request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
         let unwanted = || forbidden("the job was not cancelled during this attempt");
         let now = self.scheduler.now;
@@ -93,7 +93,7 @@ impl Transfers<'_> {
             return Ok(TransferGrant::Nothing { wait: false });
         };
         let folders = vec![Folder { set: set.to_string(), folder: folder_of(&job), roots: vec![*root] }];
-        let scope = Scope::of(&spelled("workers %", &[&lender]).0);
+        let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
         Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }))
     }
 }

@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use mutirao_core::{CoreInput, FileEvent};
-use mutirao_files::link::Request;
-use mutirao_files::store::{Folder, Scope};
+use mutirao_files::link::LinkRequest;
+use mutirao_files::store::{AccessScope, Folder};
 use mutirao_files::{Object, refused};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::checkpoint::{folder_of, series_of};
@@ -122,7 +122,7 @@ impl Transfers<'_> {
         set: String,
         attempt: Attempt,
         lender: Option<String>,
-        request: &Request,
+        request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
         let job = &attempt.job_id;
         if self.status_with_checkpoint(job).is_none() {
@@ -136,7 +136,7 @@ impl Transfers<'_> {
         if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {
             self.files.savers.0.remove(job);
         }
-        let scope = Scope::of(&spelled("workers %", &[&lender]).0);
+        let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
         self.files.savers.on_report(&attempt, lender, request.saving == Some(false), self.scheduler.now);
         self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::Uploading));
         if let Some(why) = &request.unsaved {

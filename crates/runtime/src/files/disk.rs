@@ -5,7 +5,7 @@ use std::io;
 use std::time::SystemTime;
 
 use mutirao_files::ReadSeek;
-use mutirao_files::store::{Disk, FileName, Writing};
+use mutirao_files::store::{StoreDisk, StoreFileName, StoreFileWriter};
 use mutirao_store::files::{FileStore, FileUpload};
 
 /// The set that holds the files of the object store.
@@ -13,44 +13,48 @@ pub(super) const OBJECTS: &str = "+store";
 
 pub(super) struct StateDisk(pub(super) FileStore);
 
-impl Disk for StateDisk {
-    fn list(&self) -> io::Result<Vec<(FileName, u64, SystemTime)>> {
+impl StoreDisk for StateDisk {
+    fn list(&self) -> io::Result<Vec<(StoreFileName, u64, SystemTime)>> {
         let found = self.0.list_set(OBJECTS)?.into_iter();
         Ok(found
             .map(|it| {
-                (FileName { content: it.folder, scope: it.name, is_complete: it.is_complete }, it.bytes, it.written)
+                (
+                    StoreFileName { content: it.folder, scope: it.name, is_complete: it.is_complete },
+                    it.bytes,
+                    it.written,
+                )
             })
             .collect())
     }
 
-    fn read(&self, name: &FileName) -> io::Result<Box<dyn ReadSeek>> {
+    fn read(&self, name: &StoreFileName) -> io::Result<Box<dyn ReadSeek>> {
         Ok(match name.is_complete {
             true => Box::new(self.0.read(OBJECTS, &name.content, &name.scope)?),
             false => Box::new(self.0.read_part(OBJECTS, &name.content, &name.scope)?),
         })
     }
 
-    fn write(&self, name: &FileName, from: u64, size: u64) -> io::Result<Box<dyn Writing + '_>> {
+    fn write(&self, name: &StoreFileName, from: u64, size: u64) -> io::Result<Box<dyn StoreFileWriter + '_>> {
         Ok(Box::new(PartialUpload(self.0.write(OBJECTS, &name.content, &name.scope, from, Some(size))?)))
     }
 
-    fn remove(&self, name: &FileName) -> io::Result<()> {
+    fn remove(&self, name: &StoreFileName) -> io::Result<()> {
         self.0.remove_file(OBJECTS, &name.content, &name.scope, name.is_complete)
     }
 
-    fn room(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         self.0.available_bytes()
     }
 }
 
 struct PartialUpload<'a>(FileUpload<'a>);
 
-impl Writing for PartialUpload<'_> {
+impl StoreFileWriter for PartialUpload<'_> {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.append(bytes).map_err(quota_as_disk_full)
     }
 
-    fn end(self: Box<Self>) -> io::Result<()> {
+    fn commit(self: Box<Self>) -> io::Result<()> {
         self.0.end().map(drop).map_err(quota_as_disk_full)
     }
 }

@@ -6,7 +6,7 @@
 
 use mutirao_core::FileEvent;
 use mutirao_files::Object;
-use mutirao_files::link::Request;
+use mutirao_files::link::LinkRequest;
 use mutirao_wire::Attempt;
 use mutirao_wire::files::attempt_of;
 
@@ -25,7 +25,7 @@ impl<'a> DownloadTracker<'a> {
     }
 
     /// Records that the requested objects were sent.
-    pub(super) fn record_sent(&mut self, location: &FolderRef, request: &Request) {
+    pub(super) fn record_sent(&mut self, location: &FolderRef, request: &LinkRequest) {
         let attempt = attempt_of(&location.folder);
         if attempt != self.unreported {
             self.report();

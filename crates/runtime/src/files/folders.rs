@@ -9,13 +9,13 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use mutirao_core::DependencyJob;
-use mutirao_files::after::{Ending, Header, Layout, check_clashes};
-use mutirao_files::attached::Attached;
-use mutirao_files::listing::{self, Listings};
-use mutirao_files::local::Local;
-use mutirao_files::sets::{Holding, Parcel, Unpacker};
-use mutirao_files::store::{Folder, Intake, Pin, Scope};
-use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Pulsing, Tree, refused};
+use mutirao_files::after::{DependencyHeader, DependencyLayout, DependencyOutcome, check_clashes};
+use mutirao_files::attached::OutputsSummary;
+use mutirao_files::listing::{self, ListingMap};
+use mutirao_files::local::LocalObjects;
+use mutirao_files::sets::{FolderKind, PackedTree, Unpacker};
+use mutirao_files::store::{AccessScope, Folder, ObjectPin, StoreWriter};
+use mutirao_files::{KeepaliveFn, KeepaliveReader, MAX_ENTRIES, Object, Tree, TreePath, refused};
 use mutirao_wire::batch::sort_by_place;
 use mutirao_wire::files::{INPUTS, Listing, folder_of, is_optional};
 use mutirao_wire::{JobId, JobStatus, Json};
@@ -45,15 +45,15 @@ impl FolderRef {
         Some(FolderRef { set, folder: folder_of(&dependency.job), result: dependency.job.result.clone() })
     }
 
-    fn kind(&self) -> Holding {
-        if self.folder == INPUTS { Holding::Inputs } else { Holding::Outputs }
+    fn kind(&self) -> FolderKind {
+        if self.folder == INPUTS { FolderKind::Inputs } else { FolderKind::Outputs }
     }
 }
 
 /// How a folder is stored.
 pub(super) enum StoredFolder {
     Roots(Vec<Object>),
-    Attached(Tree, Local),
+    Attached(Tree, LocalObjects),
     /// Plain files. The listing is empty if the folder does not exist.
     Plain(Listing),
 }
@@ -64,7 +64,7 @@ pub(super) struct PlainFolder<'a> {
     location: FolderRef,
     pub(super) listing: Listing,
     /// If the folder is not stored as plain files: how to assemble them, and their bytes if those are not in the store.
-    packed: Option<(Arc<Parcel>, Option<Local>)>,
+    packed: Option<(Arc<PackedTree>, Option<LocalObjects>)>,
 }
 
 /// A seekable reader that need not be `Send`.
@@ -99,19 +99,19 @@ pub(super) struct DependencySpec {
 /// The tree that a [`DependencySpec`] selects. Its listings are only in memory, because they can be rebuilt.
 pub(super) struct DependencyTree {
     pub(super) root: Object,
-    pub(super) listings: Listings,
+    pub(super) listings: ListingMap,
     pub(super) contents: HashSet<Object>,
     tree: Tree,
     /// The paths that several dependencies have written.
-    clashes: Vec<Name>,
+    clashes: Vec<TreePath>,
     /// Pins the tree's contents in the store.
-    _layout: Arc<(Layout, Pin)>,
+    _layout: Arc<(DependencyLayout, ObjectPin)>,
 }
 
 impl SharedFiles {
     pub(super) fn stored_folder(&self, location: &FolderRef) -> io::Result<StoredFolder> {
         if let Some((tree, local)) =
-            location.result.as_ref().and_then(Attached::of).map_or(Ok(None), Attached::outputs)?
+            location.result.as_ref().and_then(OutputsSummary::from_result).map_or(Ok(None), OutputsSummary::outputs)?
         {
             return Ok(StoredFolder::Attached(tree, local));
         }
@@ -147,11 +147,11 @@ impl SharedFiles {
         Ok(PlainFolder { shared: self, location, listing, packed: Some(packed) })
     }
 
-    fn pack(&self, tree: &Tree, folder_kind: Holding) -> io::Result<Parcel> {
+    fn pack(&self, tree: &Tree, folder_kind: FolderKind) -> io::Result<PackedTree> {
         // An archive assembled here may slightly exceed the master's upload size limit.
-        let packed = Parcel::of(tree, folder_kind, Some(self.sets.max_bytes.saturating_add(8192)))?;
+        let packed = PackedTree::new(tree, folder_kind, Some(self.sets.max_bytes.saturating_add(8192)))?;
         let detail = "these files are too many for the routes of plain files";
-        if packed.unfit.is_empty() { Ok(packed) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
+        if packed.omitted.is_empty() { Ok(packed) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
     }
 
     /// Presents part of a folder as plain files. Its objects must be in the store.
@@ -164,13 +164,13 @@ impl SharedFiles {
     pub(super) fn taken_by_dependency(
         &self,
         DependencySpec { job, tag, take, .. }: &DependencySpec,
-    ) -> io::Result<(Vec<Tree>, Pin)> {
+    ) -> io::Result<(Vec<Tree>, ObjectPin)> {
         let layout = self.layouts.get(tag, &|| Ok(()), || self.build_layout(job.clone(), &|| Ok(())))?;
         Ok((layout.0.select_by_job(take)?, layout.1.clone()))
     }
 
     /// Returns the roots of a set's input trees, importing plain files if necessary.
-    pub(super) fn inputs(&self, set: &str, keepalive: Pulse<'_>) -> io::Result<Vec<Object>> {
+    pub(super) fn inputs(&self, set: &str, keepalive: KeepaliveFn<'_>) -> io::Result<Vec<Object>> {
         if is_optional(set) {
             return Ok(Vec::new());
         }
@@ -185,18 +185,20 @@ impl SharedFiles {
     }
 
     /// Imports plain files into the object store, once per version of their folder.
-    fn import(&self, location: &FolderRef, listing: &Listing, keepalive: Pulse<'_>) -> io::Result<Vec<Object>> {
+    fn import(&self, location: &FolderRef, listing: &Listing, keepalive: KeepaliveFn<'_>) -> io::Result<Vec<Object>> {
         let Some(version) = &listing.version else { return Ok(Vec::new()) };
         let folder = format!("{} {version}", location.folder);
-        self.imports.alone(&format!("{} {folder}", location.set), keepalive, || {
+        self.imports.with_lock(&format!("{} {folder}", location.set), keepalive, || {
             if let Some(roots) = self.store.roots(&location.set, &folder)? {
                 return Ok(roots);
             }
-            let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &self.store.pin()?);
+            let mut writer = self.store.writer(AccessScope::of(MASTER_SCOPE), &self.store.pin()?);
             let mut unpacker = Unpacker::new(location.kind());
-            for (name, size) in Unpacker::in_order(listing) {
-                let mut bytes =
-                    io::BufReader::new(Pulsing(self.sets.read(&location.set, &location.folder, &name)?, keepalive));
+            for (name, size) in Unpacker::sorted_files(listing) {
+                let mut bytes = io::BufReader::new(KeepaliveReader(
+                    self.sets.read(&location.set, &location.folder, &name)?,
+                    keepalive,
+                ));
                 unpacker.add(&name, size, &mut bytes, &mut |size, bytes| writer.add(size, bytes))?;
             }
             let roots = vec![writer.add_tree(&unpacker.tree)?];
@@ -205,7 +207,12 @@ impl SharedFiles {
     }
 
     /// Returns an attempt's output tree, first importing any files that are not in the store yet.
-    fn outputs(&self, location: &FolderRef, writer: &mut Intake<'_>, keepalive: Pulse<'_>) -> io::Result<Tree> {
+    fn outputs(
+        &self,
+        location: &FolderRef,
+        writer: &mut StoreWriter<'_>,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<Tree> {
         let roots = match self.stored_folder(location)? {
             StoredFolder::Roots(roots) => roots,
             StoredFolder::Plain(listing) => self.import(location, &listing, keepalive)?,
@@ -222,12 +229,12 @@ impl SharedFiles {
     pub(super) fn dependency_tree(
         &self,
         DependencySpec { job, tag, take, params }: &DependencySpec,
-        keepalive: Pulse<'_>,
+        keepalive: KeepaliveFn<'_>,
     ) -> io::Result<Arc<DependencyTree>> {
         let selected = self.dependency_trees.get(&format!("{tag} {take:?}"), keepalive, || {
             let layout = self.layouts.get(tag, keepalive, || self.build_layout(job.clone(), keepalive))?;
             let (tree, clashes) = layout.0.select_with_clashes(take)?;
-            let mut listings = Listings::new();
+            let mut listings = ListingMap::new();
             let root = listing::write(&tree, &mut listings);
             Ok(DependencyTree {
                 root,
@@ -248,7 +255,7 @@ impl SharedFiles {
         set: &str,
         root: Object,
         taken: &DependencyTree,
-        keepalive: Pulse<'_>,
+        keepalive: KeepaliveFn<'_>,
     ) -> io::Result<Object> {
         let folder = format!("taken {root} {}", taken.root);
         if let Some(&[replaced]) = self.store.roots(set, &folder)?.as_deref() {
@@ -267,12 +274,12 @@ impl SharedFiles {
                 tree.insert(name.clone(), node.clone())?;
             }
         }
-        let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &self.store.pin()?);
+        let mut writer = self.store.writer(AccessScope::of(MASTER_SCOPE), &self.store.pin()?);
         let replaced = writer.add_tree(&tree)?;
         writer.record(&[Folder { set: set.to_owned(), folder, roots: vec![replaced] }]).map(|()| replaced)
     }
 
-    fn build_layout(&self, job: JobId, keepalive: Pulse<'_>) -> io::Result<(Layout, Pin)> {
+    fn build_layout(&self, job: JobId, keepalive: KeepaliveFn<'_>) -> io::Result<(DependencyLayout, ObjectPin)> {
         let found = self.mailbox.query_transfers(move |transfers| {
             let view = transfers.core.view();
             view.after_of(&job).map(|_| mutirao_http::dependencies_of(view, &job, transfers.scheduler.now))
@@ -281,8 +288,8 @@ impl SharedFiles {
         let found = found.ok_or_else(|| refused("the job has been removed"))?;
         let dependencies = found.map_err(|error| refused(error.detail))?;
         let pin = self.store.pin()?;
-        let mut writer = self.store.intake(Scope::of(MASTER_SCOPE), &pin);
-        let mut layout = Layout::default();
+        let mut writer = self.store.writer(AccessScope::of(MASTER_SCOPE), &pin);
+        let mut layout = DependencyLayout::default();
         for (header, location) in headers(&dependencies) {
             keepalive()?;
             if let Some(location) = &location
@@ -301,9 +308,14 @@ impl SharedFiles {
     }
 
     /// All objects reachable from each of these roots.
-    pub(super) fn closures(&self, roots: &[Object], keepalive: Pulse<'_>) -> io::Result<Vec<Arc<HashSet<Object>>>> {
-        let of_root =
-            |root: &Object| self.closures.get(&root.to_string(), keepalive, || Ok(self.store.survey(&[*root])?.seen));
+    pub(super) fn closures(
+        &self,
+        roots: &[Object],
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<Vec<Arc<HashSet<Object>>>> {
+        let of_root = |root: &Object| {
+            self.closures.get(&root.to_string(), keepalive, || Ok(self.store.reachable_objects(&[*root])?.seen))
+        };
         roots.iter().map(of_root).collect()
     }
 }
@@ -320,13 +332,13 @@ pub(super) fn check_inputs(listing: &Listing) -> io::Result<()> {
 }
 
 /// The dependencies in the order in which a job gets them, each with the folder of its outputs.
-pub(super) fn headers(dependencies: &[DependencyJob]) -> Vec<(Header, Option<FolderRef>)> {
+pub(super) fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, Option<FolderRef>)> {
     let text = |json: &Option<Json>| json.as_ref().map_or("null", Json::as_str).to_owned();
     let mut headers = Vec::new();
     for same_name in dependencies.chunk_by(|one, other| one.name == other.name) {
         let width = same_name.len().to_string().len();
         for (dependency, number) in in_input_order(same_name).into_iter().zip(1..) {
-            let header = Header {
+            let header = DependencyHeader {
                 name: dependency.name.to_string(),
                 number: format!("{number:0width$}"),
                 job_id: dependency.job.job_id.to_string(),
@@ -334,7 +346,7 @@ pub(super) fn headers(dependencies: &[DependencyJob]) -> Vec<(Header, Option<Fol
                 params: text(&dependency.params),
                 result: text(&dependency.job.result),
                 files: Vec::new(),
-                ending: dependency.may_fail.then(|| Ending {
+                outcome: dependency.may_fail.then(|| DependencyOutcome {
                     status: dependency.job.status.as_str().to_owned(),
                     reason: dependency.job.reason.clone(),
                 }),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use mutirao_auth::Rights;
 use mutirao_core::{CoreInput, FileEvent};
-use mutirao_files::link::{Action, Pool, Request, cut};
+use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, disconnect_error};
 use mutirao_files::refused;
-use mutirao_files::store::{Folder, Scope};
+use mutirao_files::store::{AccessScope, Folder};
 use mutirao_os::wall_clock;
 use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
 use mutirao_wire::slots::SPECULATIVE_STEP;
@@ -28,7 +28,7 @@ pub(super) enum TransferGrant {
     /// waits for them.
     Inputs(String, Option<DependencySpec>, Option<Attempt>),
     /// Read a job's outputs within the reader's access scope, and also its checkpoints if a job id is given.
-    Outputs(FolderRef, Scope, Option<JobId>),
+    Outputs(FolderRef, AccessScope, Option<JobId>),
     /// Transfer nothing. The answer only says whether the caller should retry.
     Nothing {
         wait: bool,
@@ -40,7 +40,7 @@ pub(super) enum TransferGrant {
     /// Read the inherited environment variables in this set.
     FetchVariables(String),
     /// Keep the link idle in this pool, so that the master can send requests to the worker.
-    Park(Arc<Pool>),
+    Park(Arc<LinkPool>),
     /// Read the directory of a running job.
     Peek(Box<PeekRoute>),
     /// Read the inputs of a job, as its user. `is_exact` means that its dependencies have not changed since it ran.
@@ -61,7 +61,7 @@ pub(super) enum TransferGrant {
 
 /// Permission to write these folders to the store.
 pub(super) struct WriteGrant {
-    pub(super) scope: Scope,
+    pub(super) scope: AccessScope,
     pub(super) folders: Vec<Folder>,
     pub(super) hold: Option<String>,
     /// The attempt whose outputs the folders are.
@@ -89,28 +89,28 @@ pub(super) fn to_io_error(error: ErrorAnswer) -> io::Error {
 }
 
 /// The access scope for a client's files. Clients that may see the same jobs share a scope.
-fn scope_of(rights: &Rights) -> Scope {
+fn scope_of(rights: &Rights) -> AccessScope {
     match rights.user() {
-        Some(user) => Scope::of(&format!("user {}", user.name())),
-        None => Scope::of(&spelled("clients %", &[&rights.method_patterns()]).0),
+        Some(user) => AccessScope::of(&format!("user {}", user.name())),
+        None => AccessScope::of(&spelled("clients %", &[&rights.method_patterns()]).0),
     }
 }
 
 impl Transfers<'_> {
     /// Authorises a request. `rights` are those with which the link was opened. If they are no longer valid, the link
     /// is closed, and its client presents a new token on the next one.
-    pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
-        if let Some(token) = request.pass.as_ref().filter(|_| request.action != Action::Amend) {
+    pub(super) fn grant(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
+        if let Some(token) = request.token.as_ref().filter(|_| request.action != LinkAction::Amend) {
             return match TransferToken::verify(token, self.access.transfer_key.as_ref()) {
-                Some(TransferToken::Own(_, Some(_))) if request.action == Action::Source => Err(only_for_workers()),
+                Some(TransferToken::Own(_, Some(_))) if request.action == LinkAction::Source => Err(only_for_workers()),
                 Some(TransferToken::Own(..) | TransferToken::Guest(..))
-                    if request.action == Action::Source && request.fetch.is_some() =>
+                    if request.action == LinkAction::Source && request.fetch.is_some() =>
                 {
                     Ok(TransferGrant::Report)
                 }
-                Some(token) if request.action == Action::Look => self.grant_parking(token),
+                Some(token) if request.action == LinkAction::Look => self.grant_parking(token),
                 Some(TransferToken::Own(folder, lender))
-                    if request.action == Action::Put && request.stopped.is_some() =>
+                    if request.action == LinkAction::Put && request.stopped.is_some() =>
                 {
                     self.grant_stopped_upload(&folder, lender, request)
                 }
@@ -121,20 +121,23 @@ impl Transfers<'_> {
                 _ => Err(forbidden("the pass is not from this master")),
             };
         }
-        self.access.authority.recheck(rights, wall_clock().as_secs()).map_err(|error| cut(error.detail))?;
-        if request.action == Action::Source {
+        self.access
+            .authority
+            .recheck(rights, wall_clock().as_secs())
+            .map_err(|error| disconnect_error(error.detail))?;
+        if request.action == LinkAction::Source {
             return Err(only_for_workers());
         }
-        if request.action == Action::Put {
+        if request.action == LinkAction::Put {
             return self.grant_write(rights, request).map(TransferGrant::Write);
         }
-        if request.action == Action::Amend {
+        if request.action == LinkAction::Amend {
             return self.grant_amendment(rights, request).map(TransferGrant::Amend);
         }
-        if request.action == Action::Variables {
+        if request.action == LinkAction::Variables {
             return self.grant_store_variables(rights, request);
         }
-        if request.action == Action::Look {
+        if request.action == LinkAction::Look {
             return self.grant_peek(rights, request);
         }
         if request.inputs {
@@ -153,12 +156,12 @@ impl Transfers<'_> {
                 (set.to_string(), "none".to_owned())
             }
             (Ok((_, folder)), _)
-                if request.action == Action::Roots && request.stopped.is_some() && self.awaits_files(&folder) =>
+                if request.action == LinkAction::Roots && request.stopped.is_some() && self.awaits_files(&folder) =>
             {
                 return Ok(TransferGrant::Nothing { wait: true });
             }
             (Ok(_), Some(job))
-                if request.action == Action::Roots
+                if request.action == LinkAction::Roots
                     && self.awaits_checkpoint(&Attempt { job_id: job.clone(), attempt: u32::MAX }) =>
             {
                 return Ok(TransferGrant::Nothing { wait: true });
@@ -172,7 +175,7 @@ impl Transfers<'_> {
     pub(super) fn stored_set(
         &self,
         rights: &Rights,
-        request: &Request,
+        request: &LinkRequest,
         set: &str,
         is_replica: bool,
     ) -> io::Result<String> {
@@ -193,7 +196,7 @@ impl Transfers<'_> {
         .map_err(to_io_error)
     }
 
-    fn grant_write(&self, rights: &Rights, request: &Request) -> io::Result<WriteGrant> {
+    fn grant_write(&self, rights: &Rights, request: &LinkRequest) -> io::Result<WriteGrant> {
         let stored = |set: &str, is_replica: bool| self.stored_set(rights, request, set, is_replica);
         let mut folders = Vec::new();
         for Folder { set, folder, roots } in &request.folders {
@@ -210,7 +213,7 @@ impl Transfers<'_> {
         let hold = request.hold.as_deref().map(|set| stored(set, false)).transpose()?;
         let is_replica = request.folders.iter().all(|it| !it.folder.is_empty());
         Ok(WriteGrant {
-            scope: if is_replica { Scope::of("masters") } else { scope_of(rights) },
+            scope: if is_replica { AccessScope::of("masters") } else { scope_of(rights) },
             folders,
             hold,
             attempt: None,
@@ -222,7 +225,7 @@ impl Transfers<'_> {
         &mut self,
         mut folder: String,
         lender: Option<String>,
-        request: &Request,
+        request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
         let ended = || forbidden("the job of this pass has ended");
         let mut attempt = attempt_of(&folder).ok_or_else(ended)?;
@@ -234,25 +237,25 @@ impl Transfers<'_> {
             if request.saving.is_some() {
                 return Err(forbidden("a speculative attempt saves no checkpoints"));
             }
-            if request.action == Action::Put {
+            if request.action == LinkAction::Put {
                 // Use the folder that clients read if the speculative attempt wins. A guest's folder is named after
                 // another worker.
                 folder = folder_of(&job);
                 attempt.attempt = job.attempt;
             }
         }
-        if request.action == Action::Put && request.saving.is_some() {
+        if request.action == LinkAction::Put && request.saving.is_some() {
             return self.grant_checkpoint_upload(set.to_string(), attempt, lender, request);
         }
         // Still accept the last attempt's upload: the master may have timed it out just before its worker sent the
         // outputs.
-        if job.status.is_ended() && (request.action != Action::Put || folder != folder_of(&job)) {
+        if job.status.is_ended() && (request.action != LinkAction::Put || folder != folder_of(&job)) {
             return Err(ended());
         }
-        if request.action == Action::Put {
+        if request.action == LinkAction::Put {
             let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
-            let scope = Scope::of(&spelled("workers %", &[&lender]).0);
+            let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
             return Ok(TransferGrant::Write(WriteGrant {
                 scope,
                 folders,
@@ -261,10 +264,10 @@ impl Transfers<'_> {
                 is_newest: false,
             }));
         }
-        if request.action == Action::Variables {
+        if request.action == LinkAction::Variables {
             return self.grant_fetch_variables(&attempt, lender.is_some());
         }
-        if request.action == Action::Start {
+        if request.action == LinkAction::Start {
             self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
@@ -272,15 +275,15 @@ impl Transfers<'_> {
             return self.core.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
         }
         if !request.next {
-            if request.action == Action::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
+            if request.action == LinkAction::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
                 return Ok(TransferGrant::Nothing { wait: true });
             }
-            if request.action == Action::Roots && self.core.view().after_of(&attempt.job_id).is_some() {
+            if request.action == LinkAction::Roots && self.core.view().after_of(&attempt.job_id).is_some() {
                 self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsInputs));
             }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(ended);
         }
-        if request.action == Action::Roots {
+        if request.action == LinkAction::Roots {
             self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::WantsPrefetch));
         }
         let view = self.core.view();
@@ -313,13 +316,13 @@ impl Transfers<'_> {
         folder: &str,
         borrower: &str,
         token: String,
-        request: &Request,
+        request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
         let slots = self.core.view().slots();
         let guest = attempt_of(folder).zip(ServerId::new(borrower));
         // A guest job uploads its checkpoint and files after being stopped. They are only relayed here, and the
         // borrower authorises them.
-        let is_saving = request.action == Action::Put && request.saving.or(request.stopped).is_some();
+        let is_saving = request.action == LinkAction::Put && request.saving.or(request.stopped).is_some();
         let guest =
             guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
         let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;

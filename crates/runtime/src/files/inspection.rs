@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use mutirao_auth::Rights;
 use mutirao_core::{CoreInput, FileEvent};
-use mutirao_files::link::{Answer, Link, Peer, Pool, Request, is_cut};
-use mutirao_files::live::Look;
-use mutirao_files::{Pulse, STALLED};
+use mutirao_files::link::{LinkAnswer, LinkPool, LinkRequest, TransferLink, TransferPeer, is_disconnect};
+use mutirao_files::live::PeekQuery;
+use mutirao_files::{KeepaliveFn, STALL_TIMEOUT};
 use mutirao_os::wall_clock;
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{attempt_of, folder_of, is_optional};
@@ -26,19 +26,20 @@ use crate::event_loop::subjects::Transfers;
 
 /// The next hop for a `LOOK` request, which reads a running job's directory.
 pub(super) struct PeekRoute {
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// The lender to connect to. `None` if the worker parks its link in the pool.
     lender: Option<(Address, Option<Certificates>)>,
-    request: Request,
+    request: LinkRequest,
 }
 
 impl PeekRoute {
-    pub(super) fn send(self, keepalive: Pulse<'_>) -> io::Result<Answer> {
+    pub(super) fn send(self, keepalive: KeepaliveFn<'_>) -> io::Result<LinkAnswer> {
         let fields = &String::from_iter(self.request.ticket.iter().map(|ticket| format!("File-Ticket: {ticket}\r\n")));
-        let connect = self.lender.as_ref().map(|(to, tls)| move |_| Link::open(to, tls.as_ref(), STALLED, fields));
-        let peer = Peer::new(&self.pool, connect.as_ref().map(|connect| connect as _), self.request, keepalive);
-        Peer { patience: Duration::ZERO, ..peer }.look().map_err(|error| {
-            if is_cut(&error) || error.kind() == ErrorKind::InvalidInput {
+        let connect =
+            self.lender.as_ref().map(|(to, tls)| move |_| TransferLink::open(to, tls.as_ref(), STALL_TIMEOUT, fields));
+        let peer = TransferPeer::new(&self.pool, connect.as_ref().map(|connect| connect as _), self.request, keepalive);
+        TransferPeer { timeout: Duration::ZERO, ..peer }.peek().map_err(|error| {
+            if is_disconnect(&error) || error.kind() == ErrorKind::InvalidInput {
                 return io::Error::other("the worker of the job does not answer; it may run an older version");
             }
             error
@@ -57,7 +58,7 @@ impl Transfers<'_> {
 
     /// Checks that the caller owns the requested job or is an admin, and returns the job's file set and state. Returns
     /// `None` if it has no private directory.
-    fn authorise_job(&self, rights: &Rights, request: &Request) -> io::Result<Option<(String, JobView)>> {
+    fn authorise_job(&self, rights: &Rights, request: &LinkRequest) -> io::Result<Option<(String, JobView)>> {
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(to_io_error)?;
         }
@@ -74,7 +75,7 @@ impl Transfers<'_> {
         Ok(found.map(|(set, job)| (set.to_string(), job)))
     }
 
-    pub(super) fn grant_inspection(&mut self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
+    pub(super) fn grant_inspection(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         let Some((set, JobView { job_id: job, attempt, .. })) = self.authorise_job(rights, request)? else {
             // A set with this name has no inputs.
             return Ok(TransferGrant::Inspect { set: "_".to_owned(), dependency_spec: None, is_exact: true });
@@ -93,7 +94,7 @@ impl Transfers<'_> {
     }
 
     /// The link pool of the local worker that runs the attempt with this folder.
-    fn pool_of(&mut self, folder: &str, borrower: Option<&str>) -> Option<Arc<Pool>> {
+    fn pool_of(&mut self, folder: &str, borrower: Option<&str>) -> Option<Arc<LinkPool>> {
         let view = self.core.view();
         let attempt = attempt_of(folder)?;
         let worker = match borrower {
@@ -118,19 +119,19 @@ impl Transfers<'_> {
         pool.map(TransferGrant::Park).ok_or_else(|| forbidden("the job of this pass does not run here"))
     }
 
-    pub(super) fn grant_peek(&mut self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
-        if request.look.borrower.is_some() {
+    pub(super) fn grant_peek(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
+        if request.peek.borrower.is_some() {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
             let is_master =
                 both.is_some_and(|(ticket, secret)| secret.admits(ticket, OBJECTS, "*", false, wall_clock().as_secs()));
             if !is_master && !rights.has_all_methods() {
                 return Err(forbidden("only masters may name a BORROWER"));
             }
-            return Ok(self.route_to_worker(request.look.clone()));
+            return Ok(self.route_to_worker(request.peek.clone()));
         }
         let no_directory = || forbidden("the job has no private directory; only jobs with files get one");
         let (_, job) = self.authorise_job(rights, request)?.ok_or_else(no_directory)?;
-        let mut peek = Look { folder: folder_of(&job), ..request.look.clone() };
+        let mut peek = PeekQuery { folder: folder_of(&job), ..request.peek.clone() };
         let attempt = Attempt { job_id: job.job_id, attempt: job.attempt };
         let view = self.core.view();
         if !view.is_running(&attempt) {
@@ -144,7 +145,7 @@ impl Transfers<'_> {
             || io::Error::other("the job runs at a neighbour; its files arrive when it ends or is cancelled");
         let address = member.ok_or_else(at_neighbour)?.address;
         peek.borrower = Some(view.identity().server_id.to_string());
-        let request = Request { look: peek, ticket: self.ticket(OBJECTS, "*", Duration::ZERO), ..Request::default() };
+        let request = LinkRequest { peek, ticket: self.ticket(OBJECTS, "*", Duration::ZERO), ..LinkRequest::default() };
         let tls = self.tls_to(&address);
         Ok(TransferGrant::Peek(Box::new(PeekRoute {
             pool: self.files.pool_to(&address),
@@ -153,14 +154,14 @@ impl Transfers<'_> {
         })))
     }
 
-    fn route_to_worker(&mut self, peek: Look) -> TransferGrant {
+    fn route_to_worker(&mut self, peek: PeekQuery) -> TransferGrant {
         let Some(pool) = self.pool_of(&peek.folder, peek.borrower.as_deref()) else {
             return TransferGrant::Nothing { wait: true };
         };
         TransferGrant::Peek(Box::new(PeekRoute {
             pool,
             lender: None,
-            request: Request { look: peek, ..Request::default() },
+            request: LinkRequest { peek, ..LinkRequest::default() },
         }))
     }
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
 use mutirao_core::FileEvent;
-use mutirao_files::link::{Action, Answer, Link, Request, bytes_of, is_cut};
-use mutirao_files::store::{Pin, Reader, Scope};
-use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source};
+use mutirao_files::link::{LinkAction, LinkAnswer, LinkRequest, TransferLink, is_disconnect, parts_size};
+use mutirao_files::store::{AccessScope, ObjectPin, StoreReader};
+use mutirao_files::{KeepaliveFn, KeepaliveReader, LARGE_BYTES, MAX_ENTRIES, Object, ObjectSource};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
@@ -32,13 +32,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 struct LinkUpload {
     /// Pins the objects received so far.
-    pin: Option<Pin>,
+    pin: Option<ObjectPin>,
     /// The set that this link has protected from deletion with a hold.
     held: Option<String>,
 }
 
 /// Serves a link until it is closed or times out. `rights` are those of the caller that opened it.
-pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io::Result<()> {
+pub(super) fn serve(shared: &SharedFiles, mut link: TransferLink, rights: &Rights) -> io::Result<()> {
     let mut upload = LinkUpload::default();
     let mut downloads = DownloadTracker::new(shared);
     loop {
@@ -52,7 +52,9 @@ pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io
             Err(error) => link.answer(Err(error))?,
             Ok((TransferGrant::StoreVariables(set), request)) => link.answer(shared.store_variables(&set, &request))?,
             Ok((TransferGrant::FetchVariables(set), _)) => link.answer(shared.fetch_variables(&set))?,
-            Ok((TransferGrant::Park(pool), _)) => return link.answer(Ok(Answer::default())).map(|()| pool.park(link)),
+            Ok((TransferGrant::Park(pool), _)) => {
+                return link.answer(Ok(LinkAnswer::default())).map(|()| pool.park(link));
+            }
             Ok((TransferGrant::Peek(route), _)) => {
                 let answer = with_keepalive(&mut link, |keepalive| route.send(keepalive));
                 link.answer(answer)?;
@@ -76,11 +78,13 @@ pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io
                 read(shared, found, &request, &mut link).map(drop)?;
             }
             Ok((TransferGrant::Report, request)) => link.answer(shared.route(&request))?,
-            Ok((TransferGrant::Start, _)) => link.answer(Ok(Answer::default()))?,
+            Ok((TransferGrant::Start, _)) => link.answer(Ok(LinkAnswer::default()))?,
             Ok((TransferGrant::Relay(upstream), request)) => {
                 has_next_round = upstream.serve(shared, &request, &mut link)?
             }
-            Ok((TransferGrant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,
+            Ok((TransferGrant::Nothing { wait }, _)) => {
+                link.answer(Ok(LinkAnswer { wait, ..LinkAnswer::default() }))?
+            }
             Ok((TransferGrant::Amend(amendment), _)) => {
                 let answer = with_keepalive(&mut link, |keepalive| amendment.execute(shared, keepalive));
                 link.answer(answer)?;
@@ -109,8 +113,8 @@ pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io
                 if read(shared, found, &request, &mut link)?
                     && let Some(attempt) = &attempt
                 {
-                    let sent = (request.action == Action::Get).then(|| begun.elapsed());
-                    shared.report_fetch(attempt, (&set, dependency_spec.as_ref()), bytes_of(&request.objects), sent);
+                    let sent = (request.action == LinkAction::Get).then(|| begun.elapsed());
+                    shared.report_fetch(attempt, (&set, dependency_spec.as_ref()), parts_size(&request.objects), sent);
                 }
             }
             Ok((TransferGrant::Outputs(location, scope, job), request)) => {
@@ -131,9 +135,9 @@ pub(super) fn serve(shared: &SharedFiles, mut link: Link, rights: &Rights) -> io
 }
 
 /// Runs slow work while sending keepalives on the link.
-pub(super) fn with_keepalive<T>(link: &mut Link, work: impl FnOnce(Pulse<'_>) -> T) -> T {
+pub(super) fn with_keepalive<T>(link: &mut TransferLink, work: impl FnOnce(KeepaliveFn<'_>) -> T) -> T {
     let link = RefCell::new(link);
-    work(&|| link.borrow_mut().beat())
+    work(&|| link.borrow_mut().send_keepalive())
 }
 
 impl SharedFiles {
@@ -146,9 +150,14 @@ impl SharedFiles {
 }
 
 impl LinkUpload {
-    fn receive(&mut self, shared: &SharedFiles, grant: &mut WriteGrant, link: &mut Link) -> io::Result<Answer> {
+    fn receive(
+        &mut self,
+        shared: &SharedFiles,
+        grant: &mut WriteGrant,
+        link: &mut TransferLink,
+    ) -> io::Result<LinkAnswer> {
         if grant.is_newest {
-            grant.folders.iter_mut().try_for_each(|folder| shared.store.rank_first(folder))?;
+            grant.folders.iter_mut().try_for_each(|folder| shared.store.promote_checkpoint(folder))?;
         }
         if let Some(set) = grant.hold.as_ref().filter(|set| self.held.as_ref() != Some(set)) {
             shared.sets.hold(set, true)?;
@@ -158,7 +167,7 @@ impl LinkUpload {
             shared.check_no_plain_inputs(&inputs.set)?;
         }
         let pin = self.pin.take().map_or_else(|| shared.store.pin(), Ok)?;
-        let mut writer = shared.store.intake(grant.scope, self.pin.insert(pin));
+        let mut writer = shared.store.writer(grant.scope, self.pin.insert(pin));
         let report_at = Cell::new(Instant::now() + PROGRESS_INTERVAL);
         let keepalive = || {
             if let Some(attempt) = grant.attempt.as_ref().filter(|_| report_at.get() <= Instant::now()) {
@@ -182,9 +191,9 @@ impl LinkUpload {
                         continue;
                     }
                 }
-                writer.receive(object, from, &mut Pulsing(&mut *link, &keepalive))?;
+                writer.receive(object, from, &mut KeepaliveReader(&mut *link, &keepalive))?;
                 bytes += object.size.saturating_sub(from);
-                large.extend((object.size >= LARGE).then_some(object));
+                large.extend((object.size >= LARGE_BYTES).then_some(object));
             }
             Ok(())
         };
@@ -205,19 +214,19 @@ impl LinkUpload {
             let wanted = missing.iter().map(|(object, _)| *object);
             let known = Vec::from_iter(wanted.filter(|object| inputs.iter().any(|all| all.contains(object))));
             if !known.is_empty() {
-                writer.adopt(&known)?;
+                writer.grant_access(&known)?;
                 missing = writer.complete(&grant.folders, max_bytes)?;
             }
         }
         let inputs = grant.folders.iter().filter(|it| it.folder == INPUTS && missing.is_empty());
-        inputs.filter_map(|it| it.roots.last()).for_each(|root| shared.store.remember_listing(*root));
-        Ok(Answer { missing, ..Answer::default() })
+        inputs.filter_map(|it| it.roots.last()).for_each(|root| shared.store.cache_listing(*root));
+        Ok(LinkAnswer { missing, ..LinkAnswer::default() })
     }
 }
 
 /// The trees that a request may read.
 struct ReadableTrees {
-    answer: Answer,
+    answer: LinkAnswer,
     dependency_tree: Option<Arc<DependencyTree>>,
     /// The roots of the checkpoints. The answer names the first, but a reader may have begun with another.
     checkpoints: Vec<Object>,
@@ -228,7 +237,7 @@ impl ReadableTrees {
         shared: &SharedFiles,
         set: &str,
         dependency_spec: Option<&DependencySpec>,
-        keepalive: Pulse<'_>,
+        keepalive: KeepaliveFn<'_>,
     ) -> io::Result<ReadableTrees> {
         let mut roots = shared.inputs(set, keepalive)?;
         let dependency_tree = dependency_spec.map(|it| shared.dependency_tree(it, keepalive)).transpose()?;
@@ -240,14 +249,14 @@ impl ReadableTrees {
             }
         }
         Ok(ReadableTrees {
-            answer: Answer { roots, after: dependency_tree.as_ref().map(|it| it.root), ..Answer::default() },
+            answer: LinkAnswer { roots, after: dependency_tree.as_ref().map(|it| it.root), ..LinkAnswer::default() },
             dependency_tree,
             checkpoints: Vec::new(),
         })
     }
 
-    fn for_outputs(shared: &SharedFiles, location: &FolderRef, request: &Request) -> io::Result<ReadableTrees> {
-        let mut answer = Answer::default();
+    fn for_outputs(shared: &SharedFiles, location: &FolderRef, request: &LinkRequest) -> io::Result<ReadableTrees> {
+        let mut answer = LinkAnswer::default();
         match shared.stored_folder(location)? {
             StoredFolder::Roots(roots) => answer.roots = roots,
             StoredFolder::Plain(listing) => answer.plain = !listing.files.is_empty(),
@@ -267,7 +276,7 @@ impl ReadableTrees {
     }
 
     /// Checks that all requested objects belong to these trees and are present in the store.
-    fn check(&self, shared: &SharedFiles, request: &Request, keepalive: Pulse<'_>) -> io::Result<()> {
+    fn check(&self, shared: &SharedFiles, request: &LinkRequest, keepalive: KeepaliveFn<'_>) -> io::Result<()> {
         let closures = shared.closures(&[&self.answer.roots[..], &self.checkpoints].concat(), keepalive)?;
         let is_in_memory =
             |object: &Object| self.dependency_tree.as_ref().is_some_and(|it| it.listings.contains_key(object));
@@ -285,9 +294,9 @@ impl ReadableTrees {
 }
 
 /// Reads the objects of [`ReadableTrees`].
-struct ReadableObjects<'a>(&'a ReadableTrees, Reader<'a>);
+struct ReadableObjects<'a>(&'a ReadableTrees, StoreReader<'a>);
 
-impl Source for ReadableObjects<'_> {
+impl ObjectSource for ReadableObjects<'_> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         match self.0.dependency_tree.as_ref().and_then(|it| it.listings.get(&object)) {
             Some(listing) => Ok(Box::new(&listing[from as usize..])),
@@ -300,26 +309,27 @@ impl Source for ReadableObjects<'_> {
 fn read(
     shared: &SharedFiles,
     readable: io::Result<ReadableTrees>,
-    request: &Request,
-    link: &mut Link,
+    request: &LinkRequest,
+    link: &mut TransferLink,
 ) -> io::Result<bool> {
     let readable = match readable {
-        Ok(readable) if matches!(request.action, Action::Get | Action::Source) => readable,
+        Ok(readable) if matches!(request.action, LinkAction::Get | LinkAction::Source) => readable,
         other => return link.answer(other.map(|readable| readable.answer)).map(|()| false),
     };
     match with_keepalive(link, |keepalive| readable.check(shared, request, keepalive)) {
-        Ok(()) if request.action == Action::Source => link.answer(shared.route(request)).map(|()| true),
+        Ok(()) if request.action == LinkAction::Source => link.answer(shared.route(request)).map(|()| true),
         Ok(()) => {
             pacing::answer(shared, request, link, ReadableObjects(&readable, shared.store.reader())).map(|()| true)
         }
-        Err(error) if is_cut(&error) => Err(error),
+        Err(error) if is_disconnect(&error) => Err(error),
         Err(error) => link.answer(Err(error)).map(|()| false),
     }
 }
 
-fn adopt_large(shared: &SharedFiles, scope: Scope, request: &Request) -> io::Result<()> {
-    let mut writer = shared.store.intake(scope, &shared.store.pin()?);
-    writer
-        .adopt(&Vec::from_iter(request.objects.iter().map(|(object, _)| *object).filter(|it| it.size >= 4 * LARGE)))?;
+fn adopt_large(shared: &SharedFiles, scope: AccessScope, request: &LinkRequest) -> io::Result<()> {
+    let mut writer = shared.store.writer(scope, &shared.store.pin()?);
+    writer.grant_access(&Vec::from_iter(
+        request.objects.iter().map(|(object, _)| *object).filter(|it| it.size >= 4 * LARGE_BYTES),
+    ))?;
     writer.flush()
 }

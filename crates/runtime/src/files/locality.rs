@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mutirao_core::{CoreInput, FileEvent, InputContent};
-use mutirao_files::{LARGE, Object};
+use mutirao_files::{LARGE_BYTES, Object};
 use mutirao_sorted::Order;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
@@ -31,12 +31,12 @@ fn content_of(object: &Object) -> InputContent {
 
 /// Summarises a tree as its largest files, plus one combined entry for the rest.
 fn summarise(objects: &HashSet<Object>) -> Vec<InputContent> {
-    let mut all = Vec::from_iter(objects.iter().filter(|object| object.size >= LARGE).map(content_of));
+    let mut all = Vec::from_iter(objects.iter().filter(|object| object.size >= LARGE_BYTES).map(content_of));
     all.order_by_key(|content| (u64::MAX - content.bytes, content.id));
     all.truncate(MAX_TRACKED);
     let others = objects.iter().map(content_of).filter(|content| !all.contains(content));
     let rest = others.reduce(|sum, it| InputContent { id: sum.id ^ it.id, bytes: sum.bytes.saturating_add(it.bytes) });
-    all.extend(rest.filter(|rest| rest.bytes >= LARGE));
+    all.extend(rest.filter(|rest| rest.bytes >= LARGE_BYTES));
     all
 }
 
@@ -45,7 +45,7 @@ impl SharedFiles {
         let keepalive = &|| Ok(());
         let mut all = Vec::new();
         for root in self.store.roots(set, INPUTS)?.unwrap_or_default() {
-            let read = || Ok(summarise(&self.store.survey(&[root])?.seen));
+            let read = || Ok(summarise(&self.store.reachable_objects(&[root])?.seen));
             all.extend_from_slice(&self.contents.get(&root.to_string(), keepalive, read)?);
         }
         if let Some(dependency_spec) = dependency_spec {
@@ -63,7 +63,7 @@ impl SharedFiles {
         bytes: u64,
         took: Option<Duration>,
     ) {
-        if bytes >= LARGE {
+        if bytes >= LARGE_BYTES {
             if let Some(took) = took {
                 self.report_transfer(attempt, false, bytes, took);
             }
@@ -73,7 +73,7 @@ impl SharedFiles {
 
     /// Reports to the core that an attempt has uploaded `bytes`, including the files in `large`.
     pub(super) fn report_delivery(&self, attempt: &Attempt, large: &[Object], bytes: u64, took: Duration) {
-        if bytes >= LARGE {
+        if bytes >= LARGE_BYTES {
             self.report_transfer(attempt, true, bytes, took);
             self.report_cached(attempt, large.iter().map(content_of).collect());
         }

@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use mutirao_core::{CoreInput, FileEvent};
-use mutirao_files::attached::has_written;
+use mutirao_files::attached::has_output_files;
 use mutirao_wire::files::{RESULT_IN_FILE, folder_of};
 use mutirao_wire::{Attempt, Json};
 
@@ -34,7 +34,7 @@ impl SharedFiles {
         if last.as_ref().is_some_and(|last| Instant::now() < last.next_at) {
             return Ok(());
         }
-        let (files, losses) = self.store.take_stock()?;
+        let (files, losses) = self.store.reconcile_with_disk()?;
         if last.as_ref().is_none_or(|last| last.losses != losses) {
             // The cached layouts for dependents may refer to lost objects too.
             self.forget_older_than(Duration::ZERO);
@@ -72,7 +72,7 @@ impl SharedFiles {
     /// whether there were outputs.
     pub(super) fn is_lost(&self, location: &FolderRef) -> io::Result<bool> {
         let promises_files = |result: &Json| {
-            has_written(result)
+            has_output_files(result)
                 || result.as_str() == RESULT_IN_FILE
                 || result.value()["STDOUT_LEFT_OUT"].as_u64() > Some(0)
         };
@@ -81,7 +81,10 @@ impl SharedFiles {
             return Ok(is_expected
                 && matches!(self.stored_folder(location), Ok(StoredFolder::Plain(listing)) if listing.files.is_empty()));
         };
-        match self.store.survey(&roots).and_then(|reachable| self.store.check_presence(&Vec::from_iter(reachable.seen)))
+        match self
+            .store
+            .reachable_objects(&roots)
+            .and_then(|reachable| self.store.check_presence(&Vec::from_iter(reachable.seen)))
         {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(true),
             checked => checked.map(|()| false),

@@ -58,14 +58,14 @@ use std::time::Duration;
 
 use mutirao_auth::{Secret, nonce};
 use mutirao_core::{CoreInput, FileEvent, FilePush};
-use mutirao_files::after::Layout;
-use mutirao_files::datasets::Datasets;
-use mutirao_files::link::Pool;
+use mutirao_files::after::DependencyLayout;
+use mutirao_files::datasets::DatasetCache;
+use mutirao_files::link::LinkPool;
 use mutirao_files::local::remove_all;
-use mutirao_files::sets::Parcel;
-use mutirao_files::store::{Pin, Store};
-use mutirao_files::worker::Spares;
-use mutirao_files::{Object, Recent};
+use mutirao_files::sets::PackedTree;
+use mutirao_files::store::{ObjectPin, ObjectStore};
+use mutirao_files::worker::SpareCheckouts;
+use mutirao_files::{MemoCache, Object};
 use mutirao_os::wall_clock;
 use mutirao_service::setup::SetupCache;
 use mutirao_sorted::SortedMap;
@@ -99,7 +99,7 @@ const MAX_PUSHES: usize = 8;
 
 /// The state that the file transfer threads share.
 struct SharedFiles {
-    store: Store,
+    store: ObjectStore,
     /// Stores the plain files of sets, and the holds that protect sets from deletion.
     sets: Arc<FileStore>,
     mailbox: MailboxSender,
@@ -108,23 +108,23 @@ struct SharedFiles {
     pacer: pacing::Pacer,
     tracker: std::sync::Mutex<forwarding::tracker::ForwardTracker>,
     /// On a master: all objects reachable from each root.
-    closures: Recent<HashSet<Object>>,
+    closures: MemoCache<HashSet<Object>>,
     /// A summary of each root's objects, for the scheduler.
-    contents: Recent<Vec<mutirao_core::InputContent>>,
-    packed_trees: Recent<Parcel>,
-    layouts: Recent<(Layout, Pin)>,
-    dependency_trees: Recent<folders::DependencyTree>,
+    contents: MemoCache<Vec<mutirao_core::InputContent>>,
+    packed_trees: MemoCache<PackedTree>,
+    layouts: MemoCache<(DependencyLayout, ObjectPin)>,
+    dependency_trees: MemoCache<folders::DependencyTree>,
     /// The input trees of jobs that use `TAKE`, keyed by root.
-    input_trees: Recent<mutirao_files::Tree>,
+    input_trees: MemoCache<mutirao_files::Tree>,
     last_search: std::sync::Mutex<Option<lost::LostOutputSearch>>,
     /// Prevents several threads from importing the same plain files into the store at once.
-    imports: Recent<()>,
+    imports: MemoCache<()>,
     /// Serialises the replication of environment variables. Many jobs share them, and a master accepts only one upload
     /// of a file at a time.
     pushing_variables: std::sync::Mutex<()>,
     /// On a worker: the recently used input trees.
-    trees: Recent<worker::RunInputs>,
-    spares: Spares,
+    trees: MemoCache<worker::RunInputs>,
+    spares: SpareCheckouts,
     forwarder: Option<worker::Forwarder>,
     /// The rate of the worker's last large upload of outputs, in bytes per second, or 0.
     delivery_rate: AtomicU64,
@@ -132,7 +132,7 @@ struct SharedFiles {
     stopped_guest_quota: AtomicUsize,
     /// How many threads are copying delivered outputs into the store.
     caching: AtomicUsize,
-    datasets: Datasets,
+    datasets: DatasetCache,
     setups: Arc<SetupCache>,
     /// Whether state is encrypted at rest. If so, a worker keeps no spare directories, because they are unencrypted.
     is_encrypted: bool,
@@ -149,14 +149,14 @@ impl SharedFiles {
     }
 
     fn forget_older_than(&self, age: Duration) {
-        self.closures.forget_older_than(age);
-        self.packed_trees.forget_older_than(age);
-        self.input_trees.forget_older_than(age);
-        self.imports.forget_older_than(age);
-        self.trees.forget_older_than(age);
+        self.closures.evict_older_than(age);
+        self.packed_trees.evict_older_than(age);
+        self.input_trees.evict_older_than(age);
+        self.imports.evict_older_than(age);
+        self.trees.evict_older_than(age);
         // These two caches are kept longer, because their entries are expensive to rebuild.
-        self.dependency_trees.forget_older_than(30 * age);
-        self.layouts.forget_older_than(30 * age);
+        self.dependency_trees.evict_older_than(30 * age);
+        self.layouts.evict_older_than(30 * age);
     }
 
     /// The size limit for spare run directories. Cached objects take priority, because a download costs more than a
@@ -165,12 +165,12 @@ impl SharedFiles {
         if self.is_encrypted {
             return Ok(0);
         }
-        Ok(self.store.left_of_limit()?.unwrap_or(0).min(self.store.room()))
+        Ok(self.store.cache_headroom()?.unwrap_or(0).min(self.store.free_bytes()))
     }
 
     fn trim_spares(&self) -> io::Result<()> {
         self.datasets.trim(0)?;
-        if self.store.room() == 0 {
+        if self.store.free_bytes() == 0 {
             (self.store.reclaim)(1);
         }
         self.setups.leave_headroom();
@@ -190,7 +190,7 @@ pub(super) struct TransferState {
     active_pushes: usize,
     pub(super) pushes: VecDeque<FilePush>,
     /// The link pools for the masters to which this node connects for files.
-    pools: SortedMap<Address, Arc<Pool>>,
+    pools: SortedMap<Address, Arc<LinkPool>>,
     relays: relay::RelayLinks,
     /// The sets that the next sweep deletes, unless they are in use then.
     pub(super) released: Vec<ServiceName>,
@@ -204,7 +204,7 @@ pub(super) struct TransferState {
     savers: checkpoints::CheckpointSavers,
     stopped: cancelled::StoppedAttempts,
     /// On a master: the idle links that its workers keep open for `LOOK` requests.
-    worker_links: SortedMap<ServerId, Arc<Pool>>,
+    worker_links: SortedMap<ServerId, Arc<LinkPool>>,
     /// On a worker: the masters at which a thread keeps a link parked for `LOOK`.
     parked_at: Vec<Address>,
     /// How long transfers wait for an unresponsive master.
@@ -258,7 +258,7 @@ impl TransferState {
         let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
         let setups = plain.join(SETUPS);
         let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
-        let mut store = Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes);
+        let mut store = ObjectStore::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes);
         store.evict = is_master.then(|| sweep::evictor(mailbox.clone()));
         let shared = Arc::new_cyclic(|shared| {
             let caches = caches::CacheReclaimer::new(shared);
@@ -279,22 +279,22 @@ impl TransferState {
                 links: AtomicUsize::new(0),
                 pacer: pacing::Pacer::default(),
                 tracker: Default::default(),
-                closures: Recent::default(),
-                contents: Recent::default(),
-                packed_trees: Recent::default(),
-                layouts: Recent::default(),
-                dependency_trees: Recent::default(),
-                input_trees: Recent::default(),
+                closures: MemoCache::default(),
+                contents: MemoCache::default(),
+                packed_trees: MemoCache::default(),
+                layouts: MemoCache::default(),
+                dependency_trees: MemoCache::default(),
+                input_trees: MemoCache::default(),
                 last_search: Default::default(),
-                imports: Recent::default(),
+                imports: MemoCache::default(),
                 pushing_variables: Default::default(),
-                trees: Recent::default(),
-                spares: Spares::default(),
+                trees: MemoCache::default(),
+                spares: SpareCheckouts::default(),
                 forwarder: protocols.forward_port.map(worker::Forwarder::new),
                 delivery_rate: AtomicU64::new(0),
                 caching: AtomicUsize::new(0),
                 stopped_guest_quota: AtomicUsize::new(2 * slots.max(8)),
-                datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
+                datasets: DatasetCache::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
                 is_encrypted: storage.is_encrypted,
             }
         });
@@ -346,7 +346,7 @@ impl TransferState {
         self.max_stop_within = max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN);
     }
 
-    fn pool_to(&mut self, master: &Address) -> Arc<Pool> {
+    fn pool_to(&mut self, master: &Address) -> Arc<LinkPool> {
         Arc::clone(self.pools.entry(master.clone()).or_default())
     }
 }
@@ -434,9 +434,9 @@ impl Transfers<'_> {
         if files.checkpoint.is_some() {
             self.files.savers.on_assigned(&order.attempt);
         } else if has_directory && !files.after {
-            let roots = self.files.shared.store.roots_at_once(&files.set, INPUTS);
+            let roots = self.files.shared.store.try_roots(&files.set, INPUTS);
             if to_lender.is_some() && order.params.as_str().len() < mutirao_wire::MAX_JSON_BYTES / 2 {
-                files.listing = roots.as_ref().and_then(|all| self.files.shared.store.listing_at_once(*all.last()?));
+                files.listing = roots.as_ref().and_then(|all| self.files.shared.store.cached_listing(*all.last()?));
             }
             files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());
         }

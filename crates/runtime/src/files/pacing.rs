@@ -7,8 +7,8 @@ use std::io::{self, Read};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mutirao_files::link::{Link, Request, bytes_of};
-use mutirao_files::{Object, Source};
+use mutirao_files::link::{LinkRequest, TransferLink, parts_size};
+use mutirao_files::{Object, ObjectSource};
 use mutirao_os::now;
 use mutirao_wire::files::attempt_of;
 use mutirao_wire::time::Time;
@@ -80,7 +80,7 @@ impl Drop for QueuePosition<'_> {
 /// Wraps an object source or a reader, and throttles it while its transfer waits in the admission queue.
 struct Paced<'a, 'b, T>(T, &'a mut QueuePosition<'b>);
 
-impl<S: Source> Source for Paced<'_, '_, S> {
+impl<S: ObjectSource> ObjectSource for Paced<'_, '_, S> {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         Ok(Box::new(Paced(self.0.read(object, from)?, &mut *self.1)))
     }
@@ -100,14 +100,14 @@ impl<R: Read> Read for Paced<'_, '_, R> {
 /// Answers an authorised and validated `GET`, throttling it if necessary.
 pub(super) fn answer(
     shared: &SharedFiles,
-    request: &Request,
-    link: &mut Link,
-    mut source: impl Source,
+    request: &LinkRequest,
+    link: &mut TransferLink,
+    mut source: impl ObjectSource,
 ) -> io::Result<()> {
-    let size = bytes_of(&request.objects);
+    let size = parts_size(&request.objects);
     if link.is_remote
         && size >= MIN_BYTES
-        && let Some(token) = request.pass.clone()
+        && let Some(token) = request.token.clone()
         && let Some(mut to) = shared.mailbox.query_transfers(move |transfers| transfers.recipient(&token))?
     {
         if request.next {
@@ -121,9 +121,9 @@ pub(super) fn answer(
         let trickle_bytes = if is_old && to.is_neighbour { TRICKLE_BYTES_FOR_OLD_LENDERS } else { TRICKLE_BYTES };
         let id = shared.pacer.lock().0.add(to, size, now());
         let mut position = QueuePosition { pacer: &shared.pacer, id, trickle_bytes, unreported: 0 };
-        return link.answer_with(&request.objects, &mut Paced(source, &mut position));
+        return link.answer_with_objects(&request.objects, &mut Paced(source, &mut position));
     }
-    link.answer_with(&request.objects, &mut source)
+    link.answer_with_objects(&request.objects, &mut source)
 }
 
 impl Transfers<'_> {

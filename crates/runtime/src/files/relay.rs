@@ -14,9 +14,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
-use mutirao_files::link::{Action, Answer, Lease, Link, MAX_LINKS, Peer, Pool, Request, is_cut};
-use mutirao_files::store::Scope;
-use mutirao_files::{Pulse, STALLED};
+use mutirao_files::link::{
+    LinkAction, LinkAnswer, LinkPool, LinkRequest, MAX_LINKS, PooledLink, TransferLink, TransferPeer, is_disconnect,
+};
+use mutirao_files::store::AccessScope;
+use mutirao_files::{KeepaliveFn, STALL_TIMEOUT};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
@@ -44,9 +46,9 @@ struct RelayEndpoint {
 }
 
 impl RelayEndpoint {
-    fn open(&self, token: &str) -> io::Result<Link> {
+    fn open(&self, token: &str) -> io::Result<TransferLink> {
         let fields = format!("File-Pass: {token}\r\n");
-        Link::open(&self.address, self.tls.as_ref(), BORROWER_TIMEOUT, &fields)
+        TransferLink::open(&self.address, self.tls.as_ref(), BORROWER_TIMEOUT, &fields)
     }
 }
 
@@ -65,7 +67,7 @@ fn lock(threads: &Mutex<ParkingThreads>) -> MutexGuard<'_, ParkingThreads> {
 #[derive(Default)]
 pub(super) struct RelayLinks {
     /// As a lender: the link pool of each borrower.
-    pools: SortedMap<ServerId, Arc<Pool>>,
+    pools: SortedMap<ServerId, Arc<LinkPool>>,
     /// As a borrower: the parking threads for each slot-lending link.
     parking_threads: SortedMap<LinkId, Arc<Mutex<ParkingThreads>>>,
     pub(super) review_at: Time,
@@ -98,11 +100,11 @@ impl Transfers<'_> {
         let called = route.outbound_address.cloned().map(|address| (route.link, address));
         let endpoint = called.map(|(link, address)| self.endpoint(link, address));
         let pool = Arc::clone(self.files.relays.pools.entry(borrower.clone()).or_default());
-        Some(BorrowerRoute { pool, endpoint, token, scope: Scope::of(&format!("borrower {borrower}")) })
+        Some(BorrowerRoute { pool, endpoint, token, scope: AccessScope::of(&format!("borrower {borrower}")) })
     }
 
     /// The pool in which the borrower on this slot-lending link parks its links.
-    pub(super) fn parking_pool(&mut self, link: LinkId) -> Option<Arc<Pool>> {
+    pub(super) fn parking_pool(&mut self, link: LinkId) -> Option<Arc<LinkPool>> {
         let route = self.core.view().slots()?.routes_to_borrowers().find(|route| route.link == link)?;
         Some(Arc::clone(self.files.relays.pools.entry(route.partner.clone()).or_default()))
     }
@@ -164,8 +166,8 @@ fn park(shared: &SharedFiles, threads: &Mutex<ParkingThreads>, lender: &RelayEnd
         // A lender has no rights here except those of the transfer tokens that it presents.
         let served = lender
             .open(token)
-            .and_then(|mut link| link.confirm().and_then(|()| links::serve(shared, link, &Rights::Anonymous)));
-        if opened.elapsed() > STALLED / 30 {
+            .and_then(|mut link| link.await_upgrade().and_then(|()| links::serve(shared, link, &Rights::Anonymous)));
+        if opened.elapsed() > STALL_TIMEOUT / 30 {
             backoff = new_backoff();
         } else if let Err(error) = served {
             log::debug!(target: crate::LOG, "a link for files to {} has ended: {error}", lender.address);
@@ -176,60 +178,65 @@ fn park(shared: &SharedFiles, threads: &Mutex<ParkingThreads>, lender: &RelayEnd
 
 /// The route from a lender to the borrower of one guest.
 pub(super) struct BorrowerRoute {
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// Where to connect, or `None` if the borrower opens the links and leaves them in the pool.
     endpoint: Option<RelayEndpoint>,
     token: String,
-    scope: Scope,
+    scope: AccessScope,
 }
 
 impl BorrowerRoute {
     /// Serves a worker's request. Returns whether another upload round follows.
-    pub(super) fn serve(&self, shared: &SharedFiles, request: &Request, worker: &mut Link) -> io::Result<bool> {
+    pub(super) fn serve(
+        &self,
+        shared: &SharedFiles,
+        request: &LinkRequest,
+        worker: &mut TransferLink,
+    ) -> io::Result<bool> {
         let connect = self.endpoint.as_ref().map(|endpoint| |_| endpoint.open(&self.token));
-        let template = Request { pass: Some(self.token.clone()), next: request.next, ..Request::default() };
-        let ask = |worker: &mut Link, work: &dyn Fn(&Peer<'_>) -> io::Result<Answer>| {
+        let template = LinkRequest { token: Some(self.token.clone()), next: request.next, ..LinkRequest::default() };
+        let ask = |worker: &mut TransferLink, work: &dyn Fn(&TransferPeer<'_>) -> io::Result<LinkAnswer>| {
             let connect = connect.as_ref().map(|connect| connect as _);
             let worker = RefCell::new(worker);
-            let keepalive = &|| worker.borrow_mut().beat();
+            let keepalive = &|| worker.borrow_mut().send_keepalive();
             // Workers of earlier releases state no size, and accept only empty keepalives.
             let progress = &|bytes: u64| worker.borrow_mut().relayed += if request.bytes > 0 { bytes } else { 0 };
-            let done = work(&Peer {
-                patience: BORROWER_TIMEOUT,
+            let done = work(&TransferPeer {
+                timeout: BORROWER_TIMEOUT,
                 progress,
-                ..Peer::new(&self.pool, connect, template.clone(), keepalive)
+                ..TransferPeer::new(&self.pool, connect, template.clone(), keepalive)
             });
             // A lost connection to the borrower must not look like a failure of the worker's own link.
-            done.map_err(|error| if is_cut(&error) { io::Error::other(error.to_string()) } else { error })
+            done.map_err(|error| if is_disconnect(&error) { io::Error::other(error.to_string()) } else { error })
         };
         match request.action {
-            Action::Put => self.forward(request, worker),
-            Action::Roots => {
+            LinkAction::Put => self.forward(request, worker),
+            LinkAction::Roots => {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
-            Action::Amend | Action::Variables | Action::Look => {
+            LinkAction::Amend | LinkAction::Variables | LinkAction::Look => {
                 worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false)
             }
-            Action::Start => {
+            LinkAction::Start => {
                 let answer = ask(worker, &|peer| peer.start());
                 worker.answer(answer).map(|()| false)
             }
-            Action::Get | Action::Source => {
+            LinkAction::Get | LinkAction::Source => {
                 let objects = Vec::from_iter(request.objects.iter().map(|(object, _)| *object));
                 let pin = shared.store.pin();
-                let fetch = |peer: &Peer<'_>| {
+                let fetch = |peer: &TransferPeer<'_>| {
                     let pin = pin.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
                     // If the lender's copy is damaged, the store forgets it, and it is fetched again.
                     let _: Option<io::Result<()>> =
                         objects.first().filter(|_| request.verify).map(|it| shared.store.verify(*it));
-                    peer.fetch(&shared.store, self.scope, &objects, pin).map(|()| Answer::default())
+                    peer.fetch(&shared.store, self.scope, &objects, pin).map(|()| LinkAnswer::default())
                 };
                 match ask(worker, &fetch) {
-                    fetched if request.action == Action::Source => {
+                    fetched if request.action == LinkAction::Source => {
                         worker.answer(fetched.and_then(|_| shared.route(request))).map(|()| false)
                     }
-                    Ok(_) => worker.answer_with(&request.objects, &mut shared.store.reader()).map(|()| false),
+                    Ok(_) => worker.answer_with_objects(&request.objects, &mut shared.store.reader()).map(|()| false),
                     Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::FileTooLarge) => {
                         self.forward(request, worker)
                     }
@@ -240,7 +247,7 @@ impl BorrowerRoute {
     }
 
     /// Proxies a request and its answer without caching anything.
-    fn forward(&self, request: &Request, worker: &mut Link) -> io::Result<bool> {
+    fn forward(&self, request: &LinkRequest, worker: &mut TransferLink) -> io::Result<bool> {
         let mut permit = self.pool.permit(request.action, request.bytes);
         with_keepalive(worker, |keepalive| permit.wait(keepalive))?;
         let (mut pooled, answer) = match self.send(request, worker) {
@@ -251,31 +258,35 @@ impl BorrowerRoute {
             }
         };
         let has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
-        worker.send(&answer.unwrap_or_else(|error| Answer::of(&error)))?;
+        worker.send(&answer.unwrap_or_else(|error| LinkAnswer::from_error(&error)))?;
         copy_objects(&mut pooled.link, worker)?;
-        pooled.give_back();
+        pooled.release();
         Ok(has_next_round)
     }
 
     /// Sends a worker's request to the borrower. The outer error is a transport failure, and the inner one is the
     /// borrower's answer.
-    fn send(&self, request: &Request, worker: &mut Link) -> io::Result<(Lease<'_>, io::Result<Answer>)> {
+    fn send(
+        &self,
+        request: &LinkRequest,
+        worker: &mut TransferLink,
+    ) -> io::Result<(PooledLink<'_>, io::Result<LinkAnswer>)> {
         let open = self.endpoint.as_ref().map(|endpoint| || endpoint.open(&self.token));
         let mut pooled =
-            with_keepalive(worker, |keepalive| self.pool.take(open.as_ref().map(|open| open as _), keepalive))?;
-        pooled.link.send(&Request { pass: Some(self.token.clone()), ..request.clone() })?;
+            with_keepalive(worker, |keepalive| self.pool.acquire(open.as_ref().map(|open| open as _), keepalive))?;
+        pooled.link.send(&LinkRequest { token: Some(self.token.clone()), ..request.clone() })?;
         copy_objects(worker, &mut pooled.link)?;
         let worker = RefCell::new(worker);
-        let send_keepalive: Pulse<'_> = &|| worker.borrow_mut().beat();
+        let send_keepalive: KeepaliveFn<'_> = &|| worker.borrow_mut().send_keepalive();
         match pooled.link.read_answer(send_keepalive) {
-            Err(error) if is_cut(&error) => Err(error),
+            Err(error) if is_disconnect(&error) => Err(error),
             answer => Ok((pooled, answer)),
         }
     }
 }
 
 /// Copies the remaining objects of a message from one link to another.
-fn copy_objects(from: &mut Link, to: &mut Link) -> io::Result<()> {
+fn copy_objects(from: &mut TransferLink, to: &mut TransferLink) -> io::Result<()> {
     while let Some(part) = from.next_object()? {
         to.send_object(part, Ok(&mut *from))??;
     }

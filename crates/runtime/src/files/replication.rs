@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mutirao_auth::Rights;
 use mutirao_core::{CoreInput, FilePush};
-use mutirao_files::STALLED;
-use mutirao_files::link::{HasPlainInputs, Link, Peer, Pool, Request};
-use mutirao_files::sets::Remote;
+use mutirao_files::STALL_TIMEOUT;
+use mutirao_files::link::{HasPlainInputs, LinkPool, LinkRequest, TransferLink, TransferPeer};
+use mutirao_files::sets::RemoteFolder;
 use mutirao_files::store::Folder;
 use mutirao_os::wall_clock;
 use mutirao_transport::Certificates;
@@ -26,10 +26,10 @@ use crate::event_loop::subjects::Transfers;
 struct ReplicaTarget {
     address: Address,
     tls: Option<Certificates>,
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// The tickets for opening a link, and for writing the set.
     tickets: [Option<String>; 2],
-    plain: Remote,
+    plain: RemoteFolder,
 }
 
 impl Transfers<'_> {
@@ -47,8 +47,8 @@ impl Transfers<'_> {
     }
 
     /// Returns a handle to a set's plain files on another master, with a ticket for `folder`.
-    pub(super) fn remote_folder(&self, to: &Address, set: &str, folder: &str) -> Remote {
-        Remote::of_node(to.clone(), self.tls_to(to), set, self.ticket(set, folder, HOUR))
+    pub(super) fn remote_folder(&self, to: &Address, set: &str, folder: &str) -> RemoteFolder {
+        RemoteFolder::for_node(to.clone(), self.tls_to(to), set, self.ticket(set, folder, HOUR))
     }
 
     pub(super) fn push_set(&mut self, push: FilePush) {
@@ -123,11 +123,14 @@ impl ReplicaTarget {
             return Ok(());
         }
         let fields = self.tickets[0].as_ref().map(|ticket| format!("File-Ticket: {ticket}\r\n")).unwrap_or_default();
-        let connect = |_| Link::open(&self.address, self.tls.as_ref(), STALLED, &fields);
-        let template = Request { ticket: self.tickets[1].clone(), ..Request::default() };
-        let peer = Peer { patience: Duration::ZERO, ..Peer::new(&self.pool, Some(&connect), template, &|| Ok(())) };
+        let connect = |_| TransferLink::open(&self.address, self.tls.as_ref(), STALL_TIMEOUT, &fields);
+        let template = LinkRequest { ticket: self.tickets[1].clone(), ..LinkRequest::default() };
+        let peer = TransferPeer {
+            timeout: Duration::ZERO,
+            ..TransferPeer::new(&self.pool, Some(&connect), template, &|| Ok(()))
+        };
         let put = |folders: Vec<Folder>| match folders.is_empty() {
-            true => connect(false).and_then(|mut link| link.confirm()),
+            true => connect(false).and_then(|mut link| link.await_upgrade()),
             false => peer.put(folders, &[], &mut shared.store.reader(), &|_| {}),
         };
         match put(folders.clone()) {
@@ -145,7 +148,7 @@ impl ReplicaTarget {
     }
 }
 
-fn push_plain(set: &Remote, shared: &SharedFiles, location: FolderRef) -> io::Result<()> {
+fn push_plain(set: &RemoteFolder, shared: &SharedFiles, location: FolderRef) -> io::Result<()> {
     let remote = set.in_folder(&location.folder);
     let folder = shared.plain_folder(location)?;
     if folder.listing.files.is_empty() {

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use crossbeam_channel::RecvError;
 use mutirao_auth::{Rights, unauthorized};
-use mutirao_files::link::{ACCEPTED, Link, Pool};
+use mutirao_files::link::{ACCEPTED, LinkPool, TransferLink};
 use mutirao_files::sets::Unpacker;
-use mutirao_files::sets::bundle::Bundle;
-use mutirao_files::store::Pin;
-use mutirao_files::{BUFFER, STALLED, pass_on};
+use mutirao_files::sets::bundle::DependencyBundle;
+use mutirao_files::store::ObjectPin;
+use mutirao_files::{BUFFER_BYTES, STALL_TIMEOUT, for_each_chunk};
 use mutirao_http::{FileOperation, FileRequest, Response};
 use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_os::wall_clock;
@@ -73,8 +73,8 @@ impl DetachedStream {
     pub(crate) fn new(mut stream: Stream, unsent: &[u8], input: Vec<u8>) -> io::Result<DetachedStream> {
         let socket = SockRef::from(&*stream.socket());
         socket.set_nonblocking(false)?;
-        socket.set_read_timeout(Some(STALLED))?;
-        socket.set_write_timeout(Some(STALLED))?;
+        socket.set_read_timeout(Some(STALL_TIMEOUT))?;
+        socket.set_write_timeout(Some(STALL_TIMEOUT))?;
         stream.write_all(unsent)?;
         Ok(DetachedStream { stream, input: io::Cursor::new(input) })
     }
@@ -86,7 +86,7 @@ type DetachFn = Box<dyn FnOnce() -> io::Result<DetachedStream> + Send>;
 impl Transfers<'_> {
     /// Accepts or rejects a request. If it opens a link that should be kept idle for later use, returns that link's
     /// pool.
-    pub(crate) fn admit(&mut self, transfer: &FileRequest) -> Result<Option<Arc<Pool>>, Response> {
+    pub(crate) fn admit(&mut self, transfer: &FileRequest) -> Result<Option<Arc<LinkPool>>, Response> {
         if let FileOperation::Link { token, ticket, .. } = &transfer.operation {
             return self.admit_link(token.as_deref(), ticket.as_deref());
         }
@@ -100,7 +100,7 @@ impl Transfers<'_> {
     }
 
     /// Serves a request on a background thread. `parking` is the pool returned by [`Self::admit`].
-    pub(crate) fn serve_request(&mut self, take: DetachFn, transfer: Box<FileRequest>, parking: Option<Arc<Pool>>) {
+    pub(crate) fn serve_request(&mut self, take: DetachFn, transfer: Box<FileRequest>, parking: Option<Arc<LinkPool>>) {
         if let FileOperation::Link { rights, .. } = transfer.operation {
             return self.serve_link(take, rights, parking);
         }
@@ -140,7 +140,7 @@ impl Transfers<'_> {
     }
 
     /// Checks the transfer token or ticket with which a link is opened. Returns the pool if the link is to be parked.
-    fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<Pool>>, Response> {
+    fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<LinkPool>>, Response> {
         let wrong = || Response::from(unauthorized("the pass or the ticket is not from this master, or is too old"));
         let secret = self.access.authority.secret.as_ref();
         let is_valid =
@@ -165,15 +165,15 @@ impl Transfers<'_> {
         }
     }
 
-    fn serve_link(&mut self, take: DetachFn, rights: Rights, parking: Option<Arc<Pool>>) {
+    fn serve_link(&mut self, take: DetachFn, rights: Rights, parking: Option<Arc<LinkPool>>) {
         let shared = Arc::clone(&self.files.shared);
         self.files.mark_used(self.scheduler.now);
         shared.links.fetch_add(1, Relaxed);
         let serve = move || {
             let mut detached = take()?;
             detached.write_all(ACCEPTED).and_then(|()| detached.flush())?;
-            let is_remote = mutirao_files::link::prepare(&SockRef::from(&*detached.stream.socket()));
-            let mut link = Link::new(Box::new(detached));
+            let is_remote = mutirao_files::link::configure_socket(&SockRef::from(&*detached.stream.socket()));
+            let mut link = TransferLink::new(Box::new(detached));
             link.is_remote = is_remote;
             match parking {
                 Some(pool) => pool.park(link),
@@ -218,7 +218,7 @@ fn serve(
         }),
         FileOperation::ListInputs => shared.inputs(set, &|| Ok(())).and_then(|roots| {
             let tree = shared.store.tree(&roots, mutirao_files::MAX_ENTRIES)?;
-            let bundle = mutirao_files::Name::default().child(mutirao_wire::conda::BUNDLE.as_ref());
+            let bundle = mutirao_files::TreePath::default().child(mutirao_wire::conda::BUNDLE.as_ref());
             let (bundled, own): (Vec<_>, Vec<_>) = tree.files().partition(|(name, _)| name.is_below(&bundle));
             let files = own.iter().take(LISTED_INPUTS).map(|(name, file)| (name.to_string(), file.content.size.into()));
             let mut answer = json!({"files": serde_json::Map::from_iter(files), "count": own.len()});
@@ -241,7 +241,7 @@ fn serve(
                     Err(error) => return respond(stream, Err(error)),
                 };
                 respond(stream, Ok(response))?;
-                return pass_on(content, |piece| stream.write_all(piece))?;
+                return for_each_chunk(content, |piece| stream.write_all(piece))?;
             }
         },
         FileOperation::GetOutputs { range, ref dependencies } => match bundle(shared, folder, dependencies) {
@@ -291,7 +291,7 @@ fn bundle<'a>(
     shared: &'a SharedFiles,
     folder: &str,
     dependencies: &[mutirao_core::DependencyJob],
-) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>, Option<Pin>)> {
+) -> io::Result<(DependencyBundle, Vec<Option<PlainFolder<'a>>>, Option<ObjectPin>)> {
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
     if dependencies.iter().any(|it| it.may_fail) {
         return Err(mutirao_files::refused(
@@ -317,11 +317,11 @@ fn bundle<'a>(
             (Some(location), None) => Some(shared.plain_folder(location)?),
             (None, _) => None,
         };
-        header.files = folder.as_ref().map(|folder| Unpacker::in_order(&folder.listing)).unwrap_or_default();
+        header.files = folder.as_ref().map(|folder| Unpacker::sorted_files(&folder.listing)).unwrap_or_default();
         all.push(header);
         folders.push(folder);
     }
-    Ok((Bundle::new(all)?, folders, pin))
+    Ok((DependencyBundle::new(all)?, folders, pin))
 }
 
 fn begin_upload<'a>(
@@ -337,7 +337,7 @@ fn begin_upload<'a>(
     let write = || shared.sets.write(set, folder, name, from, total);
     let upload = write().or_else(|error| match error.kind() {
         ErrorKind::StorageFull => {
-            shared.store.make_room(total.unwrap_or(0).saturating_sub(from)).and_then(|()| write())
+            shared.store.ensure_space(total.unwrap_or(0).saturating_sub(from)).and_then(|()| write())
         }
         _ => Err(error),
     })?;
@@ -384,7 +384,7 @@ fn resolve_range(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64
 
 fn receive(mut upload: FileUpload<'_>, body: Length, from: impl Read) -> io::Result<Response> {
     let mut decoder = BodyDecoder::new(body);
-    let mut from = BufReader::with_capacity(BUFFER, from);
+    let mut from = BufReader::with_capacity(BUFFER_BYTES, from);
     while !decoder.is_done() {
         let mut input = match from.fill_buf() {
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use mutirao_core::{CoreInput, FileEvent};
-use mutirao_files::store::Evict;
+use mutirao_files::store::EvictResultsFn;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::files::parent_of;
@@ -34,7 +34,7 @@ const TRIM_AFTER_RELEASE: Duration = Duration::from_secs(4);
 const HEADROOM_DIVISOR: u64 = 10;
 
 /// Returns the callback with which a master's store evicts displaced (superseded) results when the disk is full.
-pub(super) fn evictor(mailbox: MailboxSender) -> Evict {
+pub(super) fn evictor(mailbox: MailboxSender) -> EvictResultsFn {
     Box::new(move |limit| {
         mailbox.query_transfers(move |transfers| {
             let jobs = Vec::from_iter(transfers.core.view().evictable().take(limit));
@@ -129,7 +129,7 @@ impl Transfers<'_> {
         self.prune_savers();
         self.files.stopped.remove_expired(self.scheduler.now);
         self.files.worker_links.retain(|_, pool| pool.has_idle() || Arc::strong_count(pool) > 1);
-        self.files.pools.values().for_each(|pool| pool.tidy());
+        self.files.pools.values().for_each(|pool| pool.close_idle());
         let shared = Arc::clone(&self.files.shared);
         let is_master = self.core.view().config().role == mutirao_wire::Role::Master;
         let has_displaced = self.core.view().evictable().next().is_some();
@@ -144,7 +144,7 @@ impl Transfers<'_> {
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
             if has_displaced {
                 // Errors are ignored: if the disk stays full, the transfers that need space report it.
-                let _: io::Result<()> = shared.store.make_room(shared.store.bytes()? / divisor);
+                let _: io::Result<()> = shared.store.ensure_space(shared.store.bytes()? / divisor);
             }
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
         };

@@ -7,7 +7,7 @@
 use std::io::{self, BufReader, ErrorKind};
 
 use mutirao_auth::Rights;
-use mutirao_files::link::{Answer, Request};
+use mutirao_files::link::{LinkAnswer, LinkRequest};
 use mutirao_files::refused;
 use mutirao_wire::Attempt;
 use mutirao_wire::terminal::{MAX_VARIABLES_BYTES, VARIABLES_FILE};
@@ -17,7 +17,7 @@ use super::grants::TransferGrant;
 use crate::event_loop::subjects::Transfers;
 
 impl Transfers<'_> {
-    pub(super) fn grant_store_variables(&self, rights: &Rights, request: &Request) -> io::Result<TransferGrant> {
+    pub(super) fn grant_store_variables(&self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         let (set, _) = request.variables.as_ref().ok_or_else(|| refused("expected PASS or VARIABLES"))?;
         self.stored_set(rights, request, set, false).map(TransferGrant::StoreVariables)
     }
@@ -40,7 +40,7 @@ impl Transfers<'_> {
 impl SharedFiles {
     /// Stores the variables unless the set already has some, so a request can be retried but cannot alter an existing
     /// job.
-    pub(super) fn store_variables(&self, set: &str, request: &Request) -> io::Result<Answer> {
+    pub(super) fn store_variables(&self, set: &str, request: &LinkRequest) -> io::Result<LinkAnswer> {
         let text = serde_json::to_vec(&request.variables.as_ref().map(|(_, variables)| variables))?;
         if text.len() > MAX_VARIABLES_BYTES {
             return Err(io::Error::new(ErrorKind::FileTooLarge, "the variables have more than 3 MiB in Base64"));
@@ -50,11 +50,11 @@ impl SharedFiles {
             file.append(&text)?;
             file.end()?;
         }
-        Ok(Answer::default())
+        Ok(LinkAnswer::default())
     }
 
-    pub(super) fn fetch_variables(&self, set: &str) -> io::Result<Answer> {
+    pub(super) fn fetch_variables(&self, set: &str) -> io::Result<LinkAnswer> {
         let file = self.sets.read(set, VARIABLES_FILE, VARIABLES_FILE)?;
-        Ok(Answer { variables: serde_json::from_reader(BufReader::new(file))?, ..Answer::default() })
+        Ok(LinkAnswer { variables: serde_json::from_reader(BufReader::new(file))?, ..LinkAnswer::default() })
     }
 }

@@ -18,7 +18,7 @@ const WARM_PERIOD: Duration = Duration::from_secs(600);
 /// The disk that holds the setup cache.
 pub trait CacheDisk: fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
     /// The free bytes, beyond the reserve that the node keeps for itself.
-    fn room(&self) -> u64;
+    fn free_bytes(&self) -> u64;
     /// Deletes the other files of the worker that no job needs.
     fn clear_other_caches(&self);
 }
@@ -58,15 +58,15 @@ impl SetupCache {
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk.room() == 0
+        self.disk.free_bytes() == 0
     }
 
     /// Empties all caches, for work of unknown size. Returns whether that freed any space.
     pub(crate) fn clear_caches(&self) -> bool {
-        let before = self.disk.room();
+        let before = self.disk.free_bytes();
         self.evict_while(Duration::ZERO, &|_, _| true);
         self.disk.clear_other_caches();
-        self.disk.room() > before
+        self.disk.free_bytes() > before
     }
 
     /// Evicts directories that have been idle for `idle_for`, oldest first, while
@@ -79,7 +79,7 @@ impl SetupCache {
             // An interrupted setup has no record of its size.
             let is_abandoned = *age == Duration::MAX;
             let bytes = unused.iter().map(|((_, bytes), _)| *bytes).fold(0, u64::saturating_add);
-            if !is_abandoned && !needs_space(self.disk.room(), bytes) {
+            if !is_abandoned && !needs_space(self.disk.free_bytes(), bytes) {
                 return;
             }
             self.delete(name);

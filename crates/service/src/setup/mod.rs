@@ -469,7 +469,7 @@ mod tests {
     struct SmallDisk(PathBuf);
 
     impl CacheDisk for SmallDisk {
-        fn room(&self) -> u64 {
+        fn free_bytes(&self) -> u64 {
             5000 * (3 - fs::read_dir(&self.0).unwrap().count() as u64)
         }
 

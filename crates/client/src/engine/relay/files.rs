@@ -154,7 +154,7 @@ fn serve_with_retries(
         match outcome {
             Ok(Some(answer)) => return Ok(answer),
             Ok(None) => {}
-            Err(error) if attempt < MAX_ATTEMPTS && mutirao_files::is_passing(&error) => attempt += 1,
+            Err(error) if attempt < MAX_ATTEMPTS && mutirao_files::is_transient(&error) => attempt += 1,
             Err(error) => return Err(error),
         }
         thread::sleep(RETRY_INTERVAL);

@@ -6,8 +6,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use mutirao_files::local::at;
-use mutirao_files::{Name, Node, Object};
+use mutirao_files::local::with_path;
+use mutirao_files::{Object, TreeNode, TreePath};
 use mutirao_wire::JobId;
 use mutirao_wire::command::CommandSpec;
 use serde::Deserialize;
@@ -19,8 +19,8 @@ use crate::files::outputs::JobOutputs;
 use crate::files::saved::SavedOutputs;
 use crate::user_files::{OldVersionPolicy, UserFiles, canonical};
 
-fn work_dir() -> Name {
-    Name::default().child("work".as_ref())
+fn work_dir() -> TreePath {
+    TreePath::default().child("work".as_ref())
 }
 
 /// The user's project files, given as the `node each` options of the same names. Paths are relative to `base`.
@@ -63,14 +63,14 @@ impl ProjectCollector {
     /// Moves the contents of `from` to the same relative paths below `dir`. Replaced files go to the trash.
     pub(super) fn install(&self, job: &JobId, from: &Path, dir: &Path) -> io::Result<()> {
         let files = self.saved.files.for_job(job);
-        files.create_dirs(dir).map_err(at(dir))?;
+        files.create_dirs(dir).map_err(with_path(dir))?;
         for entry in fs::read_dir(from)? {
             let entry = entry?;
             let path = &canonical(&dir.join(entry.file_name()));
             if entry.file_type()?.is_dir() {
                 self.install(job, &entry.path(), path)?;
             } else {
-                files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(at(path))?;
+                files.rename(&entry.path(), path, OldVersionPolicy::Trash).map_err(with_path(path))?;
             }
         }
         Ok(())
@@ -87,9 +87,9 @@ impl ProjectCollector {
         let work = work_dir();
         let mut repeated = Vec::new();
         let mut files = Vec::new();
-        for (name, node) in tree.below(&work) {
-            let name = name.within(&work);
-            let (Node::File(file), Ok(relative)) = (node, name.to_path()) else { continue };
+        for (name, node) in tree.descendants(&work) {
+            let name = name.relative_to(&work);
+            let (TreeNode::File(file), Ok(relative)) = (node, name.to_path()) else { continue };
             let path = dir.join(relative);
             if let Some(earlier) = self.written.get(&path) {
                 repeated.push(name.to_string());

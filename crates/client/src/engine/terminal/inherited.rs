@@ -10,7 +10,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use mutirao_auth::nonce;
-use mutirao_files::link::{Peer, Pool, Request};
+use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::ServiceName;
 use mutirao_wire::batch::digest;
@@ -76,9 +76,9 @@ impl InheritedEnv {
     pub(crate) fn upload(&self, master: &mut Connection) -> io::Result<ServiceName> {
         master.connect().map_err(io::Error::other)?;
         let set = nonce()[..24].to_owned();
-        let request = Request { variables: Some((set.clone(), self.variables.clone())), ..Request::default() };
+        let request = LinkRequest { variables: Some((set.clone(), self.variables.clone())), ..LinkRequest::default() };
         let connect = |_| open_link(master);
-        Peer::new(&Pool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
+        TransferPeer::new(&LinkPool::default(), Some(&connect), request, &|| Ok(())).variables().map_err(|error| {
             let why = match error.kind() {
                 ErrorKind::Unsupported | ErrorKind::InvalidInput => {
                     "it runs an earlier release; upgrade it, or name the variables with --env".to_owned()

@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 use mutirao_os::{PROGRAM, wall_clock};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
@@ -110,7 +110,7 @@ impl EditTracker {
             history.results.entry(edit.path.0.clone()).or_default().push(edit.to);
             history
                 .touched
-                .extend(edit.path.strip_prefix(&cwd).ok().and_then(Name::of_path).map(|name| digest_of(&name)));
+                .extend(edit.path.strip_prefix(&cwd).ok().and_then(TreePath::from_path).map(|name| digest_of(&name)));
         }
         EditTracker(Mutex::new(EditTrackerState {
             log,
@@ -369,12 +369,12 @@ fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs)
     let merged: HashSet<&Path> = merged.iter().map(PathBuf::as_path).collect();
     let cwd = canonical(Path::new("."));
     let replaces_input = |edit: &FileEdit| {
-        let is_overwritten = |name: Name| NamedPaths::of(line).is_only_overwritten(&name);
+        let is_overwritten = |name: TreePath| NamedPaths::of(line).is_only_overwritten(&name);
         saved.merging_command.is_none()
             && edit.from != FileVersion::Absent
             && job.targets.iter().any(|target| edit.path.starts_with(&target.0))
             && saved.earlier_output(&edit.path, edit.to).is_none()
-            && !edit.path.strip_prefix(&cwd).ok().and_then(Name::of_path).is_some_and(is_overwritten)
+            && !edit.path.strip_prefix(&cwd).ok().and_then(TreePath::from_path).is_some_and(is_overwritten)
     };
     let mut edits = HashMap::new();
     for change in saved.files.changes() {
@@ -390,7 +390,7 @@ fn edits_of(job: &EditJob, merged: &[PathBuf], line: &str, saved: &SavedOutputs)
     if may_be_resumed || edits.iter().any(|edit| edit.is_in_place) { edits } else { Vec::new() }
 }
 
-fn digest_of(name: &Name) -> u64 {
+fn digest_of(name: &TreePath) -> u64 {
     digest([name.to_bytes()])
 }
 

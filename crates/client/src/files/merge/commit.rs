@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use mutirao_files::local::at;
-use mutirao_files::{FileEntry, Node};
+use mutirao_files::local::with_path;
+use mutirao_files::{FileEntry, TreeNode};
 
 use super::plan::{MergePlan, PlannedWrite, merged_mode, stamp_at, starts_with};
 use super::report::MergeDifference;
@@ -55,12 +55,12 @@ impl MergeCommit<'_> {
                 Some((stuck, why)) => {
                     let detail =
                         format!("{error}; the job is merged in part, because {stuck:?} cannot be restored: {why}");
-                    MergeAbort::Failed(at(&path)(io::Error::other(detail)))
+                    MergeAbort::Failed(with_path(&path)(io::Error::other(detail)))
                 }
                 None if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::DirectoryNotEmpty) => {
                     MergeAbort::Obstacle(MergeDifference::Blocked, path)
                 }
-                None => MergeAbort::Failed(at(&path)(error)),
+                None => MergeAbort::Failed(with_path(&path)(error)),
             });
         }
         let written = self.plan.writes.iter().zip(edits).filter(|(_, is_edit)| *is_edit).map(|(write, _)| &write.path);
@@ -73,7 +73,7 @@ impl MergeCommit<'_> {
         let mut bases = HashMap::new();
         let mut files = Vec::new();
         for write in self.plan.writes.iter().filter(|write| !write.is_present() && write.rename_source.is_none()) {
-            if let Node::File(file) = write.node {
+            if let TreeNode::File(file) = write.node {
                 files.push((
                     Destination::staged_in(write.path.clone(), &write.existing_dir, &file.content.to_string()),
                     file,
@@ -100,7 +100,7 @@ impl MergeCommit<'_> {
     /// but an obvious overwrite counts.
     fn is_edit(&self, write: &PlannedWrite, download: Option<&PartialFile>) -> bool {
         let is_update = self.saved.is_update;
-        if !matches!(write.node, Node::File(_)) || write.base.matches(FileVersion::of(&write.node)) {
+        if !matches!(write.node, TreeNode::File(_)) || write.base.matches(FileVersion::of(&write.node)) {
             return false;
         }
         let FileVersion::File(old, _) = write.base else {
@@ -144,9 +144,9 @@ impl MergeCommit<'_> {
             };
             let written = match &write.node {
                 _ if write.is_present() => self.accept_existing(write, source),
-                Node::Directory => self.saved.put(path, None, FileSource::Written, true, || files.create_dir(path)),
-                Node::Link(text) => put(&mut || files.create_link(text, path)),
-                Node::File(file) => put(&mut || {
+                TreeNode::Directory => self.saved.put(path, None, FileSource::Written, true, || files.create_dir(path)),
+                TreeNode::Link(text) => put(&mut || files.create_link(text, path)),
+                TreeNode::File(file) => put(&mut || {
                     let retention = self.old_version_policy(write, *is_edit);
                     let kept = match write.rename_source {
                         Some(index) => self.rename(write, file, index, &trashed[&index], retention)?,
@@ -178,7 +178,7 @@ impl MergeCommit<'_> {
             Some(content) if source == FileSource::Written => self.saved.record_unchanged(&write.path, content),
             content => self.saved.put(&write.path, content, source, true, || Ok(()))?,
         }
-        let Node::File(file) = &write.node else { return Ok(()) };
+        let TreeNode::File(file) = &write.node else { return Ok(()) };
         self.set_attributes(&write.path, write.found, write.base, file)
     }
 

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use mutirao_files::Name;
+use mutirao_files::TreePath;
 use mutirao_files::listing::{escape, unescape};
 use mutirao_os::create_scratch_dir;
 use mutirao_wire::batch::digest;
@@ -58,15 +58,15 @@ pub(super) struct MergeLog {
     file: Option<File>,
     path: PathBuf,
     /// The version of each project file that was sent to the jobs.
-    sent: BTreeMap<Name, FileVersion>,
+    sent: BTreeMap<TreePath, FileVersion>,
     /// The last change of each path.
-    merged: HashMap<Name, LastChange>,
+    merged: HashMap<TreePath, LastChange>,
     /// The jobs that an earlier command of the run submitted. See [`MergeLogLine::Kept`].
     kept: HashSet<String>,
     /// The failed or postponed jobs, which may still be merged later.
     pub(super) failed: HashSet<String>,
     /// For each changed path, the original version and then those of the jobs.
-    history: BTreeMap<Name, Vec<FileVersion>>,
+    history: BTreeMap<TreePath, Vec<FileVersion>>,
     /// The digest of each set of inputs, by its fingerprint.
     digests: HashMap<u64, String>,
 }
@@ -116,13 +116,14 @@ impl MergeLog {
 
     pub(super) fn record_sent(&mut self, inputs: &InputFiles, digest: String) {
         // An input such as `../a.csv` arrives as `a.csv`, which is a different file in the project.
-        let is_in_project = |name| inputs.source_of(name).is_some_and(|(input, _)| Name::of_path(input).is_some());
+        let is_in_project =
+            |name| inputs.source_of(name).is_some_and(|(input, _)| TreePath::from_path(input).is_some());
         let entries = inputs.scan.tree.iter().filter(|(name, _)| is_in_project(name));
         let entries = entries.map(|(name, node)| (escape(name), FileVersion::of(node))).collect();
         self.add(MergeLogLine::Sent { fingerprint: fingerprint(&versions(inputs)), digest, entries });
     }
 
-    pub(super) fn record_change(&mut self, name: &Name, job: &str, to: FileVersion) {
+    pub(super) fn record_change(&mut self, name: &TreePath, job: &str, to: FileVersion) {
         if self.merged.get(name).is_none_or(|last| last.to != to || !last.is_unsent) {
             self.add(MergeLogLine::Changed { path: escape(name), job: job.to_owned(), to });
         }
@@ -172,17 +173,17 @@ impl MergeLog {
         }
     }
 
-    fn sent_at(&self, name: &Name) -> FileVersion {
+    fn sent_at(&self, name: &TreePath) -> FileVersion {
         self.sent.get(name).copied().unwrap_or(FileVersion::Absent)
     }
 
     /// The inputs with this name or below it, each directory before its entries.
-    pub(super) fn sent_at_or_below(&self, top: &Name) -> Vec<Name> {
+    pub(super) fn sent_at_or_below(&self, top: &TreePath) -> Vec<TreePath> {
         self.sent.range(top..).map(|(name, _)| name).take_while(|it| *it == top || it.is_below(top)).cloned().collect()
     }
 
     /// The version that a job has started from.
-    pub(super) fn base(&self, name: &Name, job: &str) -> FileVersion {
+    pub(super) fn base(&self, name: &TreePath, job: &str) -> FileVersion {
         match self.history.get(name) {
             Some(history) if self.kept.contains(job) => history[0],
             _ => self.sent_at(name),
@@ -190,17 +191,17 @@ impl MergeLog {
     }
 
     /// The version that another job wrote at this path, if `job` did not see it.
-    pub(super) fn concurrent_change(&self, name: &Name, job: &str) -> Option<FileVersion> {
+    pub(super) fn concurrent_change(&self, name: &TreePath, job: &str) -> Option<FileVersion> {
         let last = self.merged.get(name)?;
         (last.job != job && (last.is_unsent || self.kept.contains(job))).then_some(last.to)
     }
 
     /// Whether the last change to a path was an attempt of this job writing this version.
-    pub(super) fn was_written_by(&self, name: &Name, job: &str, version: FileVersion) -> bool {
+    pub(super) fn was_written_by(&self, name: &TreePath, job: &str, version: FileVersion) -> bool {
         self.merged.get(name).is_some_and(|last| last.job == job && last.to.matches(version))
     }
 
-    pub(super) fn has_changed(&self, name: &Name) -> bool {
+    pub(super) fn has_changed(&self, name: &TreePath) -> bool {
         self.merged.contains_key(name)
     }
 
@@ -227,11 +228,11 @@ fn directory() -> io::Result<PathBuf> {
     Ok(journal::location()?.with_extension("merges"))
 }
 
-fn versions(inputs: &InputFiles) -> BTreeMap<Name, FileVersion> {
+fn versions(inputs: &InputFiles) -> BTreeMap<TreePath, FileVersion> {
     inputs.compared().iter().map(|(name, node)| (name.clone(), FileVersion::of(node))).collect()
 }
 
-fn fingerprint(all: &BTreeMap<Name, FileVersion>) -> u64 {
+fn fingerprint(all: &BTreeMap<TreePath, FileVersion>) -> u64 {
     let present = all.iter().filter(|(_, version)| **version != FileVersion::Absent);
     digest(present.map(|(name, version)| serde_json::json!([escape(name), version]).to_string()))
 }

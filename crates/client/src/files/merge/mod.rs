@@ -1,8 +1,8 @@
 //! Merges the changes that each job made in its private directory into the current directory, for `each --output .`.
 //!
 //! A successful job is merged completely or not at all. For a failed job, only new files are merged. The files of a job
-//! that cannot be merged go to [`CONFLICTS`]. Results are untrusted: nothing is changed in `.git`, or through a symlink
-//! that a job created.
+//! that cannot be merged go to [`CONFLICTS_DIR`]. Results are untrusted: nothing is changed in `.git`, or through a
+//! symlink that a job created.
 //!
 //! ```text
 //!   plan     decides what to do with each path, and finds conflicts;  commit: applies the plan
@@ -19,10 +19,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use mutirao_files::attached::{Attached, DELETED_FILE, all_ours, aside};
+use mutirao_files::attached::{DELETED_FILE, OutputsSummary, hidden_name, internal_outputs};
 use mutirao_files::listing::unescape;
-use mutirao_files::project::CONFLICTS;
-use mutirao_files::{Name, Node, Tree};
+use mutirao_files::project::CONFLICTS_DIR;
+use mutirao_files::{Tree, TreeNode, TreePath};
 use mutirao_wire::JobId;
 use mutirao_wire::batch::digest;
 
@@ -119,10 +119,10 @@ impl OutputMerge {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_ok => return Ok(None),
             tree => tree?.clone(),
         };
-        for name in all_ours(&tree, &outputs.result) {
+        for name in internal_outputs(&tree, &outputs.result) {
             tree.remove(&name);
         }
-        let attached = Attached::of(&outputs.result).unwrap_or_default();
+        let attached = OutputsSummary::from_result(&outputs.result).unwrap_or_default();
         let deleted = self.deleted_by(job, &attached, &mut tree)?;
         let named = &NamedPaths::of(job.line);
         let plan = &MergePlanner::new(self, job, saved, named, attached.modes_kept).plan(&mut tree, deleted)?;
@@ -151,12 +151,17 @@ impl OutputMerge {
     }
 
     /// The topmost inputs that a job has deleted. A long list arrives as a file among its `outputs`.
-    fn deleted_by(&self, job: &JobToMerge<'_>, attached: &Attached, outputs: &mut Tree) -> io::Result<Vec<Name>> {
-        let list = outputs.remove(&aside(DELETED_FILE));
+    fn deleted_by(
+        &self,
+        job: &JobToMerge<'_>,
+        attached: &OutputsSummary,
+        outputs: &mut Tree,
+    ) -> io::Result<Vec<TreePath>> {
+        let list = outputs.remove(&hidden_name(DELETED_FILE));
         match (attached.deleted(), list) {
             _ if !job.is_ok => Ok(Vec::new()),
             (Some(names), _) => Ok(names),
-            (None, Some(Node::File(file))) => {
+            (None, Some(TreeNode::File(file))) => {
                 let mut text = Vec::new();
                 job.outputs.copy(&file, &mut text)?;
                 let names: Option<_> = String::from_utf8_lossy(&text).lines().map(unescape).collect();
@@ -175,13 +180,13 @@ impl OutputMerge {
         for removal in &plan.removals {
             log.record_change(&removal.name, job.as_str(), FileVersion::Absent);
         }
-        for write in plan.writes.iter().filter(|write| !write.is_present() || write.node != Node::Directory) {
+        for write in plan.writes.iter().filter(|write| !write.is_present() || write.node != TreeNode::Directory) {
             log.record_change(&write.name, job.as_str(), FileVersion::of(&write.node));
         }
     }
 
     /// Records the differences to report for a merged job.
-    fn record_merged(&self, plan: &MergePlan, attached: &Attached) {
+    fn record_merged(&self, plan: &MergePlan, attached: &OutputsSummary) {
         let mut is_trashed = Vec::from_iter(plan.removals.iter().map(|it| it.found.mode().is_some() && !it.is_own));
         plan.writes.iter().filter_map(|write| write.rename_source).for_each(|index| is_trashed[index] = false);
         let trashed = plan.removals.iter().zip(is_trashed).filter(|(_, is_trashed)| *is_trashed);
@@ -195,10 +200,11 @@ impl OutputMerge {
             .for_each(|dir| self.add_difference(MergeDifference::DirectoryMode, dir));
     }
 
-    /// Saves the files of a job that cannot be merged in its folder of [`CONFLICTS`].
+    /// Saves the files of a job that cannot be merged in its folder of [`CONFLICTS_DIR`].
     fn reject(&self, job: &JobToMerge<'_>, outputs: &Tree, saved: &SavedOutputs) -> io::Result<()> {
         locked(&self.differences).rejected += 1;
-        let folder = Name::of_path(&folder_of(Path::new(CONFLICTS), job.id)).ok_or(ErrorKind::InvalidFilename)?;
+        let folder =
+            TreePath::from_path(&folder_of(Path::new(CONFLICTS_DIR), job.id)).ok_or(ErrorKind::InvalidFilename)?;
         job.outputs.save_entries(Path::new("."), saved, outputs.iter().map(|(name, node)| (folder.join(name), node)))
     }
 

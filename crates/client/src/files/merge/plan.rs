@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_git, outermost};
-use mutirao_files::{FileEntry, Name, Node, Object, Tree};
+use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
 use mutirao_os::{Stamp, is_write_protected, state_directory, user_id};
 
 use super::report::MergeDifference;
@@ -25,7 +25,7 @@ const MAX_COUNTER_BYTES: u64 = 256;
 
 /// A file, link or directory to remove.
 pub(super) struct PlannedRemoval {
-    pub name: Name,
+    pub name: TreePath,
     pub path: PathBuf,
     pub found: FileVersion,
     pub base: FileVersion,
@@ -36,9 +36,9 @@ pub(super) struct PlannedRemoval {
 
 /// A file, link or directory to put in place, after all removals.
 pub(super) struct PlannedWrite {
-    pub name: Name,
+    pub name: TreePath,
     pub path: PathBuf,
-    pub node: Node,
+    pub node: TreeNode,
     /// The version on disk: nothing, a file to be replaced, or already the new version.
     pub found: FileVersion,
     pub base: FileVersion,
@@ -86,8 +86,8 @@ pub(super) struct MergePlanner<'a> {
     cwd: PathBuf,
     state: Option<PathBuf>,
     /// Caches whether each directory is a software environment.
-    environments: HashMap<Name, bool>,
-    directories: HashMap<Name, TargetDirectory>,
+    environments: HashMap<TreePath, bool>,
+    directories: HashMap<TreePath, TargetDirectory>,
     /// The removed paths in lower case, and their inodes. A case-insensitive file system may match them under other
     /// names.
     removed_lowercase: HashSet<String>,
@@ -114,7 +114,7 @@ impl<'a> MergePlanner<'a> {
             state: state_directory().ok().map(|state| canonical(&state)).filter(|state| !cwd.starts_with(state)),
             cwd,
             environments: HashMap::new(),
-            directories: HashMap::from([(Name::default(), top)]),
+            directories: HashMap::from([(TreePath::default(), top)]),
             removed_lowercase: HashSet::new(),
             removed_ids: HashSet::new(),
             plan: MergePlan::default(),
@@ -123,13 +123,13 @@ impl<'a> MergePlanner<'a> {
 
     /// Plans the merge, after dropping caches, environments and `.git` from `outputs`. `deleted` lists the topmost
     /// inputs that the job deleted. Fails if a path is invalid on this system.
-    pub(super) fn plan(mut self, outputs: &mut Tree, deleted: Vec<Name>) -> io::Result<MergePlan> {
+    pub(super) fn plan(mut self, outputs: &mut Tree, deleted: Vec<TreePath>) -> io::Result<MergePlan> {
         let has_new_index = outputs.file(".git/index").is_some();
         self.drop_non_data(outputs)?;
         for top in deleted {
             self.plan_tree_removal(&top)?;
         }
-        let parent = Name::default().child(PARENT.as_ref());
+        let parent = TreePath::default().child(PARENT.as_ref());
         for (name, node) in outputs.iter() {
             if name.parent() == parent {
                 self.add_difference(MergeDifference::InParent, Path::new("..").join(name.last().to_path()?));
@@ -153,25 +153,26 @@ impl<'a> MergePlanner<'a> {
         self.plan.differences.push((if is_skipped { MergeDifference::FromFailedJob } else { difference }, path));
     }
 
-    fn base(&self, name: &Name) -> FileVersion {
+    fn base(&self, name: &TreePath) -> FileVersion {
         locked(&self.merge.log).base(name, self.job.id.as_str())
     }
 
     /// The version that another job wrote at this path, if this job did not see it.
-    fn concurrent_change(&self, name: &Name) -> Option<FileVersion> {
+    fn concurrent_change(&self, name: &TreePath) -> Option<FileVersion> {
         locked(&self.merge.log).concurrent_change(name, self.job.id.as_str())
     }
 
     fn drop_non_data(&mut self, outputs: &mut Tree) -> io::Result<()> {
-        let has_marker =
-            |name: &&Name| name.depth() > 1 && ENVIRONMENT_MARKERS.contains(&name.last().at_top().unwrap_or_default());
+        let has_marker = |name: &&TreePath| {
+            name.depth() > 1 && ENVIRONMENT_MARKERS.contains(&name.last().top_level_name().unwrap_or_default())
+        };
         self.environments
             .extend(outputs.iter().map(|(name, _)| name).filter(has_marker).map(|name| (name.parent(), true)));
         let mut skipped = Vec::new();
         for (name, node) in outputs.iter() {
             let path = name.to_path()?;
-            let target = if let Node::Link(text) = node { Node::target(name, text) } else { None };
-            let is_directory = *node == Node::Directory;
+            let target = if let TreeNode::Link(text) = node { TreeNode::target(name, text) } else { None };
+            let is_directory = *node == TreeNode::Directory;
             if is_cache(&path) || self.is_in_environment(name, is_directory, !is_directory)? {
                 skipped.push(name.clone());
             } else if is_in_git(&path) || target.is_some_and(|it| it.to_path().is_ok_and(|it| is_in_git(&it))) {
@@ -185,12 +186,13 @@ impl<'a> MergePlanner<'a> {
             outputs.remove(name);
         }
         // Drop input directories that are now empty: they were among the outputs only as parents of other entries.
-        for name in
-            Vec::from_iter(outputs.iter().filter(|(_, node)| **node == Node::Directory).map(|(name, _)| name.clone()))
-                .iter()
-                .rev()
+        for name in Vec::from_iter(
+            outputs.iter().filter(|(_, node)| **node == TreeNode::Directory).map(|(name, _)| name.clone()),
+        )
+        .iter()
+        .rev()
         {
-            if outputs.below(name).next().is_none() && self.base(name) == FileVersion::Directory {
+            if outputs.descendants(name).next().is_none() && self.base(name) == FileVersion::Directory {
                 outputs.remove(name);
             }
         }
@@ -198,8 +200,8 @@ impl<'a> MergePlanner<'a> {
     }
 
     /// Whether a path is a software environment or is inside one. With `reports`, the user is told about it.
-    fn is_in_environment(&mut self, name: &Name, is_directory: bool, reports: bool) -> io::Result<bool> {
-        let check = |dir: &Name| dir.to_path().is_ok_and(|dir| is_environment(&dir));
+    fn is_in_environment(&mut self, name: &TreePath, is_directory: bool, reports: bool) -> io::Result<bool> {
+        let check = |dir: &TreePath| dir.to_path().is_ok_and(|dir| is_environment(&dir));
         let innermost = if is_directory { name.clone() } else { name.parent() };
         let environment = outermost(&innermost, |dir| *self.environments.entry(dir.clone()).or_insert_with_key(check));
         if let Some(dir) = &environment
@@ -218,20 +220,21 @@ impl<'a> MergePlanner<'a> {
 
     /// Whether a symlink at this path is the user's own and is to be followed. The job saw only its target, if
     /// anything.
-    fn is_followed(&self, name: &Name) -> bool {
+    fn is_followed(&self, name: &TreePath) -> bool {
         let log = locked(&self.merge.log);
         !matches!(log.base(name, self.job.id.as_str()), FileVersion::Link(_)) && !log.has_changed(name)
     }
 
     /// Plans the removal of an input with all inputs below it.
-    fn plan_tree_removal(&mut self, top: &Name) -> io::Result<()> {
-        let is_unfollowed_link = |dir: &Name| dir.to_path().is_ok_and(|it| it.is_symlink()) && !self.is_followed(dir);
+    fn plan_tree_removal(&mut self, top: &TreePath) -> io::Result<()> {
+        let is_unfollowed_link =
+            |dir: &TreePath| dir.to_path().is_ok_and(|it| it.is_symlink()) && !self.is_followed(dir);
         if outermost(&top.parent(), is_unfollowed_link).is_some() {
             self.add_difference(MergeDifference::Blocked, top.to_path()?);
             return Ok(());
         }
         let names = locked(&self.merge.log).sent_at_or_below(top);
-        let mut skipped: Option<Name> = None;
+        let mut skipped: Option<TreePath> = None;
         for name in names {
             if !skipped.as_ref().is_some_and(|dir| name.is_below(dir)) && !self.plan_removal(&name)? {
                 skipped = Some(name);
@@ -241,7 +244,7 @@ impl<'a> MergePlanner<'a> {
     }
 
     /// Plans the removal of one input. Returns whether the entries below it are to be removed too.
-    fn plan_removal(&mut self, name: &Name) -> io::Result<bool> {
+    fn plan_removal(&mut self, name: &TreePath) -> io::Result<bool> {
         let relative = name.to_path()?;
         let base = self.base(name);
         if self.is_in_environment(name, base == FileVersion::Directory, true)? {
@@ -270,7 +273,14 @@ impl<'a> MergePlanner<'a> {
         Ok(obstacle.is_none() && found == FileVersion::Directory)
     }
 
-    fn add_removal(&mut self, name: &Name, path: PathBuf, found: FileVersion, base: FileVersion, stamp: Option<Stamp>) {
+    fn add_removal(
+        &mut self,
+        name: &TreePath,
+        path: PathBuf,
+        found: FileVersion,
+        base: FileVersion,
+        stamp: Option<Stamp>,
+    ) {
         self.removed_lowercase.insert(path.to_string_lossy().to_lowercase());
         self.removed_ids.extend(stamp.map(|stamp| stamp.id).filter(|id| *id != (0, 0)));
         let is_own = self.saved.earlier_output(&path, found).is_some_and(|it| it.is_same_command && !it.is_edited);
@@ -289,7 +299,7 @@ impl<'a> MergePlanner<'a> {
         kept.into_iter().for_each(|dir| self.add_difference(MergeDifference::NotSent, dir));
     }
 
-    fn plan_write(&mut self, name: &Name, node: &Node) -> io::Result<()> {
+    fn plan_write(&mut self, name: &TreePath, node: &TreeNode) -> io::Result<()> {
         // If the parent directory was rejected, the reason has already been recorded.
         let Some(parent) = self.directories.get(&name.parent()).cloned() else { return Ok(()) };
         let base = self.base(name);
@@ -323,14 +333,14 @@ impl<'a> MergePlanner<'a> {
                 return Ok(());
             }
         }
-        let replaces_file = matches!((found, node), (FileVersion::File(..), Node::File(_)));
+        let replaces_file = matches!((found, node), (FileVersion::File(..), TreeNode::File(_)));
         if found != FileVersion::Absent && !write.is_present() && !replaces_file {
             self.add_removal(name, write.path.clone(), found, base, stamp);
             write.found = FileVersion::Absent;
         } else if replaces_file && !write.is_present() && has_other_links(&write.path) {
             self.add_difference(MergeDifference::HardLink, name.to_path()?);
         }
-        if *node == Node::Directory {
+        if *node == TreeNode::Directory {
             let is_new = !write.is_present();
             let existing = if is_new { write.existing_dir.clone() } else { write.path.clone() };
             let is_protected = !is_new && is_write_protected(&existing);
@@ -343,8 +353,8 @@ impl<'a> MergePlanner<'a> {
     /// The canonical path of an output, and the stamp and version that will be there after the removals.
     fn look_up(
         &self,
-        name: &Name,
-        node: &Node,
+        name: &TreePath,
+        node: &TreeNode,
         base: FileVersion,
         parent: &TargetDirectory,
     ) -> io::Result<(PathBuf, Option<Stamp>, FileVersion)> {
@@ -360,9 +370,9 @@ impl<'a> MergePlanner<'a> {
             return Ok((path, None, FileVersion::Absent));
         }
         let has_kind_of_target = match node {
-            Node::Directory => path.is_dir(),
-            Node::File(_) => path.is_file() && base != FileVersion::Absent,
-            Node::Link(_) => false,
+            TreeNode::Directory => path.is_dir(),
+            TreeNode::File(_) => path.is_file() && base != FileVersion::Absent,
+            TreeNode::Link(_) => false,
         };
         if stamp.kind.is_symlink() && has_kind_of_target && self.is_followed(name) {
             path = canonical(&path);
@@ -398,9 +408,9 @@ impl<'a> MergePlanner<'a> {
         match (write.earlier.filter(|earlier| !earlier.is_edited), &write.node) {
             (Some(earlier), _) if earlier.is_same_batch && self.saved.is_update => None,
             _ if found.content().is_none() => Some(MergeDifference::Blocked),
-            (_, Node::Directory) => Some(MergeDifference::Blocked),
+            (_, TreeNode::Directory) => Some(MergeDifference::Blocked),
             _ if self.saved.changed_since_start(&write.path) => Some(MergeDifference::Changed),
-            (Some(_), Node::File(file)) if is_newer(file) => Some(MergeDifference::Changed),
+            (Some(_), TreeNode::File(file)) if is_newer(file) => Some(MergeDifference::Changed),
             (Some(_), _) if !self.named.is_appended(name) => Some(MergeDifference::EarlierResult),
             _ => Some(MergeDifference::NotSent),
         }
@@ -408,7 +418,7 @@ impl<'a> MergePlanner<'a> {
 
     /// Classifies a write that equals another job's. A local loop might have applied that change twice.
     fn classify_repetition(&self, write: &PlannedWrite) -> Option<MergeDifference> {
-        let Node::File(FileEntry { content, .. }) = write.node else { return None };
+        let TreeNode::File(FileEntry { content, .. }) = write.node else { return None };
         if content.size == 0 || write.base.content() == Some(content) || self.named.is_only_overwritten(&write.name) {
             return None;
         }
@@ -424,7 +434,7 @@ impl<'a> MergePlanner<'a> {
     /// Whether the existing file is read-only for the user. The job may still have changed it, because a worker running
     /// as root ignores permissions.
     fn is_read_only(&self, write: &PlannedWrite) -> bool {
-        let (FileVersion::File(..), Node::File(file)) = (write.found, &write.node) else { return false };
+        let (FileVersion::File(..), TreeNode::File(file)) = (write.found, &write.node) else { return false };
         let is_writable = |mode: u32| mode & 0o200 != 0;
         let job_made_writable = match write.base.mode() {
             Some(sent) => self.modes_kept && !is_writable(sent) && is_writable(file.mode),
@@ -444,7 +454,7 @@ impl<'a> MergePlanner<'a> {
             }
         }
         for write in self.plan.writes.iter_mut().filter(|write| !write.is_present()) {
-            if let Node::File(file) = &write.node {
+            if let TreeNode::File(file) = &write.node {
                 write.rename_source = removed.get_mut(&file.content).and_then(Vec::pop);
             }
         }
@@ -465,7 +475,7 @@ pub(super) fn merged_mode(file: &FileEntry, base: FileVersion, present: u32, mod
 
 /// Whether a file is longer than `old`, and begins with it.
 pub(super) fn starts_with(path: &Path, old: Object) -> bool {
-    let start = |file: File| Ok(file.metadata()?.len() > old.size && Object::of_reader(file, old.size)? == old);
+    let start = |file: File| Ok(file.metadata()?.len() > old.size && Object::from_reader(file, old.size)? == old);
     File::open(path).and_then(start).unwrap_or(false)
 }
 

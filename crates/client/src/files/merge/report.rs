@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use mutirao_files::project::{CONFLICTS, PARENT};
+use mutirao_files::project::{CONFLICTS_DIR, PARENT};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::SortedMap;
 
@@ -69,7 +69,7 @@ impl MergeDifference {
             ),
             MergeDifference::InGit => format!("changes to .git are never merged: {names}; {fetch}"),
             MergeDifference::InParent => format!(
-                "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS}/JOB_ID/{PARENT}. Run the \
+                "jobs wrote {names}, outside their directory. Those files are in {CONFLICTS_DIR}/JOB_ID/{PARENT}. Run the \
                  command from the parent directory, as in 'cd code && ...'"
             ),
             MergeDifference::Protected => {
@@ -120,7 +120,7 @@ impl MergeDifferences {
         if self.rejected > 0 {
             report.errors.push(format!(
                 "{} of the successful jobs could not be merged, so none of their changes were applied. Their files are \
-                 in {CONFLICTS}/JOB_ID",
+                 in {CONFLICTS_DIR}/JOB_ID",
                 self.rejected
             ));
         }

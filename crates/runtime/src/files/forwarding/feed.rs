@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use mutirao_files::link::{
-    Action, Answer, FetchState, Lease, Link, Part, Peer, Permit, Referral, Request, Route, Sink, bytes_of, is_cut,
+    BulkPermit, FetchRoute, ForwardedFetchState, ForwarderReferral, LinkAction, LinkAnswer, LinkRequest, ObjectPart,
+    ObjectSink, PooledLink, TransferLink, TransferPeer, is_disconnect, parts_size,
 };
 
 use super::port::{self, ForwardCache, ForwardPort};
@@ -27,8 +28,8 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_RETRIES: u32 = 2;
 
 /// Whether the sink needs enough bytes to make forwarding worthwhile. Fails if they do not fit on the disk.
-pub(in crate::files) fn is_worthwhile(sink: &mut dyn Sink) -> io::Result<bool> {
-    Ok(sink.remaining().map_or_else(|| sink.wanted().map(|parts| bytes_of(&parts)), Ok)? >= MIN_BYTES)
+pub(in crate::files) fn is_worthwhile(sink: &mut dyn ObjectSink) -> io::Result<bool> {
+    Ok(sink.remaining().map_or_else(|| sink.wanted().map(|parts| parts_size(&parts)), Ok)? >= MIN_BYTES)
 }
 
 /// Downloads objects into one of a worker's caches.
@@ -36,14 +37,14 @@ pub(in crate::files) struct Fetcher<'a> {
     pub(in crate::files) port: &'a ForwardPort,
     pub(in crate::files) cache: &'a ForwardCache,
     /// Sends a `SOURCE` request to the master, without waiting if the master is unreachable.
-    pub(in crate::files) report: &'a (dyn Fn(Request) -> io::Result<Answer> + Sync),
+    pub(in crate::files) report: &'a (dyn Fn(LinkRequest) -> io::Result<LinkAnswer> + Sync),
     pub(in crate::files) is_stopped: &'a (dyn Fn() -> bool + Sync),
 }
 
 impl Fetcher<'_> {
     /// Fetches until little remains or an error occurs. The caller then fetches the rest from the master, which
     /// surfaces any persistent error.
-    pub(in crate::files) fn fetch(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<()> {
+    pub(in crate::files) fn fetch(&self, master: &TransferPeer<'_>, sink: &mut dyn ObjectSink) -> io::Result<()> {
         *locked(&self.cache.writers) += 1;
         let fetched = self.fetch_with_retries(master, sink);
         *locked(&self.cache.writers) -= 1;
@@ -51,32 +52,34 @@ impl Fetcher<'_> {
         fetched
     }
 
-    fn fetch_with_retries(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<()> {
+    fn fetch_with_retries(&self, master: &TransferPeer<'_>, sink: &mut dyn ObjectSink) -> io::Result<()> {
         let mut failures = 0;
         while let Some(outcome) = self.fetch_once(master, sink)? {
             match outcome {
                 Ok(()) if is_worthwhile(sink)? => {}
                 // Downstream workers keep waiting during a retry, so the chain survives a restart of the master.
-                Err(error) if failures < MAX_RETRIES && (is_cut(&error) || error.kind() == ErrorKind::InvalidData) => {
+                Err(error)
+                    if failures < MAX_RETRIES && (is_disconnect(&error) || error.kind() == ErrorKind::InvalidData) =>
+                {
                     failures += 1
                 }
                 _ => break,
             }
         }
-        (master.pulse)()
+        (master.keepalive)()
     }
 
     /// Returns how the fetch has ended, or `None` if the master has refused it.
-    fn fetch_once(&self, master: &Peer<'_>, sink: &mut dyn Sink) -> io::Result<Option<io::Result<()>>> {
+    fn fetch_once(&self, master: &TransferPeer<'_>, sink: &mut dyn ObjectSink) -> io::Result<Option<io::Result<()>>> {
         let mut wanted = sink.wanted()?;
         wanted.retain(|(object, from)| *from < object.size);
         let forwarder = Some(self.port.forwarder_info(self.cache));
         let template =
-            Request { objects: wanted.clone(), bytes: bytes_of(&wanted), holder: forwarder, ..master.about.clone() };
-        let Route { fetch, skipped, source } = match (Peer { about: template, ..*master }).source() {
-            Ok(Answer { route: Some(route), .. }) if route.skipped.len() < wanted.len() => route,
+            LinkRequest { objects: wanted.clone(), bytes: parts_size(&wanted), forwarder, ..master.template.clone() };
+        let FetchRoute { fetch, skipped, source } = match (TransferPeer { template, ..*master }).source() {
+            Ok(LinkAnswer { route: Some(route), .. }) if route.skipped.len() < wanted.len() => route,
             // The master or the borrower has already timed out, and another request would double the wait.
-            Err(error) if is_cut(&error) || error.kind() == ErrorKind::Other => return Err(error),
+            Err(error) if is_disconnect(&error) || error.kind() == ErrorKind::Other => return Err(error),
             _ => return Ok(None),
         };
         let covered = wanted.into_iter().enumerate().filter(|(at, _)| skipped.binary_search(at).is_err());
@@ -96,12 +99,12 @@ impl Fetcher<'_> {
                 .fill(sink)
         });
         let state = match &outcome {
-            Ok(()) => FetchState::Complete,
+            Ok(()) => ForwardedFetchState::Complete,
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 log::warn!(target: crate::LOG, "an input has arrived damaged, and is fetched again: {error}");
-                FetchState::Damaged
+                ForwardedFetchState::Damaged
             }
-            Err(_) => FetchState::Stopped,
+            Err(_) => ForwardedFetchState::Stopped,
         };
         control.report(state);
         Ok(Some(outcome))
@@ -116,7 +119,7 @@ struct FetchControl<'a> {
     /// Keeps reports in order, so that a failure is never blamed on the next source.
     reporting: Mutex<()>,
     /// The worker to fetch from, and the socket that is being read.
-    source: Mutex<(Option<Referral>, Option<TcpStream>)>,
+    source: Mutex<(Option<ForwarderReferral>, Option<TcpStream>)>,
     /// Whether the feed has yet to connect to `source`.
     is_changed: AtomicBool,
 }
@@ -127,21 +130,21 @@ impl FetchControl<'_> {
             if (self.fetcher.is_stopped)() {
                 return self.set_source(None);
             }
-            self.report(FetchState::Receiving);
+            self.report(ForwardedFetchState::Receiving);
         }
     }
 
-    fn report(&self, state: FetchState) {
+    fn report(&self, state: ForwardedFetchState) {
         let _reporting = locked(&self.reporting);
-        let has_failed = state == FetchState::SourceFailed;
+        let has_failed = state == ForwardedFetchState::SourceFailed;
         if has_failed && self.is_changed.load(SeqCst) {
             return;
         }
         let Fetcher { port, cache, report, .. } = self.fetcher;
         let forwarder = Some(port.forwarder_info(cache));
         let bytes = self.received.load(SeqCst);
-        if let Ok(Answer { route: Some(route), .. }) =
-            report(Request { holder: forwarder, fetch: Some(self.fetch), state, bytes, ..Request::default() })
+        if let Ok(LinkAnswer { route: Some(route), .. }) =
+            report(LinkRequest { forwarder, fetch: Some(self.fetch), state, bytes, ..LinkRequest::default() })
         {
             self.set_source(route.source);
         }
@@ -150,7 +153,7 @@ impl FetchControl<'_> {
         }
     }
 
-    fn set_source(&self, next: Option<Referral>) {
+    fn set_source(&self, next: Option<ForwarderReferral>) {
         let (source, socket) = &mut *locked(&self.source);
         if source.as_ref().map(|it| it.address) != next.as_ref().map(|it| it.address) {
             self.is_changed.store(true, SeqCst);
@@ -161,12 +164,12 @@ impl FetchControl<'_> {
 }
 
 enum FeedSource<'a> {
-    Master { pooled: Lease<'a>, _permit: Permit<'a> },
-    Worker(Link),
+    Master { pooled: PooledLink<'a>, _permit: BulkPermit<'a> },
+    Worker(TransferLink),
 }
 
 impl FeedSource<'_> {
-    fn link(&mut self) -> &mut Link {
+    fn link(&mut self) -> &mut TransferLink {
         match self {
             FeedSource::Master { pooled, .. } => &mut pooled.link,
             FeedSource::Worker(link) => link,
@@ -177,9 +180,9 @@ impl FeedSource<'_> {
 /// A reader for the object at `parts[index]` that fails over between sources. It fails only if the master fails or the
 /// job is stopped.
 struct ObjectFeed<'a> {
-    master: &'a Peer<'a>,
+    master: &'a TransferPeer<'a>,
     control: &'a FetchControl<'a>,
-    parts: &'a [Part],
+    parts: &'a [ObjectPart],
     index: usize,
     position: u64,
     upstream: Option<FeedSource<'a>>,
@@ -188,19 +191,19 @@ struct ObjectFeed<'a> {
 }
 
 impl<'a> ObjectFeed<'a> {
-    fn fill(mut self, sink: &mut dyn Sink) -> io::Result<()> {
+    fn fill(mut self, sink: &mut dyn ObjectSink) -> io::Result<()> {
         let cache = self.control.fetcher.cache;
         let mut flushed = Instant::now();
         for (index, part) in self.parts.iter().enumerate() {
             let is_due = flushed.elapsed() >= FLUSH_INTERVAL && cache.readers.load(SeqCst) > 0;
-            if is_due || part.0.size >= mutirao_files::LARGE {
+            if is_due || part.0.size >= mutirao_files::LARGE_BYTES {
                 sink.flush()?;
                 flushed = Instant::now();
             }
             self.index = index;
             self.position = part.1;
             self.has_read_header = false;
-            sink.take(*part, &mut self)?;
+            sink.receive(*part, &mut self)?;
             // Skip any unread bytes: the sink ignores an object that it has meanwhile obtained elsewhere.
             io::copy(&mut self, &mut io::sink())?;
         }
@@ -208,7 +211,7 @@ impl<'a> ObjectFeed<'a> {
         cache.grown.notify_all();
         if let Some(FeedSource::Master { mut pooled, .. }) = self.upstream {
             pooled.link.skip_rest()?;
-            pooled.give_back();
+            pooled.release();
         }
         Ok(())
     }
@@ -231,7 +234,7 @@ impl<'a> ObjectFeed<'a> {
         }
     }
 
-    fn request_from_worker(&self, worker: &Referral, objects: Vec<Part>) -> io::Result<Link> {
+    fn request_from_worker(&self, worker: &ForwarderReferral, objects: Vec<ObjectPart>) -> io::Result<TransferLink> {
         let (mut link, socket) = port::connect(worker)?;
         locked(&self.control.source).1 = Some(socket);
         if self.control.is_changed.load(SeqCst) {
@@ -241,32 +244,37 @@ impl<'a> ObjectFeed<'a> {
         let ticket = Some(worker.ticket.clone());
         self.send_request(
             &mut link,
-            &Request { action: Action::Get, objects, received, ticket, ..Request::default() },
+            &LinkRequest { action: LinkAction::Get, objects, received, ticket, ..LinkRequest::default() },
         )?;
         Ok(link)
     }
 
-    fn request_from_master(&self, objects: Vec<Part>) -> io::Result<FeedSource<'a>> {
-        let Peer { pool, dial: connect, about: template, pulse: keepalive, .. } = self.master;
-        let bytes = bytes_of(&objects);
-        let request =
-            Request { action: Action::Get, objects, bytes, fetch: Some(self.control.fetch), ..template.clone() };
-        let mut permit = pool.permit(Action::Get, bytes);
+    fn request_from_master(&self, objects: Vec<ObjectPart>) -> io::Result<FeedSource<'a>> {
+        let TransferPeer { pool, connect, template, keepalive, .. } = self.master;
+        let bytes = parts_size(&objects);
+        let request = LinkRequest {
+            action: LinkAction::Get,
+            objects,
+            bytes,
+            fetch: Some(self.control.fetch),
+            ..template.clone()
+        };
+        let mut permit = pool.permit(LinkAction::Get, bytes);
         permit.wait(keepalive)?;
         let open = connect.map(|connect| move || connect(false));
         loop {
-            let mut pooled = pool.take(open.as_ref().map(|open| open as _), keepalive)?;
+            let mut pooled = pool.acquire(open.as_ref().map(|open| open as _), keepalive)?;
             match self.send_request(&mut pooled.link, &request) {
-                Err(error) if is_cut(&error) && pooled.is_reused => {}
+                Err(error) if is_disconnect(&error) && pooled.is_reused => {}
                 asked => return asked.map(|()| FeedSource::Master { pooled, _permit: permit }),
             }
         }
     }
 
-    fn send_request(&self, link: &mut Link, request: &Request) -> io::Result<()> {
+    fn send_request(&self, link: &mut TransferLink, request: &LinkRequest) -> io::Result<()> {
         link.send(request)?;
         link.end()?;
-        link.read_answer(self.master.pulse).map(drop)
+        link.read_answer(self.master.keepalive).map(drop)
     }
 
     /// Reads from the current source, connecting first if necessary. Returns `None` if the source is a worker and has
@@ -300,7 +308,7 @@ impl Read for ObjectFeed<'_> {
             return Ok(0);
         }
         loop {
-            (self.master.pulse)()?;
+            (self.master.keepalive)()?;
             if let Some(count) = self.read_upstream(buffer)? {
                 self.position += count as u64;
                 self.control.received.fetch_add(count as u64, SeqCst);
@@ -308,7 +316,7 @@ impl Read for ObjectFeed<'_> {
                 return Ok(count);
             }
             self.upstream = None;
-            self.control.report(FetchState::SourceFailed);
+            self.control.report(ForwardedFetchState::SourceFailed);
         }
     }
 }

@@ -19,8 +19,8 @@ pub(super) mod tracker;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mutirao_files::link::{Answer, Request};
-use mutirao_files::{Hasher, Object};
+use mutirao_files::link::{LinkAnswer, LinkRequest};
+use mutirao_files::{Object, ObjectHasher};
 
 use super::SharedFiles;
 
@@ -32,7 +32,7 @@ const TICKET_KIND: &str = "+forward";
 
 /// The digest by which a ticket identifies a list of objects.
 fn digest_of(objects: impl Iterator<Item = Object>) -> String {
-    let mut hasher = Hasher::new();
+    let mut hasher = ObjectHasher::new();
     for object in objects {
         hasher.update(&object.hash);
         hasher.update(&object.size.to_be_bytes());
@@ -47,14 +47,14 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl SharedFiles {
     /// Answers a `SOURCE` request with the node to fetch from. For a new fetch, the caller must have checked that the
     /// worker may read the objects.
-    pub(super) fn route(&self, request: &Request) -> io::Result<Answer> {
+    pub(super) fn route(&self, request: &LinkRequest) -> io::Result<LinkAnswer> {
         let load = self.pacer.load();
         let route = locked(&self.tracker).answer(request, load, mutirao_os::now())?;
-        Ok(Answer { route: Some(route), ..Answer::default() })
+        Ok(LinkAnswer { route: Some(route), ..LinkAnswer::default() })
     }
 
     /// Whether a `GET` is a bandwidth trial, which must bypass the admission queue.
-    pub(super) fn is_trial(&self, request: &Request) -> bool {
+    pub(super) fn is_trial(&self, request: &LinkRequest) -> bool {
         request.fetch.is_some_and(|fetch| locked(&self.tracker).is_trial(fetch))
     }
 }

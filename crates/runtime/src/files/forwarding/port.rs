@@ -12,8 +12,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{Secret, fingerprint, nonce};
-use mutirao_files::link::{self, Action, Holder, Link, Referral, Request, cut};
-use mutirao_files::{Object, STALLED, Source};
+use mutirao_files::link::{
+    self, ForwarderInfo, ForwarderReferral, LinkAction, LinkRequest, TransferLink, disconnect_error,
+};
+use mutirao_files::{Object, ObjectSource, STALL_TIMEOUT};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_transport::tls::{Trust, client_config};
@@ -98,16 +100,16 @@ impl ForwardPort {
         Arc::clone(locked(&self.caches).entry(name).or_insert_with(new))
     }
 
-    pub(super) fn forwarder_info(&self, cache: &ForwardCache) -> Holder {
+    pub(super) fn forwarder_info(&self, cache: &ForwardCache) -> ForwarderInfo {
         let clock = wall_clock().as_secs();
-        Holder { address: self.address, fingerprint: self.fingerprint.clone(), key: cache.key.clone(), clock }
+        ForwarderInfo { address: self.address, fingerprint: self.fingerprint.clone(), key: cache.key.clone(), clock }
     }
 
     fn serve(&self, socket: TcpStream) -> io::Result<()> {
         let is_remote = configure_socket(&socket)?;
         let socket = LimitedSocket { socket: socket.take(MAX_REQUEST_BYTES), until: Instant::now() + REQUEST_TIMEOUT };
         let tls = ServerConnection::new(Arc::clone(&self.tls)).map_err(io::Error::other)?;
-        let mut link = Link::new(Box::new(StreamOwned::new(tls, socket)));
+        let mut link = TransferLink::new(Box::new(StreamOwned::new(tls, socket)));
         link.is_remote = is_remote;
         link.is_unbuffered = true;
         let request = link.read_request()?;
@@ -118,13 +120,13 @@ impl ForwardPort {
             return link.answer(Err(forbidden("expected GET with a valid ticket for these objects")));
         };
         cache.readers.fetch_add(1, SeqCst);
-        let sent = link.answer_with(&request.objects, &mut &*cache);
+        let sent = link.answer_with_objects(&request.objects, &mut &*cache);
         cache.readers.fetch_sub(1, SeqCst);
         sent
     }
 
-    fn admit(&self, request: &Request) -> Option<Arc<ForwardCache>> {
-        if request.action != Action::Get {
+    fn admit(&self, request: &LinkRequest) -> Option<Arc<ForwardCache>> {
+        if request.action != LinkAction::Get {
             return None;
         }
         let ticket = request.ticket.as_ref()?;
@@ -163,18 +165,18 @@ fn accept(listener: &TcpListener, port: &Weak<ForwardPort>) {
 /// Sets the socket options, and returns whether the peer is on another machine.
 fn configure_socket(socket: &TcpStream) -> io::Result<bool> {
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(STALLED))?;
-    socket.set_write_timeout(Some(STALLED))?;
-    Ok(link::prepare(&socket.into()))
+    socket.set_read_timeout(Some(STALL_TIMEOUT))?;
+    socket.set_write_timeout(Some(STALL_TIMEOUT))?;
+    Ok(link::configure_socket(&socket.into()))
 }
 
 /// Connects to the port of another worker. Shutting down the returned socket interrupts the link.
-pub(super) fn connect(to: &Referral) -> io::Result<(Link, TcpStream)> {
+pub(super) fn connect(to: &ForwarderReferral) -> io::Result<(TransferLink, TcpStream)> {
     let socket = TcpStream::connect_timeout(&to.address, CONNECT_TIMEOUT)?;
     configure_socket(&socket)?;
     let name = TLS_SERVER_NAME.try_into().expect("the constant is a host name");
     let tls = ClientConnection::new(client_config(Trust::pinned(&to.fingerprint), None), name);
-    Ok((Link::new(Box::new(StreamOwned::new(tls.map_err(io::Error::other)?, socket.try_clone()?))), socket))
+    Ok((TransferLink::new(Box::new(StreamOwned::new(tls.map_err(io::Error::other)?, socket.try_clone()?))), socket))
 }
 
 /// A socket with a total byte limit and an overall deadline for reads.
@@ -205,7 +207,7 @@ impl Write for LimitedSocket {
     }
 }
 
-impl Source for &ForwardCache {
+impl ObjectSource for &ForwardCache {
     fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
         Ok(Box::new(GrowingReader { cache: self, object, position: from, file: Box::new(io::empty()) }))
     }
@@ -221,7 +223,7 @@ struct GrowingReader<'a> {
 
 impl Read for GrowingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let until = Instant::now() + STALLED;
+        let until = Instant::now() + STALL_TIMEOUT;
         let mut count = self.file.read(buffer).unwrap_or(0);
         while count == 0 {
             let may_grow = *locked(&self.cache.writers) > 0 && Instant::now() < until;
@@ -232,7 +234,7 @@ impl Read for GrowingReader<'_> {
             }
             match count {
                 0 if may_grow => drop(self.cache.grown.wait_timeout(locked(&self.cache.writers), POLL_INTERVAL)),
-                0 => return Err(cut("the object is not in the cache")),
+                0 => return Err(disconnect_error("the object is not in the cache")),
                 _ => {}
             }
         }

@@ -5,8 +5,10 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use mutirao_auth::Secret;
-use mutirao_files::link::{Action, Link, Part, Peer, Pool, Referral, Sink, bytes_of};
-use mutirao_files::local::Local;
+use mutirao_files::link::{
+    ForwarderReferral, LinkAction, LinkPool, ObjectPart, ObjectSink, TransferLink, TransferPeer, parts_size,
+};
+use mutirao_files::local::LocalObjects;
 use mutirao_wire::time::Time;
 
 use super::feed::Fetcher;
@@ -26,22 +28,24 @@ struct TrackingMaster {
 }
 
 impl TrackingMaster {
-    fn route(&self, request: &Request) -> io::Result<Answer> {
+    fn route(&self, request: &LinkRequest) -> io::Result<LinkAnswer> {
         let route = locked(&self.tracker).answer(request, UplinkLoad::Sending, Time::ZERO)?;
-        Ok(Answer { route: Some(route), ..Answer::default() })
+        Ok(LinkAnswer { route: Some(route), ..LinkAnswer::default() })
     }
 
-    fn serve(&self, mut link: Link) -> io::Result<()> {
+    fn serve(&self, mut link: TransferLink) -> io::Result<()> {
         loop {
             let request = link.read_request()?;
-            if request.action == Action::Source {
+            if request.action == LinkAction::Source {
                 link.answer(self.route(&request))?;
                 continue;
             }
-            *locked(&self.sent) += bytes_of(&request.objects);
-            let local =
-                Local { contents: [(request.objects[0].0, content())].into_iter().collect(), ..Local::default() };
-            link.answer_with(&request.objects, &mut &local)?;
+            *locked(&self.sent) += parts_size(&request.objects);
+            let local = LocalObjects {
+                contents: [(request.objects[0].0, content())].into_iter().collect(),
+                ..LocalObjects::default()
+            };
+            link.answer_with_objects(&request.objects, &mut &local)?;
         }
     }
 }
@@ -53,12 +57,12 @@ struct ForwardingWorker {
     bytes: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Sink for &ForwardingWorker {
-    fn wanted(&mut self) -> io::Result<Vec<Part>> {
+impl ObjectSink for &ForwardingWorker {
+    fn wanted(&mut self) -> io::Result<Vec<ObjectPart>> {
         Ok(Vec::from_iter(locked(&self.bytes).is_empty().then(|| (Object::of(&content()), 0))))
     }
 
-    fn take(&mut self, (object, _): Part, bytes: &mut dyn Read) -> io::Result<()> {
+    fn receive(&mut self, (object, _): ObjectPart, bytes: &mut dyn Read) -> io::Result<()> {
         let mut all = Vec::new();
         bytes.read_to_end(&mut all)?;
         object.check(Object::of(&all)).map(|()| *locked(&self.bytes) = all)
@@ -76,12 +80,17 @@ fn fetch(master: &Arc<TrackingMaster>) -> (ForwardingWorker, u64) {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let near = TcpStream::connect(listener.local_addr()?)?;
         let master = Arc::clone(master);
-        std::thread::spawn(move || master.serve(Link::new(Box::new(listener.accept()?.0))));
-        Ok(Link::new(Box::new(near)))
+        std::thread::spawn(move || master.serve(TransferLink::new(Box::new(listener.accept()?.0))));
+        Ok(TransferLink::new(Box::new(near)))
     };
     let fetcher =
         Fetcher { port: &worker.port, cache: &worker.cache, report: &|it| master.route(&it), is_stopped: &|| false };
-    fetcher.fetch(&Peer::new(&Pool::default(), Some(&connect), Request::default(), &|| Ok(())), &mut &worker).unwrap();
+    fetcher
+        .fetch(
+            &TransferPeer::new(&LinkPool::default(), Some(&connect), LinkRequest::default(), &|| Ok(())),
+            &mut &worker,
+        )
+        .unwrap();
     assert!(*locked(&worker.bytes) == content());
     (worker, std::mem::take(&mut locked(&master.sent)))
 }
@@ -111,22 +120,23 @@ fn a_port_serves_only_the_objects_of_a_valid_ticket_and_only_under_its_fingerpri
         Some(Secret::new(key).unwrap().ticket(TICKET_KIND, &digest_of(std::iter::once(object)), expires))
     };
     let ask = |action, ticket, fingerprint: &str| {
-        let referral = Referral { address: forwarder.address, fingerprint: fingerprint.into(), ticket: String::new() };
+        let referral =
+            ForwarderReferral { address: forwarder.address, fingerprint: fingerprint.into(), ticket: String::new() };
         let (mut link, _) = port::connect(&referral)?;
-        link.send(&Request { action, ticket, objects: vec![(object, 0)], ..Request::default() })?;
+        link.send(&LinkRequest { action, ticket, objects: vec![(object, 0)], ..LinkRequest::default() })?;
         link.end()?;
         link.read_answer(&|| Ok(())).and_then(|_| link.next_object())
     };
     let valid = sign(&forwarder.key, object, u64::MAX);
-    assert_eq!(ask(Action::Get, valid.clone(), &forwarder.fingerprint).unwrap(), Some((object, 0)));
-    assert!(ask(Action::Get, valid.clone(), &mutirao_auth::fingerprint(b"another worker")).is_err());
+    assert_eq!(ask(LinkAction::Get, valid.clone(), &forwarder.fingerprint).unwrap(), Some((object, 0)));
+    assert!(ask(LinkAction::Get, valid.clone(), &mutirao_auth::fingerprint(b"another worker")).is_err());
     for (action, ticket) in [
-        (Action::Get, None),
-        (Action::Get, Some(object.to_string())),
-        (Action::Get, sign(&mutirao_auth::nonce(), object, u64::MAX)),
-        (Action::Get, sign(&forwarder.key, Object::of(b"another"), u64::MAX)),
-        (Action::Get, sign(&forwarder.key, object, forwarder.clock)),
-        (Action::Put, valid),
+        (LinkAction::Get, None),
+        (LinkAction::Get, Some(object.to_string())),
+        (LinkAction::Get, sign(&mutirao_auth::nonce(), object, u64::MAX)),
+        (LinkAction::Get, sign(&forwarder.key, Object::of(b"another"), u64::MAX)),
+        (LinkAction::Get, sign(&forwarder.key, object, forwarder.clock)),
+        (LinkAction::Put, valid),
     ] {
         assert_eq!(ask(action, ticket, &forwarder.fingerprint).unwrap_err().kind(), ErrorKind::PermissionDenied);
     }

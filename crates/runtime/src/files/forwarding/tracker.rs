@@ -17,7 +17,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_auth::Secret;
-use mutirao_files::link::{FetchState, Holder, Part, Referral, Request, Route, bytes_of};
+use mutirao_files::link::{
+    FetchRoute, ForwardedFetchState, ForwarderInfo, ForwarderReferral, LinkRequest, ObjectPart, parts_size,
+};
 use mutirao_files::refused;
 use mutirao_files::store::BATCH_OBJECTS;
 use mutirao_sorted::SortedMap;
@@ -60,12 +62,12 @@ enum FetchOrigin {
 }
 
 struct TrackedFetch {
-    forwarder: Holder,
+    forwarder: ForwarderInfo,
     /// The truncated hashes of the fetched objects, sorted for binary search.
     objects: Vec<u64>,
     digest: String,
     bytes: u64,
-    state: FetchState,
+    state: ForwardedFetchState,
     last_seen: Time,
     origin: FetchOrigin,
     /// When the fetch switched to its origin, or stopped sharing it. Earlier measurements are void, including those of
@@ -87,20 +89,20 @@ struct TrackedFetch {
 
 impl TrackedFetch {
     fn is_active(&self, now: Time) -> bool {
-        self.state == FetchState::Receiving && now.since(self.last_seen) < REPORT_TIMEOUT
+        self.state == ForwardedFetchState::Receiving && now.since(self.last_seen) < REPORT_TIMEOUT
     }
 
     fn is_complete(&self) -> bool {
-        self.state == FetchState::Complete
+        self.state == ForwardedFetchState::Complete
     }
 
-    fn has(&self, part: &Part) -> bool {
+    fn has(&self, part: &ObjectPart) -> bool {
         self.objects.binary_search(&short_hash(part)).is_ok()
     }
 }
 
 /// Shortens a hash to save memory. After a collision, the source lacks the object and the receiver fetches it elsewhere.
-fn short_hash((object, _): &Part) -> u64 {
+fn short_hash((object, _): &ObjectPart) -> u64 {
     u64::from_be_bytes(*object.hash.first_chunk().expect("a hash has 32 bytes"))
 }
 
@@ -118,8 +120,8 @@ pub(in crate::files) struct ForwardTracker {
 impl ForwardTracker {
     /// Starts a fetch or handles a progress report. Fails with `NotFound` if the fetch is unknown or belongs to another
     /// worker.
-    pub(super) fn answer(&mut self, request: &Request, load: UplinkLoad, now: Time) -> io::Result<Route> {
-        let forwarder = request.holder.as_ref().filter(|it| it.key.len() + it.fingerprint.len() <= 256);
+    pub(super) fn answer(&mut self, request: &LinkRequest, load: UplinkLoad, now: Time) -> io::Result<FetchRoute> {
+        let forwarder = request.forwarder.as_ref().filter(|it| it.key.len() + it.fingerprint.len() <= 256);
         let forwarder = forwarder.ok_or_else(|| refused("expected HOLDER"))?;
         self.demoted.retain(|_, until| now < *until);
         self.isolated.retain(|_, until| now < *until);
@@ -129,31 +131,37 @@ impl ForwardTracker {
         fetch.last_seen = now;
         fetch.forwarder.clock = forwarder.clock;
         match request.state {
-            _ if fetch.state != FetchState::Receiving => return Err(ErrorKind::NotFound.into()),
-            FetchState::Receiving => self.on_progress(id, request.bytes, load, now),
-            FetchState::SourceFailed => self.replace_source(id, request.bytes, now),
-            FetchState::Damaged => self.remove_damaged(id),
-            FetchState::Stopped => fetch.state = FetchState::Stopped,
-            FetchState::Complete => {
-                fetch.state = FetchState::Complete;
+            _ if fetch.state != ForwardedFetchState::Receiving => return Err(ErrorKind::NotFound.into()),
+            ForwardedFetchState::Receiving => self.on_progress(id, request.bytes, load, now),
+            ForwardedFetchState::SourceFailed => self.replace_source(id, request.bytes, now),
+            ForwardedFetchState::Damaged => self.remove_damaged(id),
+            ForwardedFetchState::Stopped => fetch.state = ForwardedFetchState::Stopped,
+            ForwardedFetchState::Complete => {
+                fetch.state = ForwardedFetchState::Complete;
                 fetch.rate = fetch.rate.or(Some(rate_since(fetch.window_start, request.bytes, now)));
                 fetch.origin = FetchOrigin::Master;
             }
         }
-        Ok(Route { fetch: id, skipped: Vec::new(), source: self.referral(id, now) })
+        Ok(FetchRoute { fetch: id, skipped: Vec::new(), source: self.referral(id, now) })
     }
 
     pub(super) fn is_trial(&self, id: u64) -> bool {
         self.fetches.get(&id).is_some_and(|fetch| fetch.trial.is_some())
     }
 
-    fn begin(&mut self, forwarder: &Holder, parts: &[Part], load: UplinkLoad, now: Time) -> io::Result<Route> {
+    fn begin(
+        &mut self,
+        forwarder: &ForwarderInfo,
+        parts: &[ObjectPart],
+        load: UplinkLoad,
+        now: Time,
+    ) -> io::Result<FetchRoute> {
         if parts.is_empty() || parts.len() > BATCH_OBJECTS || !self.evict_inactive(now) {
             return Err(refused("these objects are not forwarded; use GET"));
         }
         let origin =
             self.choose_source(forwarder, parts, load, now).map_or(FetchOrigin::Master, FetchOrigin::TrackedFetch);
-        let is_covered = |part: &Part| self.get(origin).is_none_or(|source| source.has(part));
+        let is_covered = |part: &ObjectPart| self.get(origin).is_none_or(|source| source.has(part));
         let skipped = (0..parts.len()).filter(|at| !is_covered(&parts[*at])).collect();
         let covered = Vec::from_iter(parts.iter().copied().filter(is_covered));
         let mut objects = Vec::from_iter(covered.iter().map(short_hash));
@@ -162,8 +170,8 @@ impl ForwardTracker {
             forwarder: forwarder.clone(),
             objects,
             digest: digest_of(covered.iter().map(|(object, _)| *object)),
-            bytes: bytes_of(&covered),
-            state: FetchState::Receiving,
+            bytes: parts_size(&covered),
+            state: ForwardedFetchState::Receiving,
             last_seen: now,
             origin,
             switched: now,
@@ -177,7 +185,7 @@ impl ForwardTracker {
         };
         self.last_id += 1;
         self.fetches.insert(self.last_id, fetch);
-        Ok(Route { fetch: self.last_id, skipped, source: self.referral(self.last_id, now) })
+        Ok(FetchRoute { fetch: self.last_id, skipped, source: self.referral(self.last_id, now) })
     }
 
     /// Evicts inactive fetches while the table is full. Returns whether there is space for another.
@@ -196,7 +204,13 @@ impl ForwardTracker {
     }
 
     /// Chooses the existing fetch that will be the source for a new one. `None` selects the master.
-    fn choose_source(&self, forwarder: &Holder, parts: &[Part], load: UplinkLoad, now: Time) -> Option<u64> {
+    fn choose_source(
+        &self,
+        forwarder: &ForwarderInfo,
+        parts: &[ObjectPart],
+        load: UplinkLoad,
+        now: Time,
+    ) -> Option<u64> {
         if self.isolated.contains_key(&forwarder.address) {
             return None;
         }
@@ -214,7 +228,7 @@ impl ForwardTracker {
         });
         let (.., id) = ranked.max()?;
         let common = Vec::from_iter(parts.iter().copied().filter(|part| self.fetches[&id].has(part)));
-        (bytes_of(&common) >= MIN_BYTES.min(bytes_of(parts) / 2)).then_some(id)
+        (parts_size(&common) >= MIN_BYTES.min(parts_size(parts) / 2)).then_some(id)
     }
 
     /// How many fetches each worker is serving, not counting demoted ones, which end a chain.
@@ -276,7 +290,7 @@ impl ForwardTracker {
     fn replace_source(&mut self, id: u64, received: u64, now: Time) {
         let failed = self.fetches[&id].origin;
         // A source whose job was stopped is not at fault.
-        if self.get(failed).is_some_and(|source| source.state != FetchState::Stopped) {
+        if self.get(failed).is_some_and(|source| source.state != ForwardedFetchState::Stopped) {
             self.demote(failed, now);
             self.fetch_mut(id).failures += 1;
         }
@@ -386,12 +400,12 @@ impl ForwardTracker {
         true
     }
 
-    fn referral(&self, id: u64, now: Time) -> Option<Referral> {
+    fn referral(&self, id: u64, now: Time) -> Option<ForwarderReferral> {
         let fetch = self.fetches.get(&id)?;
         let TrackedFetch { forwarder, last_seen, .. } = self.get(fetch.origin)?;
         let expires = forwarder.clock.saturating_add(now.since(*last_seen).as_secs() + TICKET_SECONDS);
         let ticket = Secret::new(&forwarder.key).ok()?.ticket(TICKET_KIND, &fetch.digest, expires);
-        Some(Referral { address: forwarder.address, fingerprint: forwarder.fingerprint.clone(), ticket })
+        Some(ForwarderReferral { address: forwarder.address, fingerprint: forwarder.fingerprint.clone(), ticket })
     }
 }
 

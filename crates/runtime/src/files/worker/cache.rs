@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use mutirao_files::local::{Local, Origin};
-use mutirao_files::store::{Scope, Store};
-use mutirao_files::{LARGE, Object};
+use mutirao_files::local::{LocalObjects, ObjectOrigin};
+use mutirao_files::store::{AccessScope, ObjectStore};
+use mutirao_files::{LARGE_BYTES, Object};
 use mutirao_sorted::Order;
 
 use super::RunFiles;
@@ -24,8 +24,8 @@ const MAX_FILES: usize = 16;
 const LOCAL_RATE: u64 = 20 << 20;
 
 /// Caches the large outputs in the background. `took` is how long their delivery took.
-pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &Local, took: Duration) {
-    let mut large = Vec::from_iter(outputs.files.iter().filter(|(object, _)| object.size >= LARGE));
+pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &LocalObjects, took: Duration) {
+    let mut large = Vec::from_iter(outputs.files.iter().filter(|(object, _)| object.size >= LARGE_BYTES));
     let bytes: u64 = large.iter().map(|(object, _)| object.size).sum();
     // On the master's machine, a second copy costs as much as the transfer that it might save.
     let is_at_master = run_files.master.is_loopback() && took.as_secs() <= bytes / LOCAL_RATE;
@@ -35,10 +35,10 @@ pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &Local, took: Duratio
     large.order_by_key(|(object, _)| u64::MAX - object.size);
     let store = &run_files.shared.store;
     // One job must not evict the whole cache or use up the disk space that the next job needs.
-    let mut free = (store.max_cache_bytes.load(Relaxed) / 2).min(store.room() / (2 * MAX_THREADS as u64));
+    let mut free = (store.max_cache_bytes.load(Relaxed) / 2).min(store.free_bytes() / (2 * MAX_THREADS as u64));
     // Open the files now, so that they stay readable after the run's directory is deleted.
-    let open = |(object, origin): (&Object, &Origin)| {
-        let Origin::Path(path, _) = origin else { return None };
+    let open = |(object, origin): (&Object, &ObjectOrigin)| {
+        let ObjectOrigin::Path(path, _) = origin else { return None };
         free = free.checked_sub(object.size)?;
         Some((*object, File::open(path).ok()?))
     };
@@ -54,16 +54,16 @@ pub(super) fn cache_outputs(run_files: &RunFiles, outputs: &Local, took: Duratio
     let _: io::Result<_> = std::thread::Builder::new().name("cache".to_owned()).spawn(work);
 }
 
-fn copy(store: &Store, scope: Scope, files: Vec<(Object, File)>) -> io::Result<()> {
+fn copy(store: &ObjectStore, scope: AccessScope, files: Vec<(Object, File)>) -> io::Result<()> {
     // A job that needs a claimed file waits for this copy instead of fetching it.
     let claims = Vec::from_iter(files.iter().map(|(object, _)| store.claim(scope, &mut vec![*object], u64::MAX)));
     for ((object, mut file), claim) in files.into_iter().zip(claims) {
         let claim = claim?;
         if !claim.objects.is_empty() {
-            let mut writer = store.intake(scope, &store.pin()?);
+            let mut writer = store.writer(scope, &store.pin()?);
             writer.receive(object, 0, &mut file)?;
             writer.flush()?;
         }
     }
-    if store.left_of_limit()?.is_none() { store.trim(0) } else { Ok(()) }
+    if store.cache_headroom()?.is_none() { store.trim(0) } else { Ok(()) }
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded};
 use mutirao_auth::nonce;
-use mutirao_files::link::{Peer, Pool, Request};
+use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::store::Folder;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{AWAY, Pulse, listing, refused, stopped};
+use mutirao_files::{KeepaliveFn, RECONNECT_TIMEOUT, listing, refused, stopped};
 use mutirao_service::checkpoint::{Checkpoint, CheckpointSnapshot, CheckpointValidity};
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::checkpoint::{NOTES_FILE, Unkept};
@@ -102,12 +102,12 @@ impl Transfers<'_> {
 impl RunFiles {
     /// Tells the master whether this attempt may save more, and why it has not saved. The request times out quickly,
     /// because the master does not wait long for a silent attempt.
-    fn report_saving(&self, pool: &Pool, may_save: bool, unsaved: Option<String>) {
+    fn report_saving(&self, pool: &LinkPool, may_save: bool, unsaved: Option<String>) {
         let until = Instant::now() + 5 * POLL_INTERVAL;
         let keepalive = &|| if Instant::now() < until { Ok(()) } else { Err(stopped()) };
         let _: io::Result<()> = self.with_peer(|peer| {
-            let template = Request { saving: Some(may_save), unsaved, ..peer.about.clone() };
-            Peer { pool, about: template, pulse: keepalive, ..peer }.put(
+            let template = LinkRequest { saving: Some(may_save), unsaved, ..peer.template.clone() };
+            TransferPeer { pool, template, keepalive, ..peer }.put(
                 Vec::new(),
                 &[],
                 &mut self.shared.store.reader(),
@@ -154,7 +154,7 @@ impl CheckpointUploader {
         let in_time = &|| if Instant::now() < until { Ok(()) } else { Err(io::Error::other("it took over an hour")) };
         let result = found.and(snapshot.map_or(Ok(()), |mut snapshot| self.send(&mut snapshot, in_time)));
         let unsaved = result.as_ref().err().map(ToString::to_string);
-        self.run_files.report_saving(&Pool::default(), false, unsaved.clone());
+        self.run_files.report_saving(&LinkPool::default(), false, unsaved.clone());
         let _ = unsaved.map(|why| failure.send(why));
         result
     }
@@ -166,9 +166,9 @@ impl CheckpointUploader {
         let run_files = Arc::clone(&self.run_files);
         let ended = self.ended.clone();
         let heartbeat = move || {
-            run_files.report_saving(&Pool::default(), true, None);
+            run_files.report_saving(&LinkPool::default(), true, None);
             // Use a separate pool, because all shared links may be busy with uploads.
-            let pool = Pool::default();
+            let pool = LinkPool::default();
             while done.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if is_closed(&ended) || is_closed(&run_files.stop) {
                     run_files.report_saving(&pool, true, None);
@@ -255,7 +255,7 @@ impl CheckpointUploader {
         notes: CheckpointNotes,
         has_ended: bool,
     ) -> io::Result<CheckpointCopy> {
-        let copy_dir = Checkout::of(&self.scratch.join(nonce()));
+        let copy_dir = Checkout::adopt(&self.scratch.join(nonce()));
         mutirao_os::create_scratch_dir(&copy_dir.dir())?;
         std::fs::write(copy_dir.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;
         version.copy(&copy_dir.dir(), has_ended)?;
@@ -265,7 +265,7 @@ impl CheckpointUploader {
     fn send(
         &mut self,
         CheckpointCopy(version, notes, copy_dir): &mut CheckpointCopy,
-        proceed: Pulse<'_>,
+        proceed: KeepaliveFn<'_>,
     ) -> io::Result<()> {
         // The next attempt must not resume from results computed with a modified dataset.
         self.datasets.iter().try_for_each(|dataset| dataset.check())?;
@@ -280,13 +280,17 @@ impl CheckpointUploader {
         let progress_at = Cell::new(Instant::now());
         let progress = &|_| progress_at.set(Instant::now());
         let keepalive = &|| {
-            if progress_at.get().elapsed() < AWAY { proceed() } else { Err(io::Error::other("its master is away")) }
+            if progress_at.get().elapsed() < RECONNECT_TIMEOUT {
+                proceed()
+            } else {
+                Err(io::Error::other("its master is away"))
+            }
         };
         // Use a separate link, so that the checkpoint does not wait behind other transfers.
-        let pool = &Pool::default();
+        let pool = &LinkPool::default();
         self.run_files.with_peer(|peer| {
-            let template = Request { saving: Some(true), checkpoint: Some(self.count), ..peer.about.clone() };
-            let peer = Peer { pool, about: template, pulse: keepalive, progress, ..peer };
+            let template = LinkRequest { saving: Some(true), checkpoint: Some(self.count), ..peer.template.clone() };
+            let peer = TransferPeer { pool, template, keepalive, progress, ..peer };
             if version.is_empty()
                 && let Some(root) = self.run_files.first_checkpoint.get()
             {

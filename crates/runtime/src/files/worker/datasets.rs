@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use mutirao_files::datasets::{Dataset, Wanted};
-use mutirao_files::link::{Peer, Sink};
-use mutirao_files::{Name, Object, listing, refused};
+use mutirao_files::datasets::{DatasetSpec, ReadyDataset};
+use mutirao_files::link::{ObjectSink, TransferPeer};
+use mutirao_files::{Object, TreePath, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::{JobCondaEnv, SetupJobFiles};
 use mutirao_sorted::Order;
@@ -17,33 +17,37 @@ use mutirao_wire::setup::Setup;
 use super::RunFiles;
 
 /// Parses a command's dataset paths, dropping duplicates and paths nested in another dataset.
-pub(super) fn parse_paths(paths: &[String]) -> Vec<Name> {
+pub(super) fn parse_paths(paths: &[String]) -> Vec<TreePath> {
     let mut names = Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
-    names.order_by(Name::cmp);
+    names.order_by(TreePath::cmp);
     names.dedup_by(|name, earlier| name == earlier || name.is_below(earlier));
     names
 }
 
 /// The conda environment whose bundle this dataset is, if any. Commands never see a bundle.
-fn environment_of<'w>(spec: &Wanted, workspace: &'w Workspace) -> Option<&'w JobCondaEnv> {
-    if spec.name.at_top() == Some(conda::BUNDLE) { workspace.environment() } else { None }
+fn environment_of<'w>(spec: &DatasetSpec, workspace: &'w Workspace) -> Option<&'w JobCondaEnv> {
+    if spec.name.top_level_name() == Some(conda::BUNDLE) { workspace.environment() } else { None }
 }
 
 /// Downloads the missing parts of one dataset.
-pub(super) fn fetch(run_files: &RunFiles, peer: &Peer<'_>, spec: &Arc<Wanted>) -> io::Result<Arc<Dataset>> {
+pub(super) fn fetch(
+    run_files: &RunFiles,
+    peer: &TransferPeer<'_>,
+    spec: &Arc<DatasetSpec>,
+) -> io::Result<Arc<ReadyDataset>> {
     let RunFiles { shared, scope, instructions, .. } = run_files;
     let user = scope.record_name(instructions.owner.as_deref().unwrap_or_default());
-    let forward = |peer: &Peer<'_>, sink: &mut dyn Sink| run_files.forward(peer, sink, Some(&user));
-    let peer = Peer { forwarded: Some(&forward), about: peer.about.clone(), ..*peer };
-    shared.datasets.provide(&user, spec, &shared.store, &|sink| peer.get(sink), peer.pulse)
+    let forward = |peer: &TransferPeer<'_>, sink: &mut dyn ObjectSink| run_files.forward(peer, sink, Some(&user));
+    let peer = TransferPeer { forwarded: Some(&forward), template: peer.template.clone(), ..*peer };
+    shared.datasets.get_or_fetch(&user, spec, &shared.store, &|sink| peer.get(sink), peer.keepalive)
 }
 
 /// Downloads the missing parts of these datasets, and adds them to the workspace. Returns the time spent on the conda
 /// bundle, if any.
 pub(super) fn provide(
     run_files: &RunFiles,
-    peer: &Peer<'_>,
-    specs: &[Arc<Wanted>],
+    peer: &TransferPeer<'_>,
+    specs: &[Arc<DatasetSpec>],
     workspace: &Workspace,
 ) -> io::Result<Duration> {
     if specs.len() < run_files.datasets.len() {
@@ -67,7 +71,12 @@ pub(super) fn provide(
 }
 
 /// Gives a setup the datasets that all jobs share or, if it names its inputs, the datasets that overlap with those.
-pub(super) fn add_to_setup(setup: &Setup, specs: &[Arc<Wanted>], workspace: &Workspace, given: &mut SetupJobFiles) {
+pub(super) fn add_to_setup(
+    setup: &Setup,
+    specs: &[Arc<DatasetSpec>],
+    workspace: &Workspace,
+    given: &mut SetupJobFiles,
+) {
     let shown = specs.iter().filter(|specs| environment_of(specs, workspace).is_none());
     for (specs, dataset) in shown.zip(workspace.datasets.get().into_iter().flatten()) {
         let is_named = |paths: &Vec<String>| paths.iter().any(|path| overlaps(&specs.name, path));
@@ -80,15 +89,15 @@ pub(super) fn add_to_setup(setup: &Setup, specs: &[Arc<Wanted>], workspace: &Wor
 }
 
 /// Whether `path` equals the dataset's path, is inside it, or contains it.
-pub(super) fn overlaps(dataset: &Name, path: &str) -> bool {
-    Name::parse(path).is_some_and(|path| path == *dataset || path.is_below(dataset) || dataset.is_below(&path))
+pub(super) fn overlaps(dataset: &TreePath, path: &str) -> bool {
+    TreePath::parse(path).is_some_and(|path| path == *dataset || path.is_below(dataset) || dataset.is_below(&path))
 }
 
-struct FetchedDataset(Arc<Dataset>);
+struct FetchedDataset(Arc<ReadyDataset>);
 
 impl fmt::Debug for FetchedDataset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.wanted.name.fmt(f)
+        self.0.spec.name.fmt(f)
     }
 }
 
@@ -98,6 +107,6 @@ impl mutirao_service::LocalDataset for FetchedDataset {
     }
 
     fn with_linked_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
-        self.0.show_in(dir, work)
+        self.0.with_view_in(dir, work)
     }
 }

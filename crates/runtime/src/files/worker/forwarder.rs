@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mutirao_files::link::{Peer, Request, Sink};
+use mutirao_files::link::{LinkRequest, ObjectSink, TransferPeer};
 
 use super::RunFiles;
 use crate::files::forwarding::feed::{Fetcher, is_worthwhile};
@@ -43,7 +43,12 @@ impl Forwarder {
 impl RunFiles {
     /// Implements [`mutirao_files::link::ForwardedFetchFn`] for the object store or, if `user` is given, for that
     /// user's datasets.
-    pub(super) fn forward(&self, master: &Peer<'_>, sink: &mut dyn Sink, user: Option<&str>) -> io::Result<()> {
+    pub(super) fn forward(
+        &self,
+        master: &TransferPeer<'_>,
+        sink: &mut dyn ObjectSink,
+        user: Option<&str>,
+    ) -> io::Result<()> {
         let Some(forwarder) = &self.shared.forwarder else { return Ok(()) };
         if !self.reports_traffic() || !is_worthwhile(sink)? {
             return Ok(());
@@ -61,19 +66,23 @@ impl RunFiles {
         let read = move |object, from| {
             let shared = shared.upgrade().ok_or(ErrorKind::NotFound)?;
             match &user {
-                Some(user) => shared.datasets.read_arrived(user, object, from),
-                None => shared.store.read_arrived(scope, object, from),
+                Some(user) => shared.datasets.read_partial(user, object, from),
+                None => shared.store.read_partial(scope, object, from),
             }
         };
         let report = &|request| {
-            let template = Request { pass: self.instructions.pass.clone(), ..request };
-            let once = |peer: Peer<'_>| {
-                Peer { patience: Duration::ZERO, ..Peer::new(peer.pool, peer.dial, template, &|| Ok(())) }.source()
+            let template = LinkRequest { token: self.instructions.pass.clone(), ..request };
+            let once = |peer: TransferPeer<'_>| {
+                TransferPeer {
+                    timeout: Duration::ZERO,
+                    ..TransferPeer::new(peer.pool, peer.connect, template, &|| Ok(()))
+                }
+                .source()
             };
             self.with_peer(once)
         };
         // A prefetch continues after the run that started it has ended.
-        let is_prefetch = master.about.next;
+        let is_prefetch = master.template.next;
         let is_stopped = &|| !is_prefetch && self.is_stopped();
         Fetcher { port: &port, cache: &port.cache(name, Box::new(read)), report, is_stopped }.fetch(master, sink)
     }

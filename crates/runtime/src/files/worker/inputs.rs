@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
 use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
-use mutirao_files::datasets::Wanted;
-use mutirao_files::link::{Answer, Peer, Request, bytes_of};
-use mutirao_files::sets::{Holding, Remote, bundle};
-use mutirao_files::store::{Folder, Pin, Scope};
-use mutirao_files::unread::Watch;
+use mutirao_files::datasets::DatasetSpec;
+use mutirao_files::link::{LinkAnswer, LinkRequest, TransferPeer, parts_size};
+use mutirao_files::sets::{FolderKind, RemoteFolder, bundle};
+use mutirao_files::store::{AccessScope, Folder, ObjectPin};
+use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::{Checkout, main_input};
-use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Pulse, Tree, refused};
+use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
 use mutirao_service::Workspace;
 use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, is_optional};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
@@ -38,35 +38,35 @@ const PREFETCH_DELAY: Duration = Duration::from_millis(50);
 pub(in crate::files) struct RunInputs {
     tree: Tree,
     /// The datasets, which are not part of `tree`.
-    datasets: Vec<Arc<Wanted>>,
+    datasets: Vec<Arc<DatasetSpec>>,
     /// The contents of the files in `tree`.
     objects: Vec<Object>,
     /// The objects that are not shared by the whole batch. With forwarding, they are fetched after the shared ones.
     job_specific: HashSet<Object>,
     /// The file that is the run's standard input.
-    input: Option<Name>,
+    input: Option<TreePath>,
     /// Whether the parameters come from the input `params.json` instead of `PARAMS`.
     has_params_file: bool,
 }
 
 impl RunInputs {
     /// `after` has the files from the job's dependencies, and `datasets` names the inputs that are datasets.
-    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[Name]) -> io::Result<RunInputs> {
-        let name = |text| Name::parse(text).expect("our names are valid");
+    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[TreePath]) -> io::Result<RunInputs> {
+        let name = |text| TreePath::parse(text).expect("our names are valid");
         let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
         let input = main_input(&tree, datasets);
         if let Some(after) = after {
-            if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != Node::Directory) {
+            if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != TreeNode::Directory) {
                 return Err(refused(format!(
                     "an input is named `{DIRECTORY}`, like the directory for the predecessors"
                 )));
             }
-            tree.underlay(after);
+            tree.merge_missing(after);
         }
         // The inputs that all jobs of a setup share may lack the datasets of an individual job.
         let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
         let datasets =
-            present.iter().map(|name| Wanted::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
+            present.iter().map(|name| DatasetSpec::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
         let objects = tree.files().map(|(_, file)| file.content).collect();
         Ok(RunInputs { tree, datasets, objects, job_specific: HashSet::new(), input, has_params_file })
     }
@@ -75,9 +75,9 @@ impl RunInputs {
     fn with_checkpoint(
         &self,
         RunFiles { shared, scope, checkpoints, .. }: &RunFiles,
-        peer: &Peer<'_>,
+        peer: &TransferPeer<'_>,
         saved: &Tree,
-        pin: &Pin,
+        pin: &ObjectPin,
     ) -> io::Result<Arc<RunInputs>> {
         let mut tree = self.tree.clone();
         for path in checkpoints {
@@ -107,7 +107,7 @@ pub(super) struct PreparedInputs {
     /// The time spent waiting for disk space on the master, a checkpoint or a bundle. It does not count towards the
     /// job's time limit.
     pub(super) waited: Duration,
-    pub(super) watch: Option<Watch>,
+    pub(super) watch: Option<OpenWatch>,
 }
 
 /// Checks the inputs out into the workspace, and creates the parent directories of the `expected` outputs.
@@ -130,14 +130,14 @@ pub(super) fn prepare(
                 .as_ref()
                 .and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
             let started = Instant::now();
-            let peer = Peer { waits_for_room: true, ..peer };
+            let peer = TransferPeer { waits_for_space: true, ..peer };
             let roots = assigned_roots
-                .map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
+                .map_or_else(|| peer.newest_roots(), |roots| Ok(LinkAnswer { roots, ..LinkAnswer::default() }))?;
             waited = started.elapsed();
-            let peer = Peer { waits_for_room: false, ..peer };
+            let peer = TransferPeer { waits_for_space: false, ..peer };
             if let Some(setup) = setup {
                 let after = if setup.take.is_some() { None } else { roots.after };
-                let common = Answer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
+                let common = LinkAnswer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
                 let pin = run_files.shared.store.pin()?;
                 for_setup =
                     Some((fetch(run_files, &peer, &roots, &pin)?, fetch(run_files, &peer, &common, &pin)?, pin));
@@ -147,13 +147,13 @@ pub(super) fn prepare(
                 .map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs))
                 .transpose()?;
             let Some((saved, unsaved)) = saved.flatten() else {
-                return check_out(&run_files.shared, root, outputs, peer.pulse, |pin| {
+                return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
                     fetch(run_files, &peer, &roots, pin)
                 });
             };
             let resume =
-                |pin: &Pin| fetch(run_files, &peer, &roots, pin)?.with_checkpoint(run_files, &peer, &saved, pin);
-            let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.pulse, resume)?;
+                |pin: &ObjectPin| fetch(run_files, &peer, &roots, pin)?.with_checkpoint(run_files, &peer, &saved, pin);
+            let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
             // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
             run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
             workspace.unsaved_outputs.get_or_init(|| unsaved);
@@ -172,7 +172,7 @@ pub(super) fn prepare(
     }
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
-        checkout.settle();
+        checkout.wait_for_stable_stamps();
     }
     let mut params = None;
     if inputs.has_params_file && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_PARAMS_BYTES)
@@ -187,17 +187,17 @@ pub(super) fn prepare(
         let mut setup_files = setups::setup_inputs(run_files, workspace, setup, &all.tree, &common.tree)?;
         super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
         setup_files.outputs = setups::to_paths(outputs);
-        setup_files.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
+        setup_files.stdin = inputs.input.as_ref().map(TreePath::to_path).transpose()?;
         access.job_files.get_or_init(|| setup_files);
     }
     if let Some(checkpoint) = &workspace.checkpoint {
         checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
     }
-    workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
+    workspace.set_inputs(inputs.input.as_ref().map(TreePath::to_path).transpose()?.as_deref());
     // Reads by a setup cannot be watched: it has its own copies of the files, and may have run earlier.
     let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
     let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
-    let watch = if run_files.instructions.after && !is_in_setup { Watch::begin(dir.join(DIRECTORY)) } else { None };
+    let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
     Ok(PreparedInputs { checkout, params, waited, watch })
 }
 
@@ -205,14 +205,17 @@ pub(super) fn prepare(
 fn check_out(
     shared: &SharedFiles,
     root: &Path,
-    outputs: &[Name],
-    keepalive: Pulse<'_>,
-    fetch: impl Fn(&Pin) -> io::Result<Arc<RunInputs>>,
+    outputs: &[TreePath],
+    keepalive: KeepaliveFn<'_>,
+    fetch: impl Fn(&ObjectPin) -> io::Result<Arc<RunInputs>>,
 ) -> io::Result<(Arc<RunInputs>, Checkout)> {
     let pin = shared.store.pin()?;
     let attempt = || {
         let inputs = fetch(&pin)?;
-        shared.spares.provide(&inputs.tree, outputs, &shared.store, root, keepalive).map(|checkout| (inputs, checkout))
+        shared
+            .spares
+            .check_out(&inputs.tree, outputs, &shared.store, root, keepalive)
+            .map(|checkout| (inputs, checkout))
     };
     attempt().or_else(|error| match error.kind() {
         // The store was modified externally, for example by a temporary file cleaner.
@@ -231,7 +234,12 @@ fn check_out(
     })
 }
 
-fn fetch(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io::Result<Arc<RunInputs>> {
+fn fetch(
+    run_files: &RunFiles,
+    peer: &TransferPeer<'_>,
+    roots: &LinkAnswer,
+    pin: &ObjectPin,
+) -> io::Result<Arc<RunInputs>> {
     let inputs = fetch_listings(run_files, peer, roots, &run_files.datasets, pin)?;
     if !inputs.job_specific.is_empty() {
         // Fetch the shared inputs first, so that downstream workers do not wait for this job's own files.
@@ -244,14 +252,14 @@ fn fetch(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer, pin: &Pin) -> io
 
 fn fetch_listings(
     run_files: &RunFiles,
-    peer: &Peer<'_>,
-    Answer { roots, after, .. }: &Answer,
-    datasets: &[Name],
-    pin: &Pin,
+    peer: &TransferPeer<'_>,
+    LinkAnswer { roots, after, .. }: &LinkAnswer,
+    datasets: &[TreePath],
+    pin: &ObjectPin,
 ) -> io::Result<Arc<RunInputs>> {
     let RunFiles { shared, scope, .. } = run_files;
     if let Some(listing) = &run_files.instructions.listing {
-        let mut writer = shared.store.intake(*scope, pin);
+        let mut writer = shared.store.writer(*scope, pin);
         writer.add(listing.len() as u64, &mut listing.as_bytes())?;
         writer.flush()?;
     }
@@ -260,9 +268,9 @@ fn fetch_listings(
             let tree = peer.fetch_tree(&shared.store, *scope, root, limit)?;
             Ok(RunInputs { tree, ..RunInputs::default() })
         };
-        shared.trees.get(&format!("{scope:?} {root}"), peer.pulse, read)
+        shared.trees.get(&format!("{scope:?} {root}"), peer.keepalive, read)
     };
-    shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.pulse, || {
+    shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.keepalive, || {
         // The jobs of a batch usually share the first root, so its tree is cached.
         let mut tree = match &roots[..] {
             [] => Tree::default(),
@@ -278,7 +286,7 @@ fn fetch_listings(
         for root in roots.iter().skip(1) {
             let extra_tree = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
             record_job_specific(&extra_tree);
-            tree.underlay(&extra_tree);
+            tree.merge_missing(&extra_tree);
         }
         let after = after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?;
         let inputs = RunInputs::new(
@@ -295,11 +303,11 @@ pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
     let is_running_after = |time| run_files.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
     run_files.with_peer(|peer| {
         // The prefetch continues when the run ends, because that is when the inputs are needed.
-        let template = Request { next: true, ..peer.about.clone() };
-        let peer = Peer {
-            patience: Duration::ZERO,
+        let template = LinkRequest { next: true, ..peer.template.clone() };
+        let peer = TransferPeer {
+            timeout: Duration::ZERO,
             forwarded: peer.forwarded,
-            ..Peer::new(peer.pool, peer.dial, template, &|| Ok(()))
+            ..TransferPeer::new(peer.pool, peer.connect, template, &|| Ok(()))
         };
         let mut backoff = PREFETCH_DELAY;
         while is_running_after(backoff) {
@@ -315,7 +323,7 @@ pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
     })
 }
 
-fn fetch_next(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer) -> io::Result<()> {
+fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer) -> io::Result<()> {
     let datasets = match &roots.datasets {
         Some(paths) if run_files.instructions.service == "shell" => super::datasets::parse_paths(paths),
         // An older master does not say which inputs are datasets, and those must stay out of the store.
@@ -326,9 +334,9 @@ fn fetch_next(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer) -> io::Resu
     let pin = store.pin()?;
     let inputs = fetch_listings(run_files, peer, roots, &datasets, &pin)?;
     let own = || inputs.datasets.iter().filter(|wanted| !run_files.datasets.contains(&wanted.name));
-    let missing = bytes_of(&store.missing(run_files.scope, &inputs.objects)?);
+    let missing = parts_size(&store.missing(run_files.scope, &inputs.objects)?);
     // Leave enough disk space for the outputs of running jobs.
-    if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.room() / 4 {
+    if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.free_bytes() / 4 {
         return Ok(());
     }
     peer.fetch(store, run_files.scope, &inputs.objects, &pin)?;
@@ -337,7 +345,11 @@ fn fetch_next(run_files: &RunFiles, peer: &Peer<'_>, roots: &Answer) -> io::Resu
 
 /// Fetches inputs as plain files from an older master. Every run requests the listing, so the master checks access each
 /// time.
-fn fetch_legacy_inputs(run_files: &RunFiles, root: &Path, outputs: &[Name]) -> io::Result<(Arc<RunInputs>, Checkout)> {
+fn fetch_legacy_inputs(
+    run_files: &RunFiles,
+    root: &Path,
+    outputs: &[TreePath],
+) -> io::Result<(Arc<RunInputs>, Checkout)> {
     let RunFiles { instructions, .. } = run_files;
     let remote = run_files.remote();
     let mut listing = Listing { version: Some(String::new()), ..Listing::default() };
@@ -356,7 +368,7 @@ fn fetch_legacy_inputs(run_files: &RunFiles, root: &Path, outputs: &[Name]) -> i
         remote: &remote,
         listing: &listing,
         after: after.as_ref(),
-        folder_kind: Holding::Inputs,
+        folder_kind: FolderKind::Inputs,
         outputs,
     };
     plain.prepare(&run_files.shared, run_files.scope, &format!("{set} {version} {inherited}"), root)
@@ -365,24 +377,24 @@ fn fetch_legacy_inputs(run_files: &RunFiles, root: &Path, outputs: &[Name]) -> i
 /// Creates an app instance's directory at `root`, with the app's inputs from `set`.
 pub(in crate::files) fn check_out_app_inputs(
     shared: &SharedFiles,
-    remote: &Remote,
+    remote: &RemoteFolder,
     listing: &Listing,
     set: &str,
     root: &Path,
 ) -> io::Result<Checkout> {
-    let plain = PlainInputs { remote, listing, after: None, folder_kind: Holding::App, outputs: &[] };
-    plain.prepare(shared, Scope::of("apps"), set, root).map(|(_, checkout)| checkout)
+    let plain = PlainInputs { remote, listing, after: None, folder_kind: FolderKind::App, outputs: &[] };
+    plain.prepare(shared, AccessScope::of("apps"), set, root).map(|(_, checkout)| checkout)
 }
 
 /// Inputs that a master serves as plain files.
 struct PlainInputs<'a> {
-    remote: &'a Remote,
+    remote: &'a RemoteFolder,
     listing: &'a Listing,
     /// The folder of a run that also gets the outputs of its dependencies.
-    after: Option<&'a Remote>,
-    folder_kind: Holding,
+    after: Option<&'a RemoteFolder>,
+    folder_kind: FolderKind,
     /// The paths that the run is expected to write.
-    outputs: &'a [Name],
+    outputs: &'a [TreePath],
 }
 
 impl PlainInputs<'_> {
@@ -390,14 +402,14 @@ impl PlainInputs<'_> {
     fn prepare(
         &self,
         shared: &SharedFiles,
-        scope: Scope,
+        scope: AccessScope,
         name: &str,
         root: &Path,
     ) -> io::Result<(Arc<RunInputs>, Checkout)> {
         let SharedFiles { store, imports, .. } = shared;
-        let keepalive = &|| self.remote.pause(Duration::ZERO);
+        let keepalive = &|| self.remote.sleep(Duration::ZERO);
         let name = &scope.record_name(name);
-        let read = |roots: &[Object], pin: &Pin| {
+        let read = |roots: &[Object], pin: &ObjectPin| {
             let inputs = shared.trees.get(name, keepalive, || {
                 let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
                 RunInputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
@@ -405,13 +417,13 @@ impl PlainInputs<'_> {
             pin.add(&inputs.objects);
             store.check_presence(&inputs.objects).map(|()| inputs)
         };
-        let fetch = |pin: &Pin| {
-            imports.alone(name, keepalive, || {
+        let fetch = |pin: &ObjectPin| {
+            imports.with_lock(name, keepalive, || {
                 if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
                     return Ok(inputs);
                 }
-                let mut writer = store.intake(scope, pin);
-                store.make_room(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
+                let mut writer = store.writer(scope, pin);
+                store.ensure_space(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
                 let tree = self.remote.import(self.listing, self.folder_kind, &mut writer)?;
                 let mut roots = vec![writer.add_tree(&tree)?];
                 if let Some(folder) = self.after {

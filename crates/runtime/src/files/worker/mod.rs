@@ -24,13 +24,13 @@ pub(super) use forwarder::Forwarder;
 pub(super) use inputs::{RunInputs, check_out_app_inputs};
 use meter::{TrafficMeter, TransferPhase};
 use mutirao_auth::nonce;
-use mutirao_files::attached::Attached;
-use mutirao_files::link::{Link, Peer, Pool, Request, Sink};
-use mutirao_files::sets::Remote;
-use mutirao_files::store::Scope;
-use mutirao_files::unread::Watch;
+use mutirao_files::attached::OutputsSummary;
+use mutirao_files::link::{LinkPool, LinkRequest, ObjectSink, TransferLink, TransferPeer};
+use mutirao_files::sets::RemoteFolder;
+use mutirao_files::store::AccessScope;
+use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{AWAY, Name, STALLED, is_passing, stopped};
+use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT, TreePath, is_transient, stopped};
 use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
@@ -62,17 +62,17 @@ struct RunFiles {
     shared: Arc<SharedFiles>,
     instructions: FileOrder,
     /// The paths of the checkpoint in the directory of the run.
-    checkpoints: Vec<Name>,
+    checkpoints: Vec<TreePath>,
     /// The root of the checkpoint that the attempt was given to resume from.
     first_checkpoint: OnceLock<mutirao_files::Object>,
     /// The worker's own master or, for a guest job without a transfer token, the borrower.
     master: Address,
     tls: Option<Certificates>,
-    pool: Arc<Pool>,
+    pool: Arc<LinkPool>,
     /// The store scope, which keeps a job from getting a file of another master or borrower by naming its hash.
-    scope: Scope,
+    scope: AccessScope,
     /// The inputs that are datasets.
-    datasets: Vec<Name>,
+    datasets: Vec<TreePath>,
     /// Disconnects when the run has ended or is no longer wanted.
     stop: Receiver<()>,
     wait: slow_start::StartWait,
@@ -103,32 +103,33 @@ impl RunFiles {
     }
 
     /// Runs `work` with a handle for the master that issued the transfer token.
-    fn with_peer<T>(&self, work: impl FnOnce(Peer<'_>) -> io::Result<T>) -> io::Result<T> {
+    fn with_peer<T>(&self, work: impl FnOnce(TransferPeer<'_>) -> io::Result<T>) -> io::Result<T> {
         let token = self.instructions.pass.as_deref().unwrap_or_default();
-        let connect = |_| Link::open(&self.master, self.tls.as_ref(), STALLED, &format!("File-Pass: {token}\r\n"));
-        let template = Request { pass: self.instructions.pass.clone(), ..Request::default() };
+        let connect =
+            |_| TransferLink::open(&self.master, self.tls.as_ref(), STALL_TIMEOUT, &format!("File-Pass: {token}\r\n"));
+        let template = LinkRequest { token: self.instructions.pass.clone(), ..LinkRequest::default() };
         let timeout = match self.grace_policy {
             GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
             // A guest that has only just started is better returned to its master, where that does not count as an
             // attempt.
-            timeout => timeout.rerun_after(self.started_at.elapsed()).max(AWAY),
+            timeout => timeout.rerun_after(self.started_at.elapsed()).max(RECONNECT_TIMEOUT),
         };
         let progress = &|bytes| self.meter.advance(bytes);
         let remaining = &|bytes| self.meter.set_remaining(bytes);
-        let forward = |peer: &Peer<'_>, sink: &mut dyn Sink| self.forward(peer, sink, None);
+        let forward = |peer: &TransferPeer<'_>, sink: &mut dyn ObjectSink| self.forward(peer, sink, None);
         let forwarded = self.shared.forwarder.is_some().then_some(&forward as _);
-        work(Peer {
-            patience: timeout,
+        work(TransferPeer {
+            timeout,
             progress,
             remaining,
             forwarded,
-            ..Peer::new(&self.pool, Some(&connect), template, &|| self.check_running())
+            ..TransferPeer::new(&self.pool, Some(&connect), template, &|| self.check_running())
         })
     }
 
     /// The set as plain files, for a master or a lender of an earlier release.
-    fn remote(&self) -> Remote {
-        let mut remote = Remote::of_node(
+    fn remote(&self) -> RemoteFolder {
+        let mut remote = RemoteFolder::for_node(
             self.master.clone(),
             self.tls.clone(),
             &self.instructions.set,
@@ -138,7 +139,7 @@ impl RunFiles {
         // Do not wait for a borrower that this worker has never connected to, because it may be unreachable from here.
         remote.is_known = (!self.is_guest()).into();
         if self.is_guest() {
-            remote.patience = BORROWER_CONNECT_TIMEOUT;
+            remote.timeout = BORROWER_CONNECT_TIMEOUT;
         }
         remote
     }
@@ -148,7 +149,7 @@ impl RunFiles {
     fn failure(&self, error: &io::Error) -> Outcome {
         let (cause, words) = match error.kind() {
             ErrorKind::StorageFull => (Cause::DiskFull, DISK_IS_FULL),
-            _ if self.is_guest() && (is_passing(error) || self.instructions.pass.is_none()) => {
+            _ if self.is_guest() && (is_transient(error) || self.instructions.pass.is_none()) => {
                 (Cause::FilesOutOfReach, FILES_OUT_OF_REACH)
             }
             _ => return failure(error),
@@ -171,7 +172,7 @@ pub(super) struct FileRunEntry {
     unsent: Arc<stopped::UnsentMarker>,
     saving: Option<checkpoint::SaverHandle>,
     /// Detects whether the run opens a file in `after`.
-    watch: Option<Watch>,
+    watch: Option<OpenWatch>,
     /// Keeps the setup's directory alive, if the run uses it instead of fetching inputs.
     _setup_lease: Option<SetupLease>,
 }
@@ -244,7 +245,7 @@ impl Transfers<'_> {
         let (wanted, stop) = bounded(0);
         let run_files = Arc::new(RunFiles {
             shared: Arc::clone(&self.files.shared),
-            scope: Scope::of(&spelled("% %", &[&master, &instructions.scope]).0),
+            scope: AccessScope::of(&spelled("% %", &[&master, &instructions.scope]).0),
             datasets: datasets::parse_paths(&spec.datasets),
             pool: self.files.pool_to(&master),
             tls: self.tls_for_link(link),
@@ -371,7 +372,7 @@ impl Transfers<'_> {
         let Some(entry) = self.files.runs.get_mut(&run) else { return };
         let run_files = Arc::clone(&entry.run_files);
         let workspace = Arc::clone(&entry.workspace);
-        let mut checkout = entry.checkout.take().unwrap_or_else(|| Checkout::of(&workspace.root));
+        let mut checkout = entry.checkout.take().unwrap_or_else(|| Checkout::adopt(&workspace.root));
         let expected = std::mem::take(&mut entry.expected);
         let delivers = entry.stop_sender.is_some() && workspace.is_used();
         let saving = entry.saving.take();
@@ -390,7 +391,7 @@ impl Transfers<'_> {
                 && let Err(error) = outputs::deliver(&run_files, &workspace, &mut checkout, &expected, &mut outcome)
             {
                 log::warn!(target: crate::LOG, "outputs of a job are lost or missing: {error}");
-                if run_files.is_guest() && is_passing(&error) {
+                if run_files.is_guest() && is_transient(&error) {
                     outcome = run_files.failure(&io::Error::other(error));
                 } else if workspace.files().is_some() {
                     // A command that merely printed too much is not retried. Its result says what was omitted.
@@ -398,7 +399,7 @@ impl Transfers<'_> {
                 }
             }
             if is_unread && let Outcome::Ok(result) = &mut outcome {
-                Attached::note_unread(result);
+                OutputsSummary::record_unread(result);
             }
             if run_files.check_running().is_err() && run_files.instructions.pass.is_some() && workspace.is_used() {
                 stopped::deliver(run_files, workspace, checkout, unsent);
@@ -420,11 +421,11 @@ impl Transfers<'_> {
 
 /// Trims the cache if it is over its limit, and keeps the run's directory for reuse if another job may need it.
 fn release_checkout(RunFiles { shared, instructions, .. }: &RunFiles, checkout: Checkout) -> io::Result<()> {
-    if shared.store.left_of_limit()?.is_none() {
+    if shared.store.cache_headroom()?.is_none() {
         shared.store.trim(0)?;
     }
     if !instructions.set.ends_with(FOR_ONE_JOB) {
-        shared.spares.take_back(checkout, shared.max_spare_bytes()?);
+        shared.spares.recycle(checkout, shared.max_spare_bytes()?);
     }
     Ok(())
 }
@@ -438,7 +439,7 @@ fn borrower_address(address: &str, owner: &Address) -> Option<Address> {
 }
 
 fn failure(error: &io::Error) -> Outcome {
-    Outcome::Failed { detail: error.to_string(), result: None, retry: is_passing(error) }
+    Outcome::Failed { detail: error.to_string(), result: None, retry: is_transient(error) }
 }
 
 /// Turns an outcome into a failure because outputs were lost, preserving what the run printed.
@@ -449,7 +450,7 @@ fn with_lost_outputs(outcome: Outcome, error: &io::Error) -> Outcome {
             let mut result = result.value();
             let is_command = result.as_object_mut().and_then(|fields| fields.remove("EXIT")).is_some();
             let result = is_command.then(|| Json::of(&result));
-            Outcome::Failed { detail: error.to_string(), result, retry: is_passing(error) }
+            Outcome::Failed { detail: error.to_string(), result, retry: is_transient(error) }
         }
         Outcome::Failed { detail, result, retry } => {
             Outcome::Failed { detail: format!("{detail}; {error}"), result, retry }

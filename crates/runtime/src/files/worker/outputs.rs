@@ -7,13 +7,13 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-use mutirao_files::attached::{self, Attached};
-use mutirao_files::link::Peer;
-use mutirao_files::local::forbids_programs;
-use mutirao_files::sets::{Holding, Parcel};
+use mutirao_files::attached::{self, OutputsSummary};
+use mutirao_files::link::TransferPeer;
+use mutirao_files::local::is_noexec;
+use mutirao_files::sets::{FolderKind, PackedTree};
 use mutirao_files::store::Folder;
-use mutirao_files::worker::{Checkout, Outputs};
-use mutirao_files::{Name, Node, is_passing, listing, refused};
+use mutirao_files::worker::{Checkout, RunOutputs};
+use mutirao_files::{TreeNode, TreePath, is_transient, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
@@ -35,7 +35,7 @@ const MAX_SUMMARY_BYTES: usize = 20 << 10;
 #[derive(Clone)]
 pub(super) struct ExpectedOutput {
     /// The output's path, or an empty path if the client merges the whole directory.
-    pub(super) name: Name,
+    pub(super) name: TreePath,
     /// Whether an input at this path counts as the output even if the command did not modify it.
     pub(super) is_in_place: bool,
     /// Whether the worker creates the output's parent directories.
@@ -49,14 +49,14 @@ pub(super) fn expected_outputs(spec: &CommandSpec) -> Vec<ExpectedOutput> {
     let names = |paths: &[String]| Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
     let in_place = names(&spec.in_place);
     let bare = names(&spec.without_directories);
-    let expect = |name: Name, is_required| ExpectedOutput {
+    let expect = |name: TreePath, is_required| ExpectedOutput {
         is_in_place: name.is_empty() || in_place.contains(&name),
         needs_parent_dirs: !name.is_empty() && !bare.contains(&name),
         name,
         is_required,
     };
     let required = names(&spec.outputs).into_iter().map(|name| expect(name, true));
-    let whole = spec.outputs.iter().any(|path| path == attached::WHOLE_DIRECTORY).then(Name::default);
+    let whole = spec.outputs.iter().any(|path| path == attached::WHOLE_DIRECTORY).then(TreePath::default);
     required.chain(names(&spec.optional_outputs).into_iter().chain(whole).map(|name| expect(name, false))).collect()
 }
 
@@ -79,10 +79,10 @@ pub(super) fn deliver(
     let max_bytes = run_files.instructions.max_bytes;
     let mut outputs = if is_merged { checkout.changes(max_bytes)? } else { checkout.outputs(max_bytes)? };
     if is_merged {
-        outputs.left_behind.extend(checkout.strays(is_worker_entry));
+        outputs.left_behind.extend(checkout.stray_writes(is_worker_entry));
     }
-    checkout.add_ours(&mut outputs, OUTPUT_FILE);
-    let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
+    checkout.add_internal(&mut outputs, OUTPUT_FILE);
+    let count = outputs.tree.iter().filter(|(_, node)| **node != TreeNode::Directory).count();
     if let Outcome::Ok(result) = outcome {
         check_expected(expected, checkout, &mut outputs, result);
         if result.as_str().len() > MAX_JSON_BYTES {
@@ -99,7 +99,7 @@ pub(super) fn deliver(
         report_skipped(&outputs.left_behind, workspace, outcome)?;
     }
     for name in [RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
-        checkout.add_ours(&mut outputs, name);
+        checkout.add_internal(&mut outputs, name);
     }
     let deleted = deleted_by_command(workspace, std::mem::take(&mut outputs.deleted));
     let list = String::from_iter(deleted.iter().map(|name| listing::escape(name) + "\n"));
@@ -117,7 +117,7 @@ pub(super) fn deliver(
         (None, Outcome::Ok(result)) if is_command => {
             send(run_files, &mut outputs, Some((result, count, checkout.bytes)))?;
             if is_merged {
-                Attached::note_changes(result, &deleted, outputs.directory_with_mode.as_ref());
+                OutputsSummary::record_changes(result, &deleted, outputs.directory_with_mode.as_ref());
             }
         }
         (None, _) => send(run_files, &mut outputs, None)?,
@@ -139,20 +139,20 @@ pub(super) fn collect_from_stopped(
     run_files: &RunFiles,
     workspace: &Workspace,
     checkout: &mut Checkout,
-) -> io::Result<Outputs> {
+) -> io::Result<RunOutputs> {
     let mut outputs = checkout.outputs(run_files.instructions.max_bytes)?;
     outputs.leave_refused_behind();
     if !outputs.left_behind.is_empty() {
         report_skipped(&outputs.left_behind, workspace, &mut Outcome::Ok(Json::null()))?;
     }
-    for name in attached::OURS {
-        checkout.add_ours(&mut outputs, name);
+    for name in attached::INTERNAL_OUTPUTS {
+        checkout.add_internal(&mut outputs, name);
     }
     Ok(outputs)
 }
 
 /// Filters `deleted` down to the inputs that the command deleted, excluding those that the setup deleted or replaced.
-fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name> {
+fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<TreePath>) -> Vec<TreePath> {
     if let Some(removed) = workspace.setups.as_ref().and_then(|access| access.job_files.get()?.removed.get()) {
         deleted.retain(|name| name.to_path().is_ok_and(|path| !path.ancestors().any(|it| removed.contains(it))));
     }
@@ -161,11 +161,11 @@ fn deleted_by_command(workspace: &Workspace, mut deleted: Vec<Name>) -> Vec<Name
 
 /// Records an error for each expected output that is lost, or required and missing. If all are present, problems with
 /// other files do not fail the job.
-fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mut Outputs, result: &Json) {
+fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mut RunOutputs, result: &Json) {
     let mut has_all = !expected.is_empty();
     for output in expected {
         let name = &output.name;
-        if let Some(why) = outputs.why_lost(name) {
+        if let Some(why) = outputs.loss_reason(name) {
             has_all = false;
             if !outputs.refusals.contains(&why) {
                 outputs.refusals.push(why);
@@ -183,11 +183,17 @@ fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mu
 }
 
 /// Whether an expected output was written, or is an input that the command had no need to change.
-fn is_present(expected: &ExpectedOutput, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
+fn is_present(
+    expected: &ExpectedOutput,
+    is_only: bool,
+    checkout: &Checkout,
+    outputs: &RunOutputs,
+    result: &Json,
+) -> bool {
     let ExpectedOutput { name, is_in_place, .. } = expected;
     // An input rewritten with the same content and modification time is not detected as an output.
     let is_input = || checkout.has_input(name) && (*is_in_place || checkout.is_touched(name));
-    attached::wanted(&outputs.tree, result, name, is_only).is_some() || is_input()
+    attached::requested_output(&outputs.tree, result, name, is_only).is_some() || is_input()
 }
 
 /// Adds a hint to the failure if the disk is mounted `noexec`, which the OS reports only as "Permission denied".
@@ -196,7 +202,7 @@ fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
     let shows_denial = |result: &Json| is_denied(result.as_str()) || result.value()["EXIT"] == 126;
     if let Outcome::Failed { detail, result, .. } = outcome
         && (is_denied(detail) || result.as_ref().is_some_and(shows_denial))
-        && forbids_programs(&checkout.dir())
+        && is_noexec(&checkout.dir())
     {
         *detail += "; the state directory of the worker is on a disk that is mounted noexec, so no input can be \
                     executed there; start the worker with another --data-dir";
@@ -207,13 +213,13 @@ fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
 /// number of files it wrote, and its input size in bytes.
 fn send(
     run_files: &RunFiles,
-    Outputs { tree, local, .. }: &mut Outputs,
+    RunOutputs { tree, local, .. }: &mut RunOutputs,
     command: Option<(&mut Json, usize, u64)>,
 ) -> io::Result<()> {
     let root = listing::write(tree, &mut local.listings);
     let input_bytes = command.as_ref().map(|(.., bytes)| *bytes);
     let is_attached =
-        command.map_or(Ok(false), |(result, count, _)| Attached::add(result, count, tree, root, local))?;
+        command.map_or(Ok(false), |(result, count, _)| OutputsSummary::attach(result, count, tree, root, local))?;
     if is_attached || tree.is_empty() {
         return Ok(());
     }
@@ -222,8 +228,13 @@ fn send(
         first.extend(local.listings.keys().chain(local.files.keys()).filter(|object| **object != root));
     }
     let folder = Folder { roots: vec![root], ..Folder::default() };
-    let put = |peer: Peer<'_>| {
-        Peer { patience: Duration::MAX, waits_for_room: true, ..peer }.put(vec![folder], &first, &mut &*local, &|_| {})
+    let put = |peer: TransferPeer<'_>| {
+        TransferPeer { timeout: Duration::MAX, waits_for_space: true, ..peer }.put(
+            vec![folder],
+            &first,
+            &mut &*local,
+            &|_| {},
+        )
     };
     // Only overlap the upload with the next job after a success, because a failure may halt the batch.
     run_files.with_peer(|peer| match input_bytes {
@@ -233,20 +244,20 @@ fn send(
 }
 
 /// Removes the outputs that an older master does not support. Returns that master's maximum archive size.
-fn drop_unsupported(run_files: &RunFiles, outputs: &mut Outputs) -> io::Result<Option<u64>> {
-    if !Parcel::of(&outputs.tree, Holding::Outputs, None).map(|it| it.has_tree || it.has_executables)? {
+fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Result<Option<u64>> {
+    if !PackedTree::new(&outputs.tree, FolderKind::Outputs, None).map(|it| it.has_archives || it.has_executables)? {
         return Ok(None);
     }
     let archive_bytes = run_files.remote().in_folder(&run_files.instructions.folder).list()?.max_bytes;
     outputs.tree = outputs.tree.without_links()?;
-    for name in Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?.unfit {
-        let is_empty = outputs.tree.below(&name).next().is_none();
+    for name in PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?.omitted {
+        let is_empty = outputs.tree.descendants(&name).next().is_none();
         match outputs.tree.remove(&name) {
-            Some(Node::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
+            Some(TreeNode::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
                 outputs.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}, and fewer files"));
             }
-            Some(Node::Directory) if is_empty => {}
-            Some(Node::Directory) => outputs.left_behind.push(format!("{name}/")),
+            Some(TreeNode::Directory) if is_empty => {}
+            Some(TreeNode::Directory) => outputs.left_behind.push(format!("{name}/")),
             Some(_) => outputs.left_behind.push(name.to_string()),
             None => {}
         }
@@ -254,20 +265,21 @@ fn drop_unsupported(run_files: &RunFiles, outputs: &mut Outputs) -> io::Result<O
     Ok(archive_bytes)
 }
 
-fn send_plain(run_files: &RunFiles, outputs: &mut Outputs, archive_bytes: Option<u64>) -> io::Result<()> {
+fn send_plain(run_files: &RunFiles, outputs: &mut RunOutputs, archive_bytes: Option<u64>) -> io::Result<()> {
     let remote = run_files.remote().in_folder(&run_files.instructions.folder);
     // A job's file with the same name as an internal output needs an archive.
-    let has_name_clash = attached::OURS.iter().any(|plain| outputs.tree.get(&attached::aside(plain)).is_some());
+    let has_name_clash =
+        attached::INTERNAL_OUTPUTS.iter().any(|plain| outputs.tree.get(&attached::hidden_name(plain)).is_some());
     let archive_bytes = if has_name_clash { remote.list()?.max_bytes } else { archive_bytes };
-    let packed = Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?;
+    let packed = PackedTree::new(&outputs.tree, FolderKind::Outputs, archive_bytes)?;
     outputs
         .refusals
-        .extend(packed.unfit.iter().map(|name| format!("the output {name:?} is lost: the master is too old for it")));
+        .extend(packed.omitted.iter().map(|name| format!("the output {name:?} is lost: the master is too old for it")));
     for (name, file) in &packed.files {
         loop {
             match remote.upload(name, &mut file.open(&outputs.local), false) {
-                Err(error) if error.kind() == ErrorKind::StorageFull => remote.pause(Duration::from_secs(1))?,
-                Err(error) if is_passing(&error) => return Err(error),
+                Err(error) if error.kind() == ErrorKind::StorageFull => remote.sleep(Duration::from_secs(1))?,
+                Err(error) if is_transient(&error) => return Err(error),
                 Err(error) => break outputs.refusals.push(format!("the output {name:?} is lost: {error}")),
                 Ok(()) => break,
             }

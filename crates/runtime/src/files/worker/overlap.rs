@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mutirao_core::CoreInput;
-use mutirao_files::link::Peer;
+use mutirao_files::link::TransferPeer;
 
 use super::RunFiles;
 
@@ -34,9 +34,9 @@ fn should_release(busy: Duration, elapsed: Duration, bytes_left: u64, rate: u64)
 /// and outputs.
 pub(super) fn deliver(
     run_files: &RunFiles,
-    peer: Peer<'_>,
+    peer: TransferPeer<'_>,
     disk_bytes: u64,
-    put: impl FnOnce(Peer<'_>) -> io::Result<()>,
+    put: impl FnOnce(TransferPeer<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     // Guests keep their slots, because a lender must be able to reclaim a slot by preempting its guest.
     if run_files.is_guest() || !run_files.reports_traffic() {
@@ -66,15 +66,15 @@ pub(super) fn deliver(
             release_slots(run_files, disk_bytes);
         }
     };
-    put(Peer { progress, remaining, about: peer.about.clone(), ..peer })?;
-    if sent.get() >= mutirao_files::LARGE {
+    put(TransferPeer { progress, remaining, template: peer.template.clone(), ..peer })?;
+    if sent.get() >= mutirao_files::LARGE_BYTES {
         run_files.shared.delivery_rate.store(measured(), Relaxed);
     }
     Ok(())
 }
 
 fn release_slots(run_files: &RunFiles, disk_bytes: u64) {
-    let free = run_files.shared.store.room();
+    let free = run_files.shared.store.free_bytes();
     let run = run_files.report.1;
     run_files.shared.mailbox.notify_transfers(move |transfers| {
         // Check disk space conservatively: every other run may release its slots too, and inputs are stored twice

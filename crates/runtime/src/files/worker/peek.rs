@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::Duration;
 
-use mutirao_files::link::{Action, Answer, Link, Request};
-use mutirao_files::{AWAY, STALLED};
+use mutirao_files::link::{LinkAction, LinkAnswer, LinkRequest, TransferLink};
+use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT};
 use mutirao_wire::Address;
 
 use super::{FileRunEntry, RunFiles};
@@ -59,22 +59,22 @@ fn keep_parked(mailbox: &MailboxSender, master: &Address) -> io::Result<()> {
         if started.elapsed() < PARK_DELAY {
             continue;
         }
-        let link = Link::open(master, tls.as_ref(), STALLED, &format!("File-Pass: {token}\r\n"));
+        let link = TransferLink::open(master, tls.as_ref(), STALL_TIMEOUT, &format!("File-Pass: {token}\r\n"));
         let served = link.and_then(|link| serve(mailbox, master, link, token));
         if served.is_err_and(|error| error.kind() == ErrorKind::InvalidInput) {
             // The master is too old to support peeking.
-            thread::sleep(AWAY);
+            thread::sleep(RECONNECT_TIMEOUT);
         }
     }
 }
 
-fn serve(mailbox: &MailboxSender, master: &Address, mut link: Link, token: String) -> io::Result<()> {
-    link.send(&Request { action: Action::Look, pass: Some(token), ..Request::default() })?;
+fn serve(mailbox: &MailboxSender, master: &Address, mut link: TransferLink, token: String) -> io::Result<()> {
+    link.send(&LinkRequest { action: LinkAction::Look, token: Some(token), ..LinkRequest::default() })?;
     link.end()?;
     link.read_answer(&|| Ok(()))?;
     link.skip_rest()?;
     loop {
-        let peek = link.read_request()?.look;
+        let peek = link.read_request()?.peek;
         let master = master.clone();
         let (dir, peek) = mailbox.query_transfers(move |transfers| {
             let is_requested = |run: &&FileRunEntry| {
@@ -83,6 +83,8 @@ fn serve(mailbox: &MailboxSender, master: &Address, mut link: Link, token: Strin
             let run = transfers.runs_visible_to(&master).find(is_requested);
             (run.and_then(|run| Some(run.checkout.as_ref()?.dir())), peek)
         })?;
-        link.answer(dir.map_or_else(|| Ok(Answer { wait: true, ..Answer::default() }), |dir| peek.answer(&dir)))?;
+        link.answer(
+            dir.map_or_else(|| Ok(LinkAnswer { wait: true, ..LinkAnswer::default() }), |dir| peek.answer(&dir)),
+        )?;
     }
 }

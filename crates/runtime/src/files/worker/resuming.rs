@@ -4,8 +4,8 @@
 use std::io::{self, Read};
 use std::sync::LazyLock;
 
-use mutirao_files::link::Peer;
-use mutirao_files::{MAX_ENTRIES, Name, Object, Source, Tree};
+use mutirao_files::link::TransferPeer;
+use mutirao_files::{MAX_ENTRIES, Object, ObjectSource, Tree, TreePath};
 use mutirao_wire::checkpoint::{NOTES_FILE, Unkept, parse_path};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::FileOrder;
@@ -28,10 +28,10 @@ pub(super) struct CheckpointNotes {
 }
 
 /// A job's checkpoint paths, excluding any that are nested in another.
-pub(super) fn checkpoint_paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Name> {
+pub(super) fn checkpoint_paths(order: &FileOrder, spec: &CommandSpec) -> Vec<TreePath> {
     let Some(first) = &order.checkpoint else { return Vec::new() };
     let mut paths =
-        Vec::from_iter(spec.checkpoints.iter().chain([first]).filter_map(|path| Name::parse(parse_path(path)?)));
+        Vec::from_iter(spec.checkpoints.iter().chain([first]).filter_map(|path| TreePath::parse(parse_path(path)?)));
     paths.sort();
     paths.dedup_by(|later, earlier| later == earlier || later.is_below(earlier));
     paths
@@ -41,9 +41,9 @@ pub(super) fn checkpoint_paths(order: &FileOrder, spec: &CommandSpec) -> Vec<Nam
 /// must start from scratch. `outputs` are the job's declared outputs.
 pub(super) fn read_checkpoint(
     run_files: &RunFiles,
-    peer: &Peer<'_>,
+    peer: &TransferPeer<'_>,
     root: Object,
-    outputs: &[Name],
+    outputs: &[TreePath],
 ) -> io::Result<Option<(Tree, Unkept)>> {
     let RunFiles { shared, scope, .. } = run_files;
     let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
@@ -69,7 +69,7 @@ pub(super) fn read_checkpoint(
 }
 
 impl RunFiles {
-    pub(super) fn is_in_checkpoint(&self, name: &Name) -> bool {
+    pub(super) fn is_in_checkpoint(&self, name: &TreePath) -> bool {
         self.checkpoints.iter().any(|path| name == path || name.is_below(path))
     }
 }

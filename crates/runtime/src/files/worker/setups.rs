@@ -4,15 +4,15 @@
 use std::path::PathBuf;
 use std::{fs, io, iter};
 
-use mutirao_files::after::Pattern;
-use mutirao_files::{Name, Node, Tree, refused};
+use mutirao_files::after::TakePattern;
+use mutirao_files::{Tree, TreeNode, TreePath, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::SetupJobFiles;
 use mutirao_wire::setup::Setup;
 
 use super::RunFiles;
 
-pub(super) fn to_paths<'n, Paths: FromIterator<PathBuf>>(names: impl IntoIterator<Item = &'n Name>) -> Paths {
+pub(super) fn to_paths<'n, Paths: FromIterator<PathBuf>>(names: impl IntoIterator<Item = &'n TreePath>) -> Paths {
     names.into_iter().filter_map(|name| name.to_path().ok()).collect()
 }
 
@@ -35,7 +35,7 @@ pub(super) fn setup_inputs(
         if run_files.checkpoints.iter().any(|path| tree.get(path).is_some()) {
             let shared = &run_files.shared;
             let checkout =
-                shared.spares.provide(&tree, &[], &shared.store, &workspace.root.join("unpacked"), &|| {
+                shared.spares.check_out(&tree, &[], &shared.store, &workspace.root.join("unpacked"), &|| {
                     run_files.check_running()
                 })?;
             fs::rename(checkout.dir(), setup_files.source.insert(workspace.root.join("setup-inputs")))?;
@@ -44,14 +44,14 @@ pub(super) fn setup_inputs(
     Ok(setup_files)
 }
 
-fn select_tree(setup: &Setup, all: &Tree, common: &Tree, datasets: &[Name]) -> io::Result<Tree> {
+fn select_tree(setup: &Setup, all: &Tree, common: &Tree, datasets: &[TreePath]) -> io::Result<Tree> {
     let mut tree = Tree::default();
     let mut pending = Vec::new();
     if let Some(paths) = &setup.inputs {
         for path in paths {
             // `node submit` may strip leading components from an input's path, so try each suffix.
-            let mut suffixes = iter::successors(Name::parse(path), |suffix| {
-                (suffix.depth() > 1).then(|| suffix.within(&suffix.first()))
+            let mut suffixes = iter::successors(TreePath::parse(path), |suffix| {
+                (suffix.depth() > 1).then(|| suffix.relative_to(&suffix.first()))
             });
             match suffixes.find(|suffix| all.get(suffix).is_some()) {
                 None if datasets.iter().any(|dataset| super::datasets::overlaps(dataset, path)) => {}
@@ -66,14 +66,14 @@ fn select_tree(setup: &Setup, all: &Tree, common: &Tree, datasets: &[Name]) -> i
     } else {
         tree = common.clone();
         for pattern in setup.take.iter().flatten() {
-            let pattern = Pattern::new(pattern)?;
+            let pattern = TakePattern::new(pattern)?;
             pending.extend(all.iter().map(|(name, _)| name).filter(|name| pattern.matches(name)).cloned());
         }
     }
     while let Some(top) = pending.pop() {
-        for (name, node) in all.get(&top).map(|node| (&top, node)).into_iter().chain(all.below(&top)) {
-            if let (Node::Link(text), None) = (node, tree.get(name)) {
-                pending.extend(Node::target(name, text));
+        for (name, node) in all.get(&top).map(|node| (&top, node)).into_iter().chain(all.descendants(&top)) {
+            if let (TreeNode::Link(text), None) = (node, tree.get(name)) {
+                pending.extend(TreeNode::target(name, text));
             }
             // A file taken from a dependency may replace an input.
             if tree.get(name).is_some_and(|other| other != node) {

@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use mutirao_files::link::{Peer, Pool, Request};
-use mutirao_files::local::Local;
+use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
+use mutirao_files::local::LocalObjects;
 use mutirao_files::store::Folder;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{AWAY, listing, stopped};
+use mutirao_files::{RECONNECT_TIMEOUT, listing, stopped};
 use mutirao_service::Workspace;
 
 use super::{RunFiles, outputs, release_checkout};
@@ -26,15 +26,26 @@ pub(super) struct UnsentMarker;
 
 impl RunFiles {
     /// Sends a `PUT` with `STOPPED`. Times out after a minute without progress, or an hour in total.
-    fn put_stopped(&self, pool: &Pool, has_more: bool, folders: Vec<Folder>, mut local: &Local) -> io::Result<()> {
+    fn put_stopped(
+        &self,
+        pool: &LinkPool,
+        has_more: bool,
+        folders: Vec<Folder>,
+        mut local: &LocalObjects,
+    ) -> io::Result<()> {
         let started = Instant::now();
         let progress_at = Cell::new(started);
         let progress = &|_| progress_at.set(Instant::now());
-        let keepalive =
-            &|| if progress_at.get().elapsed() < AWAY && started.elapsed() < HOUR { Ok(()) } else { Err(stopped()) };
+        let keepalive = &|| {
+            if progress_at.get().elapsed() < RECONNECT_TIMEOUT && started.elapsed() < HOUR {
+                Ok(())
+            } else {
+                Err(stopped())
+            }
+        };
         self.with_peer(|peer| {
-            let template = Request { stopped: Some(has_more), ..peer.about.clone() };
-            Peer { pool, about: template, pulse: keepalive, progress, ..peer }.put(folders, &[], &mut local, &|_| {})
+            let template = LinkRequest { stopped: Some(has_more), ..peer.template.clone() };
+            TransferPeer { pool, template, keepalive, progress, ..peer }.put(folders, &[], &mut local, &|_| {})
         })
     }
 }
@@ -42,16 +53,16 @@ impl RunFiles {
 /// Periodically notifies the master that a stopping run has files to upload, so that clients wait for them.
 pub(super) fn announce_pending_upload(run_files: Arc<RunFiles>, unsent: Weak<UnsentMarker>) {
     spawn_logged(move || {
-        let pool = Pool::default();
+        let pool = LinkPool::default();
         let mut due = Instant::now();
         while unsent.strong_count() > 0 {
             if due <= Instant::now() {
-                run_files.put_stopped(&pool, true, Vec::new(), &Local::default())?;
+                run_files.put_stopped(&pool, true, Vec::new(), &LocalObjects::default())?;
                 due = Instant::now() + REPORT_INTERVAL;
             }
             thread::sleep(REPORT_INTERVAL / 20);
         }
-        run_files.put_stopped(&pool, false, Vec::new(), &Local::default())
+        run_files.put_stopped(&pool, false, Vec::new(), &LocalObjects::default())
     });
 }
 
@@ -67,9 +78,9 @@ pub(super) fn deliver(
         let quota = &run_files.shared.stopped_guest_quota;
         let needed = usize::from(run_files.is_guest());
         quota.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(needed)).map_err(|_| stopped())?;
-        let pool = Pool::default();
+        let pool = LinkPool::default();
         // Check first that the master wants the files, to avoid hashing them for a job that was merely recalled.
-        let sent = run_files.put_stopped(&pool, true, Vec::new(), &Local::default()).and_then(|()| {
+        let sent = run_files.put_stopped(&pool, true, Vec::new(), &LocalObjects::default()).and_then(|()| {
             let mut outputs = outputs::collect_from_stopped(&run_files, &workspace, &mut checkout)?;
             let roots = vec![listing::write(&outputs.tree, &mut outputs.local.listings)];
             let folders =

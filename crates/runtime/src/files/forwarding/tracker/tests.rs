@@ -21,14 +21,14 @@ struct SimHost {
 
 const HEALTHY: SimHost = SimHost { down: FAST, up: FAST, is_reachable: true, dies_at: u32::MAX };
 
-fn request(worker: usize, objects: &[(u8, u64)]) -> Request {
+fn request(worker: usize, objects: &[(u8, u64)]) -> LinkRequest {
     let address = SocketAddr::from(([10, 0, 0, 1], worker as u16));
-    let forwarder = Holder { address, fingerprint: String::new(), key: format!("{worker:064}"), clock: 0 };
+    let forwarder = ForwarderInfo { address, fingerprint: String::new(), key: format!("{worker:064}"), clock: 0 };
     let objects = objects.iter().map(|(seed, size)| (Object { hash: [*seed; 32], size: *size }, 0)).collect();
-    Request { holder: Some(forwarder), objects, ..Request::default() }
+    LinkRequest { forwarder: Some(forwarder), objects, ..LinkRequest::default() }
 }
 
-fn source_of(route: &Route) -> Option<usize> {
+fn source_of(route: &FetchRoute) -> Option<usize> {
     route.source.as_ref().map(|source| source.address.port().into())
 }
 
@@ -56,12 +56,13 @@ fn completion_seconds(machines: &[SimHost; 12]) -> u32 {
                 received[nth] += has.saturating_sub(received[nth]).min(machines[nth].down).min(share);
             }
             let state = match connecting[nth] % 15 {
-                14 => FetchState::SourceFailed,
-                _ if received[nth] == SIZE => FetchState::Complete,
-                _ if (step + 2 * nth as u32).is_multiple_of(5) => FetchState::Receiving,
+                14 => ForwardedFetchState::SourceFailed,
+                _ if received[nth] == SIZE => ForwardedFetchState::Complete,
+                _ if (step + 2 * nth as u32).is_multiple_of(5) => ForwardedFetchState::Receiving,
                 _ => continue,
             };
-            let report = Request { fetch: Some(routes[nth].fetch), bytes: received[nth], state, ..request(nth, &[]) };
+            let report =
+                LinkRequest { fetch: Some(routes[nth].fetch), bytes: received[nth], state, ..request(nth, &[]) };
             routes[nth] = tracker.answer(&report, UplinkLoad::Sending, Time::ZERO + STEP * step).unwrap();
         }
     }
@@ -105,5 +106,5 @@ fn only_shared_objects_come_from_a_worker_and_only_its_owner_reports_on_a_fetch(
     let second = ask(request(1, &[(3, SIZE), (2, SIZE)])).unwrap();
     assert_eq!((source_of(&first), source_of(&second), second.skipped), (None, Some(0), vec![0]));
     assert_eq!(source_of(&ask(request(1, &[(3, SIZE)])).unwrap()), None);
-    assert!(ask(Request { fetch: Some(second.fetch), ..request(2, &[]) }).is_err());
+    assert!(ask(LinkRequest { fetch: Some(second.fetch), ..request(2, &[]) }).is_err());
 }
