@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
 use mutirao_os::PROGRAM;
-use mutirao_transport::blocking::{SHORTEST, Stream, is_timeout};
+use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, is_timeout};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;
@@ -127,7 +127,7 @@ pub struct Connection {
 
 /// An open connection with the received bytes that are not processed yet.
 struct OpenStream {
-    stream: Stream,
+    stream: BlockingStream,
     buffer: Vec<u8>,
     /// Start of the next line in the buffer.
     start: usize,
@@ -242,7 +242,7 @@ impl Connection {
 
     /// The timeout for socket operations. It is never zero, which the operating system rejects.
     fn socket_timeout(&self) -> Duration {
-        self.timeout.max(SHORTEST)
+        self.timeout.max(MIN_TIMEOUT)
     }
 
     /// Sends `line` (without newline) and reads one answer line.
@@ -417,7 +417,8 @@ impl Connection {
             // If this fails, the node only notices the closed connection later.
             let _: io::Result<()> = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
         }
-        let stream = Stream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, timeout);
+        let stream =
+            BlockingStream::new(stream, None).secure(self.credentials.certificates.as_ref(), &address.host, timeout);
         let stream = stream.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), timeout),
@@ -462,7 +463,7 @@ impl OpenStream {
     }
 
     fn read(&mut self, read_timeout: Option<Duration>) -> io::Result<usize> {
-        self.stream.socket.set_read_timeout(read_timeout.map(|read_timeout| read_timeout.max(SHORTEST)))?;
+        self.stream.socket.set_read_timeout(read_timeout.map(|read_timeout| read_timeout.max(MIN_TIMEOUT)))?;
         let mut chunk = [0; 16 * 1024];
         let count = self.stream.read(&mut chunk)?;
         self.stalled_since = None;
@@ -484,7 +485,7 @@ fn text(line: Vec<u8>, address: &Address) -> Result<String, ConnectionError> {
 fn connect(address: &Address, timeout: Duration, reports_waits: bool) -> Result<TcpStream, ConnectionError> {
     let deadline = Instant::now() + timeout;
     let mut failure = None;
-    for socket in resolve(&mutirao_transport::routes::to(address), timeout)? {
+    for socket in resolve(&mutirao_transport::routes::resolve(address), timeout)? {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             break;

@@ -39,8 +39,8 @@ impl TokenSource {
     pub(crate) fn record_outcome(&self, token: &Token, answer: Result<(), &str>) -> bool {
         let TokenSource::File(file) = self else { return false };
         match answer {
-            Ok(()) => file.accepted(token),
-            Err(why) => file.refused(token, why),
+            Ok(()) => file.on_accepted(token),
+            Err(why) => file.on_refused(token, why),
         }
         answer.is_err() && file.token() != *token
     }

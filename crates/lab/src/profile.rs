@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use crossbeam_channel::unbounded;
 use mutirao_sorted::SortedMap;
-use mutirao_transport::blocking::Stream;
-use mutirao_transport::blocking::http::{Head, request};
-use mutirao_transport::tls::{ANY_MASTER, Trust, client_config};
+use mutirao_transport::blocking::BlockingStream;
+use mutirao_transport::blocking::http::{ResponseInfo, request};
+use mutirao_transport::tls::{ANY_MASTER, TrustStore, client_config};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, quote, sentences};
 use serde::{Deserialize, Serialize};
@@ -191,12 +191,12 @@ fn post(
 ) -> LabResult<Result<AdmissionAnswer, CredentialError>> {
     let mut connected = Err(io::Error::other("the name has no address"));
     for socket in address.to_socket_addrs().map_err(|_| "the name is unknown here")? {
-        connected = connected.or_else(|_| Stream::connect(socket, TIMEOUT));
+        connected = connected.or_else(|_| BlockingStream::connect(socket, TIMEOUT));
     }
     let mut stream = connected?;
     stream.socket.set_nodelay(true)?;
     let mut tls = rustls::ClientConnection::new(
-        client_config(Trust::pinned(&profile.fingerprint), None),
+        client_config(TrustStore::pinned(&profile.fingerprint), None),
         ANY_MASTER.try_into()?,
     )?;
     tls.complete_io(&mut stream).map_err(|error| match error.kind() {
@@ -215,7 +215,7 @@ fn post(
     let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     stream.write_all((request("POST", "/lab", address, &fields) + &body).as_bytes())?;
     let mut reader = BufReader::new(stream);
-    let head = Head::read(&mut reader)?.map_err(|_| "the answer is not HTTP")?;
+    let head = ResponseInfo::read(&mut reader)?.map_err(|_| "the answer is not HTTP")?;
     let mut bytes = Vec::new();
     head.read_body(&mut reader, MAX_ANSWER_BYTES, &mut bytes)?;
     let json: serde_json::Value = serde_json::from_slice(&bytes)?;

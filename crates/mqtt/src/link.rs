@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use mio::{Events, Interest, Poll, Token, Waker};
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Backoff;
 
 use crate::limits::{BrokerLimits, LastWill};
@@ -214,7 +214,7 @@ impl BrokerLink {
         error
     }
 
-    fn open(&mut self) -> io::Result<Stream> {
+    fn open(&mut self) -> io::Result<TransportStream> {
         let mut socket = Err(ErrorKind::NotFound.into());
         for address in self.broker.address.to_string().to_socket_addrs()? {
             socket = socket.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
@@ -224,11 +224,11 @@ impl BrokerLink {
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
         let socket = mio::net::TcpStream::from_std(socket);
-        let Some(tls) = &self.broker.tls else { return Ok(Stream::Plain(socket)) };
-        tls.connect(socket, &self.broker.address.host).map(Stream::Layered)
+        let Some(tls) = &self.broker.tls else { return Ok(TransportStream::Plain(socket)) };
+        tls.connect(socket, &self.broker.address.host).map(TransportStream::Layered)
     }
 
-    fn serve(&mut self, mut stream: Stream) -> io::Result<std::convert::Infallible> {
+    fn serve(&mut self, mut stream: TransportStream) -> io::Result<std::convert::Infallible> {
         let mut poll = Poll::new()?;
         poll.registry().register(stream.socket(), Token(0), Interest::READABLE | Interest::WRITABLE)?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(1))?);

@@ -10,7 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::Receiver;
 use mutirao_client::connection::resolve;
 use mutirao_sorted::Order;
-use mutirao_transport::blocking::{Stream, http, is_timeout};
+use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::Address;
 use serde_json::Value;
 
@@ -83,7 +83,7 @@ fn send_check(
         "User-Agent: mutirao-health-check\r\nX-Forwarded-For: {ip}\r\nX-Forwarded-Host: {host}\r\n\
          X-Forwarded-Proto: {scheme}\r\nForwarded: for={node};host=\"{host}\";proto={scheme}\r\nVia: 1.1 mutirao\r\n"
     );
-    let stream = Stream::new(socket, Some(Instant::now() + checks.timeout));
+    let stream = BlockingStream::new(socket, Some(Instant::now() + checks.timeout));
     let stream = stream.secure(backend.tls.as_ref(), &backend.host, checks.timeout)?;
     let host = if checks.client.rewrites_host { &backend.authority } else { host };
     http::read_short(http::get(stream, path, host, &fields)?)

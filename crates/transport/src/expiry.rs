@@ -1,24 +1,25 @@
-//! Warns in the log of tokens and certificates that expire soon.
+//! Logs warnings about tokens and certificates that will expire soon.
 
 use mutirao_wire::expiry::{Lifetime, Urgency};
 
-/// The log target of all that concerns the renewal of credentials. Commands that have no log show only this.
+/// The log target for credential renewal. Commands that have no log show only this target.
 pub const LOG: &str = "mutirao::expiry";
 
-/// Enough for a process that changes between two tokens because a node refuses both.
-const REMEMBERED: usize = 8;
+/// The number of warnings to remember: enough for a process that alternates between two tokens because a node refuses
+/// both.
+const MAX_REMEMBERED: usize = 8;
 
-/// The last warnings about one credential: when it was to expire, and how urgent that was.
+/// The most recent warnings about one credential, each as its expiry time and urgency.
 #[derive(Default)]
-pub struct Warned(Vec<(u64, Urgency)>);
+pub struct ExpiryWarnings(Vec<(u64, Urgency)>);
 
-impl Warned {
-    /// Logs a warning each time the credential becomes more urgent, so at most three times.
-    pub fn follow(&mut self, lifetime: &Lifetime, now: u64) {
+impl ExpiryWarnings {
+    /// Logs one warning per urgency level, so at most three per credential.
+    pub fn warn_if_due(&mut self, lifetime: &Lifetime, now: u64) {
         let warning = (lifetime.expires, lifetime.urgency(now));
         if lifetime.urgency(now) >= Urgency::Soon && !self.0.contains(&warning) {
             self.0.insert(0, warning);
-            self.0.truncate(REMEMBERED);
+            self.0.truncate(MAX_REMEMBERED);
             log::warn!(target: LOG, "{}; {}", lifetime.describe(now), lifetime.remedy());
         }
     }

@@ -1,12 +1,12 @@
-//! How bytes travel between two machines. Clients, nodes and the proxy share it, so it knows neither the core nor the
-//! store.
+//! Byte transport between two machines. Clients, nodes and the proxy share this crate, so it depends on neither the
+//! core nor the store.
 //!
 //! ```text
-//!   stream       a connection that never blocks: plain, or through a layer
-//!   tls          that layer; certificates, their checks and their renewal
-//!   blocking     connections and the HTTP client of threads and programs
-//!   routes       where the masters of a lab are reached now
-//!   token_file   follows the file of a token;  expiry: warns before tokens and certificates expire
+//!   stream       non-blocking connections, plain or wrapped in a layer
+//!   tls          the TLS layer: certificate loading, verification and renewal
+//!   blocking     blocking connections and an HTTP client, for threads and programs
+//!   routes       the current addresses of a lab's masters
+//!   token_file   reloads a token file;  expiry: warns before tokens and certificates expire
 //! ```
 
 pub mod blocking;

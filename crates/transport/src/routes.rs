@@ -1,7 +1,7 @@
-//! Where this process really connects when it calls an address, like a hosts file of its own.
+//! A per-process table that maps addresses to the addresses actually connected to, like a private hosts file.
 //!
-//! A node of a lab goes on calling a master by the address that it has first used, so sessions, jobs and transfers
-//! outlast a change of route. Open connections are not affected. Outside a lab the table is empty.
+//! A lab's node keeps referring to a master by the first address that it used, so sessions, jobs and transfers survive
+//! a change of route. Open connections are not affected. Outside a lab the table is empty.
 
 use std::sync::{OnceLock, PoisonError, RwLock};
 
@@ -11,7 +11,7 @@ static ROUTES: RwLock<Vec<(Address, Address)>> = RwLock::new(Vec::new());
 
 static RELOAD: OnceLock<Box<dyn Fn() + Send + Sync>> = OnceLock::new();
 
-/// Sets what [`reload`] does, for a process that does not watch the routes. Only the first call counts.
+/// Registers the callback for [`reload`], in a process that does not watch the routes. Later calls are ignored.
 pub fn on_reload(reload: impl Fn() + Send + Sync + 'static) {
     RELOAD.get_or_init(|| Box::new(reload));
 }
@@ -23,13 +23,13 @@ pub fn reload() {
     }
 }
 
-/// Replaces the table. Each pair is an address that is called, and where to connect instead.
+/// Replaces the table. Each pair is a known address and the address to connect to instead.
 pub fn set(routes: Vec<(Address, Address)>) {
     *ROUTES.write().unwrap_or_else(PoisonError::into_inner) = routes;
 }
 
-/// Where to connect for this address.
-pub fn to(address: &Address) -> Address {
+/// Maps an address to the one to connect to.
+pub fn resolve(address: &Address) -> Address {
     let routes = ROUTES.read().unwrap_or_else(PoisonError::into_inner);
-    routes.iter().find(|(called, _)| called == address).map_or(address, |(_, route)| route).clone()
+    routes.iter().find(|(known, _)| known == address).map_or(address, |(_, route)| route).clone()
 }

@@ -1,4 +1,4 @@
-//! How a connection exchanges bytes with the other side: plainly, or through a layer such as TLS.
+//! An abstraction over non-blocking connections, either plain TCP or wrapped in a layer such as TLS.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -15,16 +15,16 @@ pub(crate) const SHORT_READ_DRAINS: bool = cfg!(unix);
 /// instead, and so does flushing while a layer holds bytes that the socket does not accept yet. The event loop flushes
 /// after each read, so a layer can answer a handshake there.
 pub trait Transport: Read + Write + Send {
-    /// The socket, whose events tell when to continue.
+    /// The underlying socket, to register for readiness events.
     fn socket(&mut self) -> &mut TcpStream;
 
-    /// Ends the sending direction, once everything is written.
+    /// Shuts down the write side. Call it once everything has been flushed.
     fn end(&mut self) -> io::Result<()>;
 
-    /// Says that the output stays incomplete, so that a layer does not announce an orderly end.
-    fn cut_off(&mut self) {}
+    /// Marks the output as incomplete, so that a layer does not announce an orderly shutdown.
+    fn mark_truncated(&mut self) {}
 
-    /// Whether a read that does not fill the buffer has taken everything, so that the next event tells of more.
+    /// Whether a short read means that the input is drained, so that any further input will cause a new event.
     fn short_read_drains(&self) -> bool;
 
     /// Whether the layer cannot carry data yet.
@@ -32,7 +32,7 @@ pub trait Transport: Read + Write + Send {
         false
     }
 
-    /// When the certificate is valid that the other side has shown.
+    /// The validity period of the peer's certificate.
     fn peer_lifetime(&self) -> Option<Lifetime> {
         None
     }
@@ -53,33 +53,33 @@ impl Transport for TcpStream {
 }
 
 /// The transport of a connection. A plain socket needs no allocation.
-pub enum Stream {
+pub enum TransportStream {
     Plain(TcpStream),
     Layered(Box<dyn Transport>),
 }
 
-impl Stream {
+impl TransportStream {
     pub fn is_encrypted(&self) -> bool {
-        matches!(self, Stream::Layered(_))
+        matches!(self, TransportStream::Layered(_))
     }
 }
 
-impl Deref for Stream {
+impl Deref for TransportStream {
     type Target = dyn Transport;
 
     fn deref(&self) -> &Self::Target {
         match self {
-            Stream::Plain(socket) => socket,
-            Stream::Layered(layer) => &**layer,
+            TransportStream::Plain(socket) => socket,
+            TransportStream::Layered(layer) => &**layer,
         }
     }
 }
 
-impl DerefMut for Stream {
+impl DerefMut for TransportStream {
     fn deref_mut(&mut self) -> &mut Self::Target {
         match self {
-            Stream::Plain(socket) => socket,
-            Stream::Layered(layer) => &mut **layer,
+            TransportStream::Plain(socket) => socket,
+            TransportStream::Layered(layer) => &mut **layer,
         }
     }
 }

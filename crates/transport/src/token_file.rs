@@ -1,7 +1,7 @@
-//! Follows the file of a token, so that a process outlives the token that it was started with.
+//! Watches a token file, so that a process can outlive the token that it was started with.
 //!
-//! Only a node that has the secret can tell whether a new token is valid. So the one that was last accepted is kept,
-//! and is used again if a node refuses the newest.
+//! Only a node that has the secret can tell whether a new token is valid. So the last accepted token is kept, and is
+//! used again if a node refuses the newest one.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,29 +13,29 @@ use mutirao_os::wall_clock;
 use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Iso8601, Token, text};
 
-use crate::expiry::{LOG, Warned};
+use crate::expiry::{ExpiryWarnings, LOG};
 use crate::tls;
 
-/// Time between two looks at the file. A fault is logged once two looks agree, since the file may be half written.
+/// The interval for polling the file. An error is logged once two polls agree, since the file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The length of a signature with HS256, in base64url.
+/// The length of an HS256 signature in base64url.
 const SIGNATURE_BYTES: usize = 43;
 
 /// The token of a process. Clones share it. `Debug` does not show it.
 #[derive(Clone)]
-pub struct TokenFile(Arc<Shared>);
+pub struct TokenFile(Arc<SharedToken>);
 
-struct Shared {
+struct SharedToken {
     path: Option<PathBuf>,
-    state: Mutex<State>,
+    state: Mutex<TokenState>,
 }
 
-struct State {
+struct TokenState {
     newest: Token,
-    /// The last one that a node has accepted, or else the first.
+    /// The last token that a node accepted, or else the initial token.
     accepted: Token,
-    /// Whether the last refusal was of `newest`.
+    /// Whether `newest` was the token most recently refused.
     is_refused: bool,
     is_refusal_logged: bool,
 }
@@ -54,8 +54,8 @@ impl TokenFile {
         Ok((token, claims))
     }
 
-    /// Begins with `first`, which was read from `path` if there is one. A thread follows the file, and warns before the
-    /// token expires. Fails if the system has no thread for that.
+    /// Starts with the token `first`, and spawns a thread that reloads `path`, if given, and warns before the token
+    /// expires. Fails if the thread cannot be spawned.
     pub fn follow(first: Token, path: Option<PathBuf>) -> io::Result<TokenFile> {
         let file = TokenFile::without_thread(first, path);
         let weak = Arc::downgrade(&file.0);
@@ -65,9 +65,9 @@ impl TokenFile {
 
     /// Like [`TokenFile::follow`], for a caller that watches many files and calls [`TokenFile::reload`] itself.
     pub fn without_thread(first: Token, path: Option<PathBuf>) -> TokenFile {
-        let state = State { newest: first.clone(), accepted: first, is_refused: false, is_refusal_logged: false };
+        let state = TokenState { newest: first.clone(), accepted: first, is_refused: false, is_refusal_logged: false };
         // A pipe can be read only once.
-        TokenFile(Arc::new(Shared { path: path.filter(|path| path.is_file()), state: Mutex::new(state) }))
+        TokenFile(Arc::new(SharedToken { path: path.filter(|path| path.is_file()), state: Mutex::new(state) }))
     }
 
     /// The token for a new connection.
@@ -82,13 +82,13 @@ impl TokenFile {
         self.state().newest.clone()
     }
 
-    /// The lifetime of [`TokenFile::token`], without a holder.
+    /// The validity period of [`TokenFile::token`], with an empty holder.
     pub fn lifetime(&self) -> Option<Lifetime> {
         AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
     }
 
-    /// Notes that a node has accepted a token.
-    pub fn accepted(&self, token: &Token) {
+    /// Records that a node accepted `token`.
+    pub fn on_accepted(&self, token: &Token) {
         let mut state = self.state();
         if state.newest == *token {
             state.accepted = token.clone();
@@ -96,17 +96,18 @@ impl TokenFile {
         }
     }
 
-    /// Notes that a node has refused a token for this reason. The next connection tries the other one, if there is one.
-    pub fn refused(&self, token: &Token, why: &str) {
+    /// Records that a node refused `token`. The next connection switches between the newest and the last accepted
+    /// token, if they differ.
+    pub fn on_refused(&self, token: &Token, why: &str) {
         let mut state = self.state();
         state.is_refused = state.newest == *token && state.accepted != *token;
         if state.is_refused && !std::mem::replace(&mut state.is_refusal_logged, true) {
-            self.warn_of(&format!("a node refuses the new token: {why}"));
+            self.warn_unusable(&format!("a node refuses the new token: {why}"));
         }
     }
 
-    /// Reads the file now, which may block. Fails, and changes nothing, if it has no token that can replace the last
-    /// one.
+    /// Rereads the file, which may block. Fails without changing anything if it does not hold a valid replacement
+    /// token.
     pub fn reload(&self) -> Result<(), String> {
         let Some(path) = &self.0.path else { return Ok(()) };
         let (token, claims) = TokenFile::read(path)?;
@@ -121,19 +122,23 @@ impl TokenFile {
         } else if claims.expires() <= wall_clock().as_secs() {
             Err(format!("the token expired at {date}"))
         } else {
-            *state =
-                State { newest: token, accepted: state.accepted.clone(), is_refused: false, is_refusal_logged: false };
+            *state = TokenState {
+                newest: token,
+                accepted: state.accepted.clone(),
+                is_refused: false,
+                is_refusal_logged: false,
+            };
             log::info!(target: LOG, "{}: read a new token, which is valid until {date}", path.display());
             Ok(())
         }
     }
 
-    fn warn_of(&self, fault: &str) {
+    fn warn_unusable(&self, reason: &str) {
         let path = self.0.path.clone().unwrap_or_default();
-        log::warn!(target: LOG, "{}: {fault}; the previous token stays in use until the file has a valid one", path.display());
+        log::warn!(target: LOG, "{}: {reason}; the previous token stays in use until the file has a valid one", path.display());
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TokenState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -146,11 +151,11 @@ fn purpose(claims: &AnyClaims) -> &'static str {
     }
 }
 
-/// Follows the file until nobody uses the token any more.
-fn watch(shared: &Weak<Shared>) {
+/// Polls the file until the token is dropped.
+fn watch(shared: &Weak<SharedToken>) {
     let mut seen = Ok(());
     let mut is_logged = false;
-    let mut warned = Warned::default();
+    let mut warned = ExpiryWarnings::default();
     loop {
         thread::sleep(RELOAD_INTERVAL);
         let Some(file) = shared.upgrade().map(TokenFile) else { return };
@@ -158,14 +163,14 @@ fn watch(shared: &Weak<Shared>) {
         if found != seen {
             seen = found;
             is_logged = false;
-        } else if let Err(fault) = found
+        } else if let Err(reason) = found
             && !std::mem::replace(&mut is_logged, true)
         {
-            file.warn_of(&fault);
+            file.warn_unusable(&reason);
         }
-        let place = file.0.path.as_ref().map_or("which follows no token file".into(), |path| path.to_string_lossy());
+        let source = file.0.path.as_ref().map_or("which follows no token file".into(), |path| path.to_string_lossy());
         if let Some(lifetime) = file.lifetime() {
-            warned.follow(&lifetime.of(&format!("this process ({place})")), wall_clock().as_secs());
+            warned.warn_if_due(&lifetime.of(&format!("this process ({source})")), wall_clock().as_secs());
         }
     }
 }
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn no_part_of_a_token_and_no_token_for_another_purpose_replaces_the_last_one() {
+    fn partial_tokens_and_tokens_for_other_roles_are_not_loaded() {
         let [first, second] = [TokenRole::Worker; 2].map(issue);
         let (path, file) = following(&first);
         let expired = Secret::new([b'a'; 32]).unwrap().sign(&TokenRequest::new(TokenRole::Worker).claims(1).unwrap());
@@ -208,10 +213,10 @@ mod tests {
         for wrong in [&second, &third] {
             std::fs::write(&path, wrong.expose()).unwrap();
             file.reload().unwrap();
-            file.refused(wrong, "");
+            file.on_refused(wrong, "");
             assert_eq!(file.token(), first);
         }
-        file.refused(&first, "");
+        file.on_refused(&first, "");
         assert_eq!(file.token(), third);
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, BufReader, ErrorKind};
 use std::time::Instant;
 
-use mutirao_transport::blocking::http::{self, Head};
+use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -69,7 +69,7 @@ impl Connection {
         let fields: String = bearer.into_iter().chain(length).collect();
         self.write((http::request(method, target, &address, &fields) + body).as_bytes())?;
         let stream = &mut self.link.as_mut().expect("the request was written to it").stream;
-        stream.until = Some(began + wait);
+        stream.deadline = Some(began + wait);
         let failed = |error: io::Error| match error.kind() {
             ErrorKind::UnexpectedEof => ConnectionError::Closed(address.clone()),
             ErrorKind::InvalidData => ConnectionError::Tls(address.clone(), error),
@@ -77,10 +77,10 @@ impl Connection {
             _ => ConnectionError::Broken(address.clone(), error),
         };
         let mut from = BufReader::new(&mut *stream);
-        let head = Head::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line))?;
+        let head = ResponseInfo::read(&mut from).map_err(failed)?.map_err(|line| unexpected(&address, &line))?;
         let mut body = Vec::new();
         head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
-        stream.until = None;
+        stream.deadline = None;
         if let Some((login, token)) = self.credentials.login.as_ref().zip(token) {
             login.record_outcome(&token, if head.status == 401 { Err("it is not valid there") } else { Ok(()) });
         }

@@ -11,7 +11,7 @@ use crossbeam_channel::{Receiver, bounded};
 use mutirao_process::tree::{self, ProcessTree, TreeOptions};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
-use mutirao_transport::blocking::{Stream, http, is_timeout};
+use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
 
@@ -227,7 +227,7 @@ impl<'a> WebMember<'a> {
 /// Checks a server's health in the same way as the proxy.
 fn check(port: u16, path: &str, timeout: Duration) -> io::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let response = Stream::connect(address, timeout).and_then(|stream| http::get(stream, path, address, ""));
+    let response = BlockingStream::connect(address, timeout).and_then(|stream| http::get(stream, path, address, ""));
     let why = match response.and_then(http::read_short) {
         Ok((status, _)) if is_healthy(status, path) => return Ok(()),
         Ok((status, _)) => format!("status {status}"),

@@ -31,7 +31,7 @@ pub use messages::{
     LinkAnswer, LinkRequest, ObjectPart, parts_size,
 };
 use mutirao_transport::Certificates;
-use mutirao_transport::blocking::http::{self, Head};
+use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 pub use peer::{ConnectFn, ForwardedFetchFn, ObjectSink, TransferPeer};
@@ -190,13 +190,13 @@ impl TransferLink {
             return Ok(());
         }
         self.flush()?;
-        let head = match Head::read(&mut self.stream) {
+        let head = match ResponseInfo::read(&mut self.stream) {
             Err(error) if error.kind() == ErrorKind::InvalidData => return Err(io::Error::other(error)),
             head => head.map_err(socket_error)?,
         };
         match head {
-            Ok(Head { status: 101, .. }) => Ok(()),
-            Ok(Head { status: 404, .. }) | Err(_) => {
+            Ok(ResponseInfo { status: 101, .. }) => Ok(()),
+            Ok(ResponseInfo { status: 404, .. }) | Err(_) => {
                 Err(io::Error::new(ErrorKind::Unsupported, "the master is of an earlier release"))
             }
             Ok(head) => {

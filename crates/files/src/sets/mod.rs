@@ -23,7 +23,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use mutirao_transport::Certificates;
-use mutirao_transport::blocking::Stream;
+use mutirao_transport::blocking::BlockingStream;
 use mutirao_wire::Address;
 pub use pack::{PackedTree, PlainFile};
 pub use remote::RemoteFolder;
@@ -42,12 +42,16 @@ pub enum FolderKind {
 
 /// Connects to a master. Also returns the IP address to use as the `Host` header, because a master accepts any IP
 /// address but only known host names.
-pub(crate) fn connect(to: &Address, tls: Option<&Certificates>, timeout: Duration) -> io::Result<(Stream, Address)> {
+pub(crate) fn connect(
+    to: &Address,
+    tls: Option<&Certificates>,
+    timeout: Duration,
+) -> io::Result<(BlockingStream, Address)> {
     let mut stream = Err(ErrorKind::AddrNotAvailable.into());
-    for socket in mutirao_transport::routes::to(to).to_string().to_socket_addrs()? {
+    for socket in mutirao_transport::routes::resolve(to).to_string().to_socket_addrs()? {
         stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, timeout));
     }
-    let stream = Stream::new(stream?, None);
+    let stream = BlockingStream::new(stream?, None);
     stream.socket.set_nodelay(true)?;
     let stream = stream.secure(tls, &to.host, timeout)?;
     stream.socket.set_read_timeout(Some(STALL_TIMEOUT))?;

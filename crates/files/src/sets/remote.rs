@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
 use mutirao_http_framing::Length;
 use mutirao_transport::Certificates;
-use mutirao_transport::blocking::Stream;
-use mutirao_transport::blocking::http::{self, Head};
+use mutirao_transport::blocking::BlockingStream;
+use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
@@ -29,7 +29,7 @@ use crate::{BUFFER_BYTES, RECONNECT_TIMEOUT, STALL_TIMEOUT, Tree, for_each_chunk
 /// An upper bound on the size of a listing.
 const MAX_JSON_BYTES: u64 = 1 << 20;
 
-type HttpStream = BufReader<Stream>;
+type HttpStream = BufReader<BlockingStream>;
 
 /// A folder on a master.
 #[derive(Clone)]
@@ -234,12 +234,12 @@ impl RemoteFolder {
     pub fn stream(&self, what: &str, out: &mut dyn Write) -> io::Result<u64> {
         let mut link = self.with_retries(what, || {
             let mut link = self.request("GET", "", "")?;
-            match Head::read(&mut link)? {
-                Ok(Head { status: 200, length: None, .. }) => Ok(link),
-                Ok(Head { status: 404, .. }) => {
+            match ResponseInfo::read(&mut link)? {
+                Ok(ResponseInfo { status: 200, length: None, .. }) => Ok(link),
+                Ok(ResponseInfo { status: 404, .. }) => {
                     Err(RemoteFailure::Permanent(io::Error::other("it is of an older version")))
                 }
-                Ok(Head { status, length: Some(Length::Fixed(length)), .. }) => {
+                Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) => {
                     Err(read_error_response(&mut link, status, length))
                 }
                 _ => Err(unexpected_response()),
@@ -306,8 +306,8 @@ impl RemoteFolder {
 
     /// Reads the head of a response with the expected status, and returns the length of its body.
     fn expect_response(&self, link: &mut HttpStream, expected: u16) -> Result<u64, RemoteFailure> {
-        let head = if expected == 100 { Head::read_or_continue(link) } else { Head::read(link) };
-        let Ok(Head { status, length: Some(Length::Fixed(length)), .. }) = head? else {
+        let head = if expected == 100 { ResponseInfo::read_or_continue(link) } else { ResponseInfo::read(link) };
+        let Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) = head? else {
             return Err(unexpected_response());
         };
         self.is_known.set(true);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mutirao_http_framing::{Head, Reader, field_space};
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
 
@@ -70,7 +70,7 @@ impl ClientConn {
     pub(super) fn new(key: usize, socket: TcpStream, cx: &LoopContext) -> io::Result<ClientConn> {
         let peer = ClientPeer::new(socket.peer_addr()?.ip(), cx.common.tls.is_some());
         let phase = if peer.encrypted { ClientPhase::Opening } else { ClientPhase::Idle };
-        let socket = Socket::new(Stream::Plain(socket));
+        let socket = Socket::new(TransportStream::Plain(socket));
         Ok(ClientConn {
             key,
             socket,
@@ -364,7 +364,7 @@ impl ClientConn {
             is_truncated |= transfer.exchange.may_miss_truncation();
         }
         if is_truncated {
-            self.socket.stream.cut_off();
+            self.socket.stream.mark_truncated();
             self.socket.set_reset_on_close(true);
         }
     }

@@ -8,7 +8,7 @@ use mio::Registry;
 use mio::event::Event;
 use mio::net::TcpStream;
 use mutirao_sorted::SortedMap;
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use slab::Slab;
 
 use super::event_loop::PollSource;
@@ -77,8 +77,8 @@ impl BackendPool {
         let _ = mutirao_runtime::listener::set_options((&socket).into());
         PollSource::Backend(self.connections.vacant_key()).register(&mut socket, registry)?;
         let socket = Socket::new(match &backend.tls {
-            Some(tls) => Stream::Layered(tls.connect(socket, &backend.host)?),
-            None => Stream::Plain(socket),
+            Some(tls) => TransportStream::Layered(tls.connect(socket, &backend.host)?),
+            None => TransportStream::Plain(socket),
         });
         Ok(self.connections.insert(BackendConn {
             socket,

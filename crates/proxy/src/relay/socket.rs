@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mio::event::Event;
 use mio::net::TcpStream;
-use mutirao_transport::stream::{Stream, Transport};
+use mutirao_transport::stream::{Transport, TransportStream};
 
 /// The size of one read, and the flow control window: reading from a sender pauses while this much of its data is
 /// unsent.
@@ -16,7 +16,7 @@ pub(super) const WINDOW: usize = 64 * 1024;
 const MAX_SPARE: usize = 128;
 
 pub(super) struct Socket {
-    pub(super) stream: Stream,
+    pub(super) stream: TransportStream,
     /// Input that has been read but not yet consumed.
     buffered: Vec<u8>,
     /// Whether `buffered` is incomplete and cannot be processed until more input arrives.
@@ -42,7 +42,7 @@ pub(super) enum SocketInput<'a> {
 }
 
 impl Socket {
-    pub(super) fn new(stream: Stream) -> Socket {
+    pub(super) fn new(stream: TransportStream) -> Socket {
         Socket {
             stream,
             buffered: Vec::new(),
@@ -59,8 +59,8 @@ impl Socket {
 
     /// Wraps the socket in a transport layer such as TLS.
     pub(super) fn layered(self, wrap: impl FnOnce(TcpStream) -> io::Result<Box<dyn Transport>>) -> io::Result<Socket> {
-        let Stream::Plain(socket) = self.stream else { return Ok(self) };
-        Ok(Socket { stream: Stream::Layered(wrap(socket)?), readable: true, ..self })
+        let TransportStream::Plain(socket) = self.stream else { return Ok(self) };
+        Ok(Socket { stream: TransportStream::Layered(wrap(socket)?), readable: true, ..self })
     }
 
     pub(super) fn on_event(&mut self, event: &Event) {

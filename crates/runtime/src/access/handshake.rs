@@ -18,7 +18,7 @@ use mutirao_auth as auth;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
@@ -82,16 +82,21 @@ pub(crate) enum HandshakeStep {
 
 impl AccessControl {
     /// Wraps an outbound connection in TLS if required. Also returns whether the peer must be a native node.
-    pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
+    pub(crate) fn secure(
+        &self,
+        socket: TcpStream,
+        link: LinkId,
+        address: &Address,
+    ) -> io::Result<(TransportStream, bool)> {
         if let Some(neighbour) = self.neighbour_at(link, address) {
             return Ok(match &self.neighbours[neighbour].certificates {
-                Some(tls) => (Stream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
-                None => (Stream::Plain(socket), true),
+                Some(tls) => (TransportStream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
+                None => (TransportStream::Plain(socket), true),
             });
         }
         Ok(match (self.basic_rights(socket.peer_addr()?.ip(), false), &self.certificates) {
-            (Rights::Unencrypted, Some(tls)) => (Stream::Layered(tls.connect(socket, &address.host)?), true),
-            (rights, _) => (Stream::Plain(socket), rights == Rights::Anonymous),
+            (Rights::Unencrypted, Some(tls)) => (TransportStream::Layered(tls.connect(socket, &address.host)?), true),
+            (rights, _) => (TransportStream::Plain(socket), rights == Rights::Anonymous),
         })
     }
 }

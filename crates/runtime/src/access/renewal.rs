@@ -7,7 +7,7 @@ use mutirao_auth::Rights;
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
-use mutirao_transport::expiry::Warned;
+use mutirao_transport::expiry::ExpiryWarnings;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{CredentialKind, ExpiryQuery, Lifetime, Urgency};
 use mutirao_wire::slots::SlotMessage;
@@ -62,7 +62,7 @@ pub(super) struct CallerCredentials {
 
 struct TrackedCredential {
     lifetime: Lifetime,
-    warned: Warned,
+    warned: ExpiryWarnings,
     /// When a connection last used the credential, in seconds since 1970.
     last_seen: u64,
     is_listed: bool,
@@ -126,9 +126,9 @@ impl AccessGate<'_> {
             return;
         };
         match answer {
-            Ok(()) => file.accepted(token),
+            Ok(()) => file.on_accepted(token),
             Err(why) => {
-                file.refused(token, why);
+                file.on_refused(token, why);
                 access.credentials.retry_at = Some(self.scheduler.now + RETRY_AFTER);
             }
         }
@@ -204,7 +204,7 @@ impl AccessGate<'_> {
                 known.insert(key, TrackedCredential { lifetime, warned, last_seen: now, is_listed: true });
             }
         }
-        known.values_mut().filter(|it| it.is_listed).for_each(|it| it.warned.follow(&it.lifetime, now));
+        known.values_mut().filter(|it| it.is_listed).for_each(|it| it.warned.warn_if_due(&it.lifetime, now));
     }
 
     /// Lists the lifetimes of this node's credentials, and optionally of its callers', most urgent first.

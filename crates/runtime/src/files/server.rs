@@ -19,7 +19,7 @@ use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, FileUpload};
-use mutirao_transport::stream::{Stream, Transport};
+use mutirao_transport::stream::{Transport, TransportStream};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, INPUTS, OWNER, attempt_of};
 use mutirao_wire::{ErrorCode, Json, MAX_NAME_BYTES, ServiceName};
@@ -44,7 +44,7 @@ const MAX_PLAIN_REQUESTS: usize = 64;
 
 /// A connection that has left the event loop. Reads first return the input that had already arrived.
 pub(crate) struct DetachedStream {
-    stream: Stream,
+    stream: TransportStream,
     input: io::Cursor<Vec<u8>>,
 }
 
@@ -70,7 +70,7 @@ impl Write for DetachedStream {
 impl DetachedStream {
     /// Switches the connection to blocking mode, and writes the event loop's `unsent` output. `input` holds the bytes
     /// already received after the request head.
-    pub(crate) fn new(mut stream: Stream, unsent: &[u8], input: Vec<u8>) -> io::Result<DetachedStream> {
+    pub(crate) fn new(mut stream: TransportStream, unsent: &[u8], input: Vec<u8>) -> io::Result<DetachedStream> {
         let socket = SockRef::from(&*stream.socket());
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(STALL_TIMEOUT))?;

@@ -5,7 +5,7 @@ use std::io;
 use mutirao_http as http;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::{Input, LinkId};
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};
 use socket2::SockRef;
@@ -21,7 +21,7 @@ use crate::limits::{
 /// One connection. There may be tens of thousands of idle ones, so rarely used fields are boxed.
 pub(crate) struct SocketConnection {
     /// The socket, plain or with TLS.
-    pub(crate) stream: Stream,
+    pub(crate) stream: TransportStream,
     /// The id of the connection in the core.
     pub(crate) link: LinkId,
     /// Converts bytes to messages and back.
@@ -111,7 +111,7 @@ pub(crate) enum Overdue {
 }
 
 impl SocketConnection {
-    pub(crate) fn new(stream: Stream, link: LinkId, session: Session, now: Time) -> SocketConnection {
+    pub(crate) fn new(stream: TransportStream, link: LinkId, session: Session, now: Time) -> SocketConnection {
         SocketConnection {
             stream,
             http: None,
@@ -360,7 +360,8 @@ mod tests {
     fn a_timer_that_fires_between_a_request_and_its_answer_finds_nothing_overdue() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = mio::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let mut connection = SocketConnection::new(Stream::Plain(socket), LinkId(2), Session::accepted(), Time::ZERO);
+        let mut connection =
+            SocketConnection::new(TransportStream::Plain(socket), LinkId(2), Session::accepted(), Time::ZERO);
         connection.out.buffer(&mut BufferPool::default()).push(b'x');
         assert_eq!(connection.write_deadline(), Time::FAR);
         connection.write_blocked = true;

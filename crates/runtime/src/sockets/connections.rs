@@ -6,7 +6,7 @@ use mio::net::TcpStream;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::Session;
 use mutirao_wire::time::Time;
 use slab::Slab;
@@ -32,7 +32,7 @@ impl Connections {
         let slot = self.vacant()?;
         self.serial += 1;
         let link = LinkOwner::Listener.link((self.serial << SLOT_BITS) | slot as u64);
-        self.slots.insert(SocketConnection::new(Stream::Plain(stream), link, session, now));
+        self.slots.insert(SocketConnection::new(TransportStream::Plain(stream), link, session, now));
         Some(slot)
     }
 
@@ -70,7 +70,7 @@ impl Connections {
     pub(crate) fn replace_stream(
         &mut self,
         slot: usize,
-        change: impl FnOnce(Stream) -> io::Result<Stream>,
+        change: impl FnOnce(TransportStream) -> io::Result<TransportStream>,
     ) -> Result<(), (Time, io::Error)> {
         let Some(mut connection) = self.slots.try_remove(slot) else { return Ok(()) };
         connection.stream = change(connection.stream).map_err(|error| (connection.timer_at, error))?;

@@ -88,7 +88,7 @@ impl Dialer {
         context: &mut DialContext<'_>,
     ) -> Option<DialResult> {
         let deadline = context.now + timeout;
-        let route = mutirao_transport::routes::to(&address);
+        let route = mutirao_transport::routes::resolve(&address);
         let untried = route.socket().into_iter().collect();
         let mut attempt = ConnectAttempt {
             link,

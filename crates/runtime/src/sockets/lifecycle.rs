@@ -8,7 +8,7 @@ use mio::{Interest, Registry};
 use mutirao_state_machine::links::{LinkOwner, outbound_session};
 use mutirao_state_machine::{Input, LinkId};
 use mutirao_transport::Certificates;
-use mutirao_transport::stream::Stream;
+use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
 
@@ -70,7 +70,7 @@ impl Sockets {
     /// node.
     pub(crate) fn add_outbound(
         &mut self,
-        stream: Stream,
+        stream: TransportStream,
         link: LinkId,
         address: Address,
         is_native: bool,
@@ -99,7 +99,7 @@ impl Sockets {
     /// Upgrades an inbound connection to TLS. `first` holds the bytes already received.
     pub(crate) fn begin_tls(&mut self, slot: usize, first: &[u8], certificates: &Certificates, timers: &mut Timers) {
         let layered = self.connections.replace_stream(slot, |stream| match stream {
-            Stream::Plain(socket) => certificates.accept(socket, first).map(Stream::Layered),
+            TransportStream::Plain(socket) => certificates.accept(socket, first).map(TransportStream::Layered),
             layered => Ok(layered),
         });
         if let Err((armed, error)) = layered {

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
-use mutirao_transport::blocking::{SHORTEST, Stream, http};
+use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, http};
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
@@ -52,11 +52,11 @@ impl ReportSender {
         }
     }
 
-    fn open(&mut self, timeout: Duration) -> Result<Stream, String> {
+    fn open(&mut self, timeout: Duration) -> Result<BlockingStream, String> {
         let deadline = Instant::now() + timeout;
         let addresses = self.addresses(deadline)?;
         let stream = connect(&addresses, self.address.port, deadline)?;
-        Ok(Stream::new(stream, Some(deadline)))
+        Ok(BlockingStream::new(stream, Some(deadline)))
     }
 
     fn deliver_within(&mut self, line: &[u8], timeout: Duration) -> Result<(), String> {
@@ -104,7 +104,7 @@ fn connect(addresses: &[IpAddr], port: u16, deadline: Instant) -> Result<TcpStre
     for (nth, ip) in addresses.iter().enumerate() {
         let rest = u32::try_from(addresses.len() - nth).unwrap_or(u32::MAX);
         let socket = SocketAddr::new(*ip, port);
-        match TcpStream::connect_timeout(&socket, (time_left(deadline) / rest).max(SHORTEST)) {
+        match TcpStream::connect_timeout(&socket, (time_left(deadline) / rest).max(MIN_TIMEOUT)) {
             Ok(stream) => return Ok(stream),
             Err(error) => failure = format!("cannot connect to {socket}: {error}"),
         }
@@ -131,11 +131,11 @@ pub(super) fn send_error(error: &io::Error) -> String {
 
 /// Closes the connection gracefully. Input is drained first, because unread input would cause a reset that may discard
 /// the report.
-fn close_gracefully(mut stream: Stream) {
+fn close_gracefully(mut stream: BlockingStream) {
     if stream.socket.shutdown(Shutdown::Write).is_err() {
         return;
     }
-    stream.until = stream.until.min(Some(Instant::now() + LINGER));
+    stream.deadline = stream.deadline.min(Some(Instant::now() + LINGER));
     let _ = io::copy(&mut stream.take(u64::from(LINGER_BYTES)), &mut io::sink());
 }
 

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_transport::blocking::Stream;
-use mutirao_transport::tls::{Trust, client_config, explain, read, server_name};
+use mutirao_transport::blocking::BlockingStream;
+use mutirao_transport::tls::{TrustStore, client_config, explain, read, server_name};
 use mutirao_wire::Host;
 use rustls::{ClientConfig, ClientConnection, Error};
 
@@ -51,7 +51,7 @@ impl Tls {
     /// Fails if `own` is unreadable or invalid, or if there are no trusted CAs at all.
     pub fn new(own: Option<&Path>) -> Result<Tls, TlsError> {
         let system = rustls_native_certs::load_native_certs();
-        let mut trust = Trust::new();
+        let mut trust = TrustStore::new();
         // Some systems have a broken certificate among good ones: ignore it.
         trust.roots.add_parsable_certificates(system.certs);
         if let Some(path) = own {
@@ -67,7 +67,7 @@ impl Tls {
 
     /// Sends the line to the host, which must show a certificate for its name or address, and then closes the TLS
     /// session.
-    pub(super) fn send(&self, stream: &mut Stream, host: &Host, line: &[u8]) -> Result<(), String> {
+    pub(super) fn send(&self, stream: &mut BlockingStream, host: &Host, line: &[u8]) -> Result<(), String> {
         let connection = ClientConnection::new(Arc::clone(&self.0), server_name(host)?);
         let mut connection = connection.map_err(|error| format!("cannot start TLS: {error}"))?;
         connection.set_buffer_limit(None);

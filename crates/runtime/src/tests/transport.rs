@@ -89,7 +89,7 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
         .register(&mut socket, crate::event_loop::tokens::connection(slot.unwrap()), both)
         .unwrap();
     let layer = TestTlsTransport { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
-    connection.stream = mutirao_transport::stream::Stream::Layered(Box::new(layer));
+    connection.stream = mutirao_transport::stream::TransportStream::Layered(Box::new(layer));
 
     let asker = thread::spawn(move || {
         let tls = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap()).unwrap();

@@ -12,7 +12,7 @@ use mutirao_auth::Rights;
 use mutirao_http::{ForwardedRequest, JSON, Response};
 use mutirao_state_machine::LinkId;
 use mutirao_transport::Certificates;
-use mutirao_transport::blocking::{Stream, http, is_timeout};
+use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::ErrorCode;
 
 use crate::event_loop::subjects::HttpServer;
@@ -106,14 +106,14 @@ impl HttpServer<'_> {
 
 /// Sends the request and returns the master's response, keeping only the headers that the API uses.
 fn exchange(request: &ForwardedRequest, socket: SocketAddr, tls: Option<Certificates>) -> io::Result<Response> {
-    let mut stream = Stream::connect(socket, TIMEOUT)?.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
-    stream.until = Some(Instant::now() + request.timeout + TIMEOUT);
+    let mut stream = BlockingStream::connect(socket, TIMEOUT)?.secure(tls.as_ref(), &request.master.host, TIMEOUT)?;
+    stream.deadline = Some(Instant::now() + request.timeout + TIMEOUT);
     let fields = format!("{}Content-Length: {}\r\nConnection: close\r\n", request.fields, request.body.len());
     let head = http::request(request.method, &request.target, socket, &fields);
     stream.write_all(&[head.as_bytes(), &request.body].concat())?;
     stream.flush()?;
     let mut stream = BufReader::new(stream);
-    let head = http::Head::read(&mut stream)?.map_err(|_| io::Error::other("its response is not HTTP"))?;
+    let head = http::ResponseInfo::read(&mut stream)?.map_err(|_| io::Error::other("its response is not HTTP"))?;
     let mut body = Vec::new();
     head.read_body(&mut stream, MAX_RESPONSE_BYTES, &mut body)?;
     let mut response = Response::new(JSON, body).with_error_fields(head.status);

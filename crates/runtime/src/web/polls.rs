@@ -8,7 +8,7 @@ use mutirao_core::CoreInput;
 use mutirao_http::{PollResult, Response, ServerRegistration};
 use mutirao_sorted::Order;
 use mutirao_state_machine::LinkId;
-use mutirao_transport::blocking::{Stream, http};
+use mutirao_transport::blocking::{BlockingStream, http};
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
@@ -115,7 +115,7 @@ fn poll(host: &Address, socket: SocketAddr) -> io::Result<PollResult> {
     let started = Instant::now();
     let stream = TcpStream::connect_timeout(&socket, POLL_TIMEOUT)?;
     let rtt = started.elapsed();
-    let stream = Stream::new(stream, Some(started + POLL_TIMEOUT));
+    let stream = BlockingStream::new(stream, Some(started + POLL_TIMEOUT));
     let (status, body) = http::read_short(http::get(stream, "/load", host, "Accept: application/json\r\n")?)?;
     if status >= 500 {
         return Err(io::Error::other(format!("status {status}")));

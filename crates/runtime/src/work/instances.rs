@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_core::{CoreInput, CoreView};
 use mutirao_group::apps::{GRACE, KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
 use mutirao_sorted::SortedMap;
-use mutirao_transport::blocking::{Stream, http, is_timeout};
+use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
@@ -218,7 +218,7 @@ fn start_failure(node: CoreView<'_>, why: &str) -> ProcessEvent {
 
 /// Performs an HTTP health check on `path`. Statuses 200 to 399 count as healthy.
 fn check_http(address: SocketAddr, path: &str) -> io::Result<()> {
-    let stream = Stream::connect(address, CHECK_TIMEOUT).map_err(|error| match error.kind() {
+    let stream = BlockingStream::connect(address, CHECK_TIMEOUT).map_err(|error| match error.kind() {
         ErrorKind::ConnectionRefused => io::Error::other(format!("nothing listens at {address} (see --port)")),
         _ => error,
     });
@@ -229,7 +229,7 @@ fn check_http(address: SocketAddr, path: &str) -> io::Result<()> {
         status => status.ok().and_then(Result::ok),
     };
     // Servers log an error if the client disconnects before the response is written.
-    answer.get_mut().until = Some(Instant::now() + CHECK_TIMEOUT / 20);
+    answer.get_mut().deadline = Some(Instant::now() + CHECK_TIMEOUT / 20);
     let _ = io::copy(&mut answer.take(64 << 10), &mut io::sink());
     match status {
         Some(200..400) => Ok(()),

@@ -280,14 +280,16 @@ impl SupervisedNode {
             }
         }
         let own_addresses = own.get(&self.home.load::<MemberProfile>()?.id()).cloned().unwrap_or_default();
-        let last_routes =
-            wanted.keys().map(|it| (it.clone(), (mutirao_transport::routes::to(it), own_addresses.clone()))).collect();
+        let last_routes = wanted
+            .keys()
+            .map(|it| (it.clone(), (mutirao_transport::routes::resolve(it), own_addresses.clone())))
+            .collect();
         let before = std::mem::replace(&mut self.last_routes, last_routes);
         self.outbound.retain(|address, lab| {
             // An idle link in a circle has no heartbeats, so it would take minutes to notice that either end has
             // changed address.
             let has_moved = before.get(address).is_some_and(|(route, addresses)| {
-                *route != mutirao_transport::routes::to(address)
+                *route != mutirao_transport::routes::resolve(address)
                     || addresses.iter().any(|it| !own_addresses.contains(it))
             });
             let keep = wanted.get(address) == Some(lab) && !(has_moved && lab.0.circle.is_some());

@@ -22,7 +22,7 @@ pub(super) fn has_moved_peer(home: &LabHome) -> bool {
     };
     env::args_os()
         .filter_map(|word| word.to_str()?.strip_prefix("--peer=")?.parse().ok())
-        .any(|peer: Address| mutirao_transport::routes::to(&peer) != peer && is_withdrawn(&peer))
+        .any(|peer: Address| mutirao_transport::routes::resolve(&peer) != peer && is_withdrawn(&peer))
 }
 
 /// The masters and routes that have been passed to the running node.
@@ -38,7 +38,7 @@ impl NodeRoutes {
     /// Whether the worker is running jobs for one of the masters in this profile.
     pub(super) fn is_busy_for(&mut self, profile: &MemberProfile, controls: &NodeControls) -> bool {
         if let Some((master, jobs)) = controls.worker_status() {
-            self.busy_for = (jobs > 0).then(|| mutirao_transport::routes::to(&master).to_string());
+            self.busy_for = (jobs > 0).then(|| mutirao_transport::routes::resolve(&master).to_string());
         }
         let mut known = profile.routes.values().chain(profile.fallback_routes.values().flatten());
         known.any(|route| Some(route) == self.busy_for.as_ref())

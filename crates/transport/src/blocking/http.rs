@@ -1,44 +1,50 @@
-//! The HTTP/1.1 client: writes requests, and reads responses with the framing of the server.
+//! A minimal blocking HTTP/1.1 client, which shares its framing code with the server.
 //!
 //! Interim responses (1xx, except 101) are skipped, however many there are; the deadline of the stream limits that.
 //!
-//! The outer error of a read is that of the connection. An inner one is the first line of an answer that is not HTTP.
+//! The read functions return nested results. The outer error is an I/O error; the inner one holds the first line of a
+//! response that is not HTTP.
 
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 
 use mutirao_http_framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
 
-use super::Stream;
+use super::BlockingStream;
 
-/// The head of a request. Each line of `fields` ends with CR LF.
+/// Formats a request head. Each line of `fields` must end with CR LF.
 pub fn request(method: &str, target: &str, host: impl Display, fields: &str) -> String {
     format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n")
 }
 
 /// Sends a GET as the only request of a connection, and returns the reader of its response.
-pub fn get(mut stream: Stream, path: &str, host: impl Display, fields: &str) -> io::Result<BufReader<Stream>> {
+pub fn get(
+    mut stream: BlockingStream,
+    path: &str,
+    host: impl Display,
+    fields: &str,
+) -> io::Result<BufReader<BlockingStream>> {
     stream.write_all(request("GET", path, host, &format!("{fields}Connection: close\r\n")).as_bytes())?;
     stream.flush()?;
     Ok(BufReader::new(stream))
 }
 
-/// Reads a status, and as much of the body as is short and in time.
-pub fn read_short(mut from: BufReader<Stream>) -> io::Result<(u16, Vec<u8>)> {
-    let head = match Head::read(&mut from) {
+/// Reads the status, and as much of the body as arrives within the size and time limits.
+pub fn read_short(mut from: BufReader<BlockingStream>) -> io::Result<(u16, Vec<u8>)> {
+    let head = match ResponseInfo::read(&mut from) {
         Ok(Ok(head)) => head,
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
         _ => return Err(io::Error::other("it did not answer the health check with an HTTP response")),
     };
     let mut body = Vec::new();
-    // The status counts, even if the body is cut.
+    // Return the status even if the body is truncated.
     let _ = head.read_body(&mut from, 2 * MAX_HEAD_BYTES, &mut body);
     Ok((head.status, body))
 }
 
 /// Reads only the first line of the final response, for callers that accept whatever follows it.
 pub fn read_status(from: &mut dyn BufRead) -> io::Result<Result<u16, String>> {
-    first_line_of(from, &mut Vec::new(), is_final)
+    skip_to_status(from, &mut Vec::new(), is_final)
 }
 
 /// After 101 the connection speaks another protocol, so no further response follows.
@@ -46,8 +52,8 @@ fn is_final(status: u16) -> bool {
     !matches!(status, 100 | 102..200)
 }
 
-/// Skips heads until one has a status that `is_wanted`, and leaves its first line in `text`.
-fn first_line_of(
+/// Skips responses until `is_wanted` accepts a status, and leaves that status line in `text`.
+fn skip_to_status(
     from: &mut dyn BufRead,
     text: &mut Vec<u8>,
     is_wanted: fn(u16) -> bool,
@@ -61,7 +67,7 @@ fn first_line_of(
     }
 }
 
-/// Appends the rest of a head to its first line, or as much of it as a head may have.
+/// Reads the header fields into `text`, up to the maximum size of a head.
 fn read_fields(from: &mut dyn BufRead, text: &mut Vec<u8>) -> io::Result<()> {
     let mut limited = from.take(MAX_HEAD_BYTES as u64);
     while !text.ends_with(b"\n\r\n") && !text.ends_with(b"\n\n") && limited.limit() > 0 {
@@ -73,7 +79,7 @@ fn read_fields(from: &mut dyn BufRead, text: &mut Vec<u8>) -> io::Result<()> {
 }
 
 fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<u16, String>> {
-    // Other protocols are told by their first byte, since they may never end their line.
+    // Detect other protocols from the first byte, since they may never send a newline.
     if from.take(1).read_to_end(line)? == 0 {
         return Err(closed());
     } else if line == b"H" {
@@ -90,12 +96,11 @@ fn closed() -> io::Error {
     io::Error::new(ErrorKind::UnexpectedEof, "the connection was closed")
 }
 
-/// What a client needs of the head of a response.
+/// The parts of a response head that a client needs.
 #[derive(Debug, Default)]
-pub struct Head {
-    /// The status.
+pub struct ResponseInfo {
     pub status: u16,
-    /// `None`: the body ends with the connection.
+    /// The body length, or `None` if the body ends when the connection closes.
     pub length: Option<Length>,
     /// Whether the connection may carry another request.
     pub keep_alive: bool,
@@ -105,21 +110,22 @@ pub struct Head {
     pub link: Option<String>,
 }
 
-impl Head {
-    /// Reads the head of the final response, and nothing behind it. If its fields are invalid, only its status counts.
-    pub fn read(from: &mut dyn BufRead) -> io::Result<Result<Head, String>> {
-        Head::read_first(from, is_final)
+impl ResponseInfo {
+    /// Reads the head of the final response, but not its body. If the header fields are invalid, only the status is
+    /// set.
+    pub fn read(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, String>> {
+        ResponseInfo::read_first(from, is_final)
     }
 
-    /// Like [`Head::read`], but also stops at the status 100, for a request with `Expect: 100-continue`.
-    pub fn read_or_continue(from: &mut dyn BufRead) -> io::Result<Result<Head, String>> {
-        Head::read_first(from, |status| status == 100 || is_final(status))
+    /// Like [`ResponseInfo::read`], but also stops at the status 100, for a request with `Expect: 100-continue`.
+    pub fn read_or_continue(from: &mut dyn BufRead) -> io::Result<Result<ResponseInfo, String>> {
+        ResponseInfo::read_first(from, |status| status == 100 || is_final(status))
     }
 
-    fn read_first(from: &mut dyn BufRead, is_wanted: fn(u16) -> bool) -> io::Result<Result<Head, String>> {
+    fn read_first(from: &mut dyn BufRead, is_wanted: fn(u16) -> bool) -> io::Result<Result<ResponseInfo, String>> {
         let mut text = Vec::new();
-        let mut head = match first_line_of(from, &mut text, is_wanted)? {
-            Ok(status) => Head { status, ..Head::default() },
+        let mut head = match skip_to_status(from, &mut text, is_wanted)? {
+            Ok(status) => ResponseInfo { status, ..ResponseInfo::default() },
             Err(line) => return Ok(Err(line)),
         };
         read_fields(from, &mut text)?;
@@ -136,8 +142,8 @@ impl Head {
         Ok(Ok(head))
     }
 
-    /// Appends the body that follows this head. It is an error if it ends early or has more than `most` bytes.
-    pub fn read_body(&self, from: &mut dyn BufRead, most: usize, body: &mut Vec<u8>) -> io::Result<()> {
+    /// Appends the body that follows this head. Fails if it ends early or exceeds `max_bytes`.
+    pub fn read_body(&self, from: &mut dyn BufRead, max_bytes: usize, body: &mut Vec<u8>) -> io::Result<()> {
         let mut decoder = BodyDecoder::new(self.length.unwrap_or(Length::Fixed(u64::MAX)));
         while !decoder.is_done() {
             let mut input = match from.fill_buf() {
@@ -149,8 +155,8 @@ impl Head {
             body.extend(decoder.next(&mut input).map_err(|why| io::Error::other(why.detail))?.unwrap_or_default());
             let taken = before - input.len();
             from.consume(taken);
-            if body.len() > most {
-                return Err(io::Error::other(format!("the response is longer than {most} bytes")));
+            if body.len() > max_bytes {
+                return Err(io::Error::other(format!("the response is longer than {max_bytes} bytes")));
             }
         }
         Ok(())
@@ -162,7 +168,7 @@ mod tests {
     use super::*;
 
     fn read(mut bytes: &[u8]) -> io::Result<(u16, String)> {
-        let head = Head::read(&mut bytes)?.map_err(io::Error::other)?;
+        let head = ResponseInfo::read(&mut bytes)?.map_err(io::Error::other)?;
         let mut body = Vec::new();
         head.read_body(&mut bytes, 5, &mut body)?;
         Ok((head.status, String::from_utf8(body).unwrap()))
@@ -190,7 +196,7 @@ mod tests {
         for size in [1, 7, 4096] {
             let pieces = || BufReader::with_capacity(size, response.as_bytes());
             assert_eq!(read_status(&mut pieces()).unwrap(), Ok(500));
-            let head = Head::read(&mut pieces()).unwrap().unwrap();
+            let head = ResponseInfo::read(&mut pieces()).unwrap().unwrap();
             assert_eq!((head.status, head.link), (500, None));
         }
         assert_eq!(read(HINTS.as_bytes()).unwrap_err().to_string(), "the connection was closed");
@@ -199,13 +205,13 @@ mod tests {
     #[test]
     fn an_upgrade_and_an_awaited_continue_are_not_skipped() {
         let upgrade = format!("{HINTS}HTTP/1.1 101 Switching Protocols\r\n\r\n");
-        assert_eq!(Head::read(&mut upgrade.as_bytes()).unwrap().unwrap().status, 101);
-        let go_on = format!("{HINTS}HTTP/1.1 100 Continue\r\n\r\n");
-        assert_eq!(Head::read_or_continue(&mut go_on.as_bytes()).unwrap().unwrap().status, 100);
+        assert_eq!(ResponseInfo::read(&mut upgrade.as_bytes()).unwrap().unwrap().status, 101);
+        let interim = format!("{HINTS}HTTP/1.1 100 Continue\r\n\r\n");
+        assert_eq!(ResponseInfo::read_or_continue(&mut interim.as_bytes()).unwrap().unwrap().status, 100);
     }
 
     #[test]
-    fn what_is_cut_too_long_or_not_http_is_an_error() {
+    fn truncated_oversized_and_non_http_responses_are_errors() {
         let error = |response: &str| read(response.as_bytes()).unwrap_err().to_string();
         assert_eq!(error("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nhi"), "the connection was closed");
         assert_eq!(error("HTTP/1.1 200 OK\r\n"), "the connection was closed");

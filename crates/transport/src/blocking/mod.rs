@@ -1,4 +1,4 @@
-//! Blocking connections, for threads beside the event loop and for programs that ask a node.
+//! Blocking connections, for threads outside the event loop and for client programs.
 
 pub mod http;
 
@@ -11,39 +11,44 @@ use mutirao_wire::Host;
 use crate::tls::{Certificates, TlsStream, handshake};
 
 /// The shortest timeout: the operating system does not accept zero.
-pub const SHORTEST: Duration = Duration::from_millis(1);
+pub const MIN_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// Whether an operation has run into the timeout of its socket. Systems differ in how they say that.
+/// Whether the error is a socket timeout. Its error kind differs between platforms.
 pub fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-/// A connection, plain or with TLS. Errors of TLS have the kind `InvalidData`. Writes must be flushed.
-pub struct Stream {
-    /// For options and timeouts. Only the stream reads and writes it.
+/// A blocking connection, with or without TLS. TLS errors have the kind `InvalidData`. Writes must be flushed.
+pub struct BlockingStream {
+    /// The socket, exposed for setting options and timeouts. Only the stream may read or write it.
     pub socket: TcpStream,
-    /// One deadline for all operations together. Without it, the timeouts of the socket hold.
-    pub until: Option<Instant>,
+    /// An overall deadline for all operations. If `None`, the socket's own timeouts apply.
+    pub deadline: Option<Instant>,
     /// TLS over a clone of `socket`.
     tls: Option<Box<TlsStream<TcpStream>>>,
 }
 
-impl Stream {
+impl BlockingStream {
     /// A plain stream.
-    pub fn new(socket: TcpStream, until: Option<Instant>) -> Stream {
-        Stream { socket, until, tls: None }
+    pub fn new(socket: TcpStream, deadline: Option<Instant>) -> BlockingStream {
+        BlockingStream { socket, deadline, tls: None }
     }
 
-    /// Connects within `wait`, and allows the same time again for everything that follows.
-    pub fn connect(to: SocketAddr, wait: Duration) -> io::Result<Stream> {
-        let socket = TcpStream::connect_timeout(&to, wait)?;
-        Ok(Stream::new(socket, Some(Instant::now() + wait)))
+    /// Connects within `timeout`, and allows the same time again for all later operations.
+    pub fn connect(to: SocketAddr, timeout: Duration) -> io::Result<BlockingStream> {
+        let socket = TcpStream::connect_timeout(&to, timeout)?;
+        Ok(BlockingStream::new(socket, Some(Instant::now() + timeout)))
     }
 
-    /// Completes a TLS handshake with `host` within `wait`, if there are certificates.
-    pub fn secure(self, own: Option<&Certificates>, host: &Host, wait: Duration) -> io::Result<Stream> {
-        let tls = own.map(|own| handshake(own, &self.socket, host, wait)).transpose()?;
-        Ok(Stream { tls, ..self })
+    /// Completes a TLS handshake with `host` within `timeout`, if there are certificates.
+    pub fn secure(
+        self,
+        certificates: Option<&Certificates>,
+        host: &Host,
+        timeout: Duration,
+    ) -> io::Result<BlockingStream> {
+        let tls = certificates.map(|certificates| handshake(certificates, &self.socket, host, timeout)).transpose()?;
+        Ok(BlockingStream { tls, ..self })
     }
 
     /// Whether the operating system already knows that the peer has closed the connection.
@@ -59,17 +64,17 @@ impl Stream {
         self.socket.set_nonblocking(false).is_err() || peeked
     }
 
-    /// Gives the socket the time that is left until the deadline.
-    fn limit(&self, set: fn(&TcpStream, Option<Duration>) -> io::Result<()>) -> io::Result<()> {
-        let Some(until) = self.until else { return Ok(()) };
-        let left = until.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
-        set(&self.socket, Some(left.max(SHORTEST)))
+    /// Sets the socket's timeout to the time remaining until the deadline.
+    fn apply_deadline(&self, set: fn(&TcpStream, Option<Duration>) -> io::Result<()>) -> io::Result<()> {
+        let Some(deadline) = self.deadline else { return Ok(()) };
+        let left = deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
+        set(&self.socket, Some(left.max(MIN_TIMEOUT)))
     }
 }
 
-impl Read for Stream {
+impl Read for BlockingStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.limit(TcpStream::set_read_timeout)?;
+        self.apply_deadline(TcpStream::set_read_timeout)?;
         match &mut self.tls {
             Some(tls) => tls.read(buffer),
             None => self.socket.read(buffer),
@@ -77,9 +82,9 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for BlockingStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.limit(TcpStream::set_write_timeout)?;
+        self.apply_deadline(TcpStream::set_write_timeout)?;
         match &mut self.tls {
             Some(tls) => tls.write(bytes),
             None => self.socket.write(bytes),

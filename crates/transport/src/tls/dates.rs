@@ -1,28 +1,28 @@
-//! Reads when certificates are valid. The TLS library checks these dates, but does not tell them.
+//! Reads the validity periods of certificates. The TLS library checks these dates, but does not expose them.
 
 use mutirao_wire::expiry::{CredentialKind, Lifetime};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-/// The first byte of the optional field `version`.
+/// The DER tag of a certificate's optional `version` field.
 const VERSION_TAG: u8 = 0xA0;
 
-/// Some fields of a certificate. Names are in DER.
-pub(super) struct Dated {
+/// The validity period, issuer and subject of a certificate. The names are in DER.
+pub(super) struct CertificateInfo {
     pub(super) lifetime: Lifetime,
     issuer: Vec<u8>,
     subject: Vec<u8>,
 }
 
-impl Dated {
-    /// `None` if it is damaged.
-    pub(super) fn read(certificate: &[u8]) -> Option<Dated> {
+impl CertificateInfo {
+    /// Parses a DER certificate. `None` if it is malformed.
+    pub(super) fn read(certificate: &[u8]) -> Option<CertificateInfo> {
         let mut fields = elements(elements(certificate)?.first()?)?;
         fields.retain(|field| field.first() != Some(&VERSION_TAG));
         let [_serial, _algorithm, issuer, validity, subject, ..] = &fields[..] else { return None };
         let [begins, expires] = &elements(validity)?[..] else { return None };
         let lifetime = Lifetime::new(CredentialKind::Certificate, seconds(begins), seconds(expires)?);
-        Some(Dated { lifetime, issuer: issuer.clone(), subject: subject.clone() })
+        Some(CertificateInfo { lifetime, issuer: issuer.clone(), subject: subject.clone() })
     }
 }
 
@@ -39,12 +39,12 @@ fn seconds(time: &[u8]) -> Option<u64> {
 
 /// The lifetimes of a chain and of its authority, both in PEM form. Either may be empty.
 ///
-/// Of several authorities, the one that has issued the chain counts, or else the one that lasts longest. So one that is
-/// no longer needed causes no warning.
+/// If there are several CAs, the chain's issuer is used, or else the one that expires last. An obsolete CA therefore
+/// causes no warning.
 pub(super) fn lifetimes(chain: &[u8], authorities: &[u8]) -> Vec<Lifetime> {
-    let read = |pem| CertificateDer::pem_slice_iter(pem).filter_map(|it| Dated::read(&it.ok()?));
-    let chain: Vec<Dated> = read(chain).collect();
-    let is_issuer = |authority: &Dated| chain.iter().any(|it| it.issuer == authority.subject);
+    let read = |pem| CertificateDer::pem_slice_iter(pem).filter_map(|it| CertificateInfo::read(&it.ok()?));
+    let chain: Vec<CertificateInfo> = read(chain).collect();
+    let is_issuer = |authority: &CertificateInfo| chain.iter().any(|it| it.issuer == authority.subject);
     let authority = read(authorities).max_by_key(|it| (is_issuer(it), it.lifetime.expires));
     let authority = authority.map(|it| Lifetime { kind: CredentialKind::Authority, ..it.lifetime });
     chain.into_iter().map(|it| it.lifetime).min_by_key(|it| it.expires).into_iter().chain(authority).collect()
@@ -54,7 +54,7 @@ pub(super) fn lifetimes(chain: &[u8], authorities: &[u8]) -> Vec<Lifetime> {
 mod tests {
     use super::*;
 
-    /// A certificate that has signed itself, and expires at the beginning of this year.
+    /// A self-signed certificate that expires at the start of `year`.
     fn pem(name: &str, year: i32) -> String {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
@@ -63,11 +63,11 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_ends_with_its_first_certificate_and_its_own_authority_counts() {
+    fn a_chain_reports_its_earliest_expiry_and_that_of_its_issuer() {
         let ends = |chain: &str, authorities: &str| -> Vec<u64> {
             lifetimes(chain.as_bytes(), authorities.as_bytes()).iter().map(|it| it.expires).collect()
         };
-        // Dates after 2049 have another form.
+        // Dates after 2049 use a different encoding.
         let authorities = pem("a", 2030) + &pem("b", 2050);
         assert_eq!(ends(&(pem("a", 2050) + &pem("c", 2000)), &authorities), [946_684_800, 1_893_456_000]);
         assert_eq!(ends("", &authorities), [2_524_608_000]);
@@ -77,9 +77,9 @@ mod tests {
     fn a_damaged_certificate_causes_no_panic() {
         let whole = CertificateDer::from_pem_slice(pem("a", 2050).as_bytes()).unwrap().to_vec();
         for at in 0..whole.len() {
-            assert!(Dated::read(&whole[..at]).is_none());
+            assert!(CertificateInfo::read(&whole[..at]).is_none());
             for byte in [0, b'0', b'9', 0xFF] {
-                Dated::read(&[&whole[..at], &[byte], &whole[at + 1..]].concat());
+                CertificateInfo::read(&[&whole[..at], &[byte], &whole[at + 1..]].concat());
             }
         }
     }

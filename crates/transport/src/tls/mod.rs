@@ -1,20 +1,20 @@
 //! TLS for the connections of nodes and their clients.
 //!
-//! [`Certificates`] holds what was last read from the files. A thread reads them again, so that the event loop never
-//! waits for a disk. New connections use the new certificates; open ones stay as they are.
+//! [`Certificates`] caches the contents of the PEM files. A background thread reloads them, so that the event loop
+//! never blocks on the disk. Reloaded certificates apply only to new connections.
 //!
 //! - `configs`: reads the files.
-//! - `dates`: when certificates are valid.
+//! - `dates`: reads the validity periods of certificates.
 //! - `stream`: one encrypted connection.
 //! - `trust`: decides which certificates are accepted.
-//! - `words`: explains failures.
+//! - `errors`: explains failures.
 
 mod configs;
 mod dates;
+mod errors;
 mod one_way;
 mod stream;
 mod trust;
-mod words;
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -24,32 +24,33 @@ use std::{fmt, thread};
 
 pub use configs::client_config;
 pub use configs::{ANY_MASTER, read};
-use configs::{Configs, Contents};
+use configs::{PemContents, TlsConfigs};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+pub use errors::explain;
 use mio::net::TcpStream;
 use mutirao_wire::Host;
 use mutirao_wire::expiry::Lifetime;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 pub use stream::TlsStream;
-pub use trust::Trust;
-pub use words::explain;
+pub use trust::TrustStore;
 
-use crate::expiry::Warned;
+use crate::expiry::ExpiryWarnings;
 use crate::stream::Transport;
 
-/// The log target. It is that of the event loop, which asks for the renewal.
+/// The log target, shared with the event loop.
 const LOG: &str = "mutirao::node";
 
-/// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
+/// The interval for polling the files. A change is applied once two polls agree, since the files are replaced one by
+/// one.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-type Configure = fn(&CertificateFiles, &Contents) -> Result<Configs, CertificateError>;
+type ConfigureFn = fn(&CertificateFiles, &PemContents) -> Result<TlsConfigs, CertificateError>;
 
-/// Says what has failed on a connection to a server, with the options that help.
-type Explain = fn(&rustls::Error) -> String;
+/// Describes a TLS failure on a connection to a server, including the options that would fix it.
+type ExplainFn = fn(&rustls::Error) -> String;
 
-/// The files of [`Certificates`], all in PEM form.
+/// The paths of the PEM files from which [`Certificates`] are loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "it does nothing until it is loaded"]
 pub struct CertificateFiles {
@@ -63,17 +64,17 @@ pub struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// The certificate that this side shows, followed by any intermediate ones, and its unencrypted private key.
+    /// Sets this side's certificate (followed by any intermediates) and its unencrypted private key.
     pub fn identity(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> CertificateFiles {
         CertificateFiles { identity: Some((certificate.into(), key.into())), ..self }
     }
 
-    /// The certificate authorities (CA) of which the other side must show a certificate. No others are trusted.
+    /// Sets the certificate authorities (CAs) that must have issued the peer's certificate. No others are trusted.
     pub fn authority(self, certificates: impl Into<PathBuf>) -> CertificateFiles {
         CertificateFiles { authority: Some(certificates.into()), ..self }
     }
 
-    /// Lets clients connect without a certificate, although there is an authority.
+    /// Lets clients connect without a certificate, even if a CA is configured.
     pub fn optional_client_certificates(self) -> CertificateFiles {
         CertificateFiles { clients_optional: true, ..self }
     }
@@ -83,25 +84,30 @@ impl CertificateFiles {
     /// # Errors
     /// A file cannot be read or used, or the key does not belong to the certificate.
     pub fn load(self) -> Result<Certificates, CertificateError> {
-        self.load_with(Configs::new, words::explain_for_node)
+        self.load_with(TlsConfigs::new, errors::explain_for_node)
     }
 
     /// Like `load`, for files that never change. It needs no thread.
     #[doc(hidden)]
     pub fn load_once(self) -> Result<Certificates, CertificateError> {
-        let configs = Mutex::new(Configs::new(&self, &Contents::read(&self)?)?);
-        Ok(Certificates(Arc::new(Shared {
+        let configs = Mutex::new(TlsConfigs::new(&self, &PemContents::read(&self)?)?);
+        Ok(Certificates(Arc::new(CertificateState {
             configs,
             files: self,
-            explain: words::explain_for_node,
+            explain: errors::explain_for_node,
             _end: bounded(0).0,
         })))
     }
 
-    fn load_with(self, configure: Configure, explain: Explain) -> Result<Certificates, CertificateError> {
-        let contents = Contents::read(&self)?;
+    fn load_with(self, configure: ConfigureFn, explain: ExplainFn) -> Result<Certificates, CertificateError> {
+        let contents = PemContents::read(&self)?;
         let (_end, ended) = bounded(0);
-        let shared = Arc::new(Shared { configs: Mutex::new(configure(&self, &contents)?), files: self, explain, _end });
+        let shared = Arc::new(CertificateState {
+            configs: Mutex::new(configure(&self, &contents)?),
+            files: self,
+            explain,
+            _end,
+        });
         let weak = Arc::downgrade(&shared);
         let thread = thread::Builder::new()
             .name("certificates".into())
@@ -111,20 +117,20 @@ impl CertificateFiles {
     }
 }
 
-/// Why certificates cannot be loaded. It names the file by its option of the command line. Nothing was changed.
+/// An error from loading certificates. The message identifies the file by its command-line option. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct CertificateError(String);
 
 /// The certificates of a node or a client. Clones share them.
 #[derive(Clone)]
-pub struct Certificates(Arc<Shared>);
+pub struct Certificates(Arc<CertificateState>);
 
-struct Shared {
+struct CertificateState {
     files: CertificateFiles,
-    configs: Mutex<Configs>,
-    explain: Explain,
-    /// Dropped to end the thread.
+    configs: Mutex<TlsConfigs>,
+    explain: ExplainFn,
+    /// Dropping this stops the reload thread.
     _end: Sender<()>,
 }
 
@@ -135,32 +141,33 @@ impl fmt::Debug for Certificates {
 }
 
 impl Certificates {
-    /// Begins to name the files.
+    /// Starts building the set of certificate files.
     pub fn files() -> CertificateFiles {
         CertificateFiles::default()
     }
 
-    /// For calling web servers. Their certificates must come from `authority`, or else from one that the system trusts.
+    /// Certificates for connecting to web servers. The servers' certificates must be issued by `authority`, or else by
+    /// a CA that the system trusts.
     #[doc(hidden)]
     pub fn for_servers(authority: Option<PathBuf>) -> Result<Certificates, CertificateError> {
         let files = CertificateFiles { authority, ..CertificateFiles::default() };
-        let loaded = files.load_with(Configs::for_servers, |error| explain(error, "--backend-ca FILE"));
+        let loaded = files.load_with(TlsConfigs::for_servers, |error| explain(error, "--backend-ca FILE"));
         loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--backend-", 1)))
     }
 
-    /// Like `for_servers`, for calling an MQTT broker. `identity`: the certificate and the key of this side.
+    /// Like `for_servers`, for connecting to an MQTT broker. `identity` is this side's certificate and key.
     #[doc(hidden)]
     pub fn for_broker(
         authority: Option<PathBuf>,
         identity: Option<(PathBuf, PathBuf)>,
     ) -> Result<Certificates, CertificateError> {
-        let explain = |error: &_| explain(error, "--mqtt-ca FILE") + &words::advice(error, "--mqtt-");
+        let explain = |error: &_| explain(error, "--mqtt-ca FILE") + &errors::advice(error, "--mqtt-");
         let files = CertificateFiles { authority, identity, clients_optional: false };
-        let loaded = files.load_with(Configs::for_servers, explain);
+        let loaded = files.load_with(TlsConfigs::for_servers, explain);
         loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--mqtt-", 1)))
     }
 
-    /// When the certificate and the authority are valid, without holders.
+    /// The validity periods of the certificate and the CA, with empty holders.
     #[doc(hidden)]
     pub fn lifetimes(&self) -> Vec<Lifetime> {
         self.configs().lifetimes.to_vec()
@@ -171,25 +178,25 @@ impl Certificates {
         self.0.files.identity.is_some()
     }
 
-    /// Whether there is a certificate authority, so that a node calls others with TLS.
+    /// Whether there is a certificate authority, so that a node connects to others with TLS.
     pub fn has_authority(&self) -> bool {
         self.0.files.authority.is_some()
     }
 
-    /// Whether everybody who connects with TLS must show a certificate of the authority.
+    /// Whether every TLS client must present a certificate issued by the CA.
     pub fn authenticates_clients(&self) -> bool {
         self.serves() && self.has_authority() && !self.0.files.clients_optional
     }
 
-    /// Certificates that trust the same authority, but show none. Reads its file again.
+    /// Certificates that trust the same CA, but present no certificate of their own. Rereads the CA file.
     #[doc(hidden)]
     pub fn without_identity(&self) -> io::Result<Certificates> {
         let files = CertificateFiles { authority: self.0.files.authority.clone(), ..CertificateFiles::default() };
         files.load().map_err(io::Error::other)
     }
 
-    /// Serves TLS on an accepted socket, from which `first` was read already. The caller must then read and flush
-    /// without waiting for an event.
+    /// Starts server-side TLS on an accepted socket. `first` holds the bytes already read from it. The caller must then
+    /// read and flush without waiting for an event.
     #[doc(hidden)]
     pub fn accept(&self, socket: TcpStream, first: &[u8]) -> io::Result<Box<dyn Transport>> {
         let config = self.configs().server.ok_or_else(|| io::Error::other("serving TLS needs --tls-cert"))?;
@@ -204,11 +211,11 @@ impl Certificates {
         Ok(Box::new(self.client(socket, host)?))
     }
 
-    /// Like `connect`. Errors name the parts of `--neighbour` instead of the options for TLS.
+    /// Like `connect`, but error messages refer to `--neighbour` instead of the TLS options.
     #[doc(hidden)]
     pub fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
         let mut stream = self.client(socket, host)?;
-        stream.explain = words::explain_for_neighbour;
+        stream.explain = errors::explain_for_neighbour;
         Ok(Box::new(stream))
     }
 
@@ -222,19 +229,19 @@ impl Certificates {
         Ok(stream)
     }
 
-    fn configs(&self) -> Configs {
+    fn configs(&self) -> TlsConfigs {
         self.0.configs.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// Follows changes of the files until nobody uses the certificates any more.
-fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configure: Configure) {
-    let mut warned = [Warned::default(), Warned::default()];
+/// Reloads the files when they change, until the certificates are dropped.
+fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemContents, configure: ConfigureFn) {
+    let mut warned = [ExpiryWarnings::default(), ExpiryWarnings::default()];
     let mut seen = Ok(loaded);
     let mut is_handled = true;
     while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let Some(shared) = shared.upgrade() else { return };
-        let contents = Contents::read(&shared.files);
+        let contents = PemContents::read(&shared.files);
         if contents != seen {
             seen = contents;
             is_handled = false;
@@ -251,7 +258,7 @@ fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configu
         for ((lifetime, path), warned) in
             Certificates(Arc::clone(&shared)).lifetimes().into_iter().zip(paths).zip(&mut warned)
         {
-            warned.follow(
+            warned.warn_if_due(
                 &lifetime.of(&format!("this process ({})", path.display())),
                 mutirao_os::wall_clock().as_secs(),
             );
@@ -259,7 +266,7 @@ fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configu
     }
 }
 
-/// The name that the certificate of a host is checked for.
+/// The server name against which the host's certificate is verified.
 pub fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
     match host {
         Host::Ip(ip) => Ok(ip.to_canonical().into()),
@@ -268,21 +275,21 @@ pub fn server_name(host: &Host) -> Result<ServerName<'static>, String> {
     }
 }
 
-/// A failure of TLS itself, which another attempt would repeat.
+/// Creates the error for a TLS failure that a retry would not fix.
 fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Completes the TLS handshake within `wait`.
+/// Completes a blocking client handshake within `timeout`.
 pub fn handshake(
-    own: &Certificates,
+    certificates: &Certificates,
     stream: &std::net::TcpStream,
     host: &Host,
-    wait: Duration,
+    timeout: Duration,
 ) -> io::Result<Box<TlsStream<std::net::TcpStream>>> {
-    let mut tls = own.client(stream.try_clone()?, host)?;
-    let deadline = Instant::now() + wait;
-    stream.set_write_timeout(Some(wait))?;
+    let mut tls = certificates.client(stream.try_clone()?, host)?;
+    let deadline = Instant::now() + timeout;
+    stream.set_write_timeout(Some(timeout))?;
     while tls.is_handshaking() {
         let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
         stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;

@@ -1,4 +1,4 @@
-//! One TLS connection, on a socket that blocks or on one that does not.
+//! A TLS stream over a blocking or non-blocking socket.
 //!
 //! Each `read` reads the socket at most once, so that a peer cannot hold up the caller. If that brings no plaintext,
 //! the result is [`ErrorKind::Interrupted`], and the caller reads again. Failures of TLS are
@@ -11,38 +11,38 @@ use mio::net::TcpStream;
 use mutirao_wire::expiry::Lifetime;
 use rustls::{Connection, Error};
 
-use super::dates::Dated;
+use super::dates::CertificateInfo;
 use crate::stream::{SHORT_READ_DRAINS, Transport};
 
-/// A socket with TLS. What is written during the handshake is sent after it.
+/// A TLS stream. Data written during the handshake is buffered until it completes.
 pub struct TlsStream<S: Read + Write> {
     socket: S,
     tls: Connection,
-    /// Decrypted input that is not read yet.
-    plain: Vec<u8>,
-    /// Whether the input ends after `plain`.
+    /// Decrypted input that has not been read yet.
+    plaintext: Vec<u8>,
+    /// Whether the peer has closed, so that nothing follows the buffered plaintext.
     ended: bool,
-    /// Whether there may be input, or its end, that no event will announce.
-    unannounced: bool,
+    /// Whether input or EOF may be pending that will not trigger another readiness event.
+    may_have_input: bool,
     /// Whether any plaintext was written.
     has_written: bool,
     /// Whether the output is incomplete, so that no `close_notify` may follow it.
-    is_cut_off: bool,
-    /// Says what has failed, and what helps.
+    is_truncated: bool,
+    /// Describes a TLS failure and how to fix it.
     pub(super) explain: fn(&Error) -> String,
 }
 
 impl<S: Read + Write> TlsStream<S> {
     pub(super) fn new(socket: S, tls: Connection) -> TlsStream<S> {
-        let explain = super::words::explain_for_node;
+        let explain = super::errors::explain_for_node;
         TlsStream {
             socket,
             tls,
-            plain: Vec::new(),
+            plaintext: Vec::new(),
             ended: false,
-            unannounced: true,
+            may_have_input: true,
             has_written: false,
-            is_cut_off: false,
+            is_truncated: false,
             explain,
         }
     }
@@ -51,15 +51,15 @@ impl<S: Read + Write> TlsStream<S> {
         self.tls.is_handshaking()
     }
 
-    /// Reads the socket once, through `scratch`, and decrypts what has come.
+    /// Reads from the socket once into `scratch`, and decrypts the data.
     pub fn receive(&mut self, scratch: &mut [u8]) -> io::Result<()> {
         let read = self.socket.read(scratch);
-        let count = read.inspect_err(|error| self.unannounced &= error.kind() != ErrorKind::WouldBlock)?;
-        // Many programs close without `close_notify`. Lines and HTTP messages show by themselves whether they are
-        // whole.
+        let count = read.inspect_err(|error| self.may_have_input &= error.kind() != ErrorKind::WouldBlock)?;
+        // Many programs close without `close_notify`. That is tolerated, because lines and HTTP messages have their own
+        // framing.
         self.ended |= count == 0;
         self.decrypt(&scratch[..count])?;
-        self.unannounced |= self.ended || count == scratch.len();
+        self.may_have_input |= self.ended || count == scratch.len();
         if self.ended && self.is_handshaking() {
             let text = "it closed the connection during the TLS handshake; a node needs --tls-cert to speak TLS";
             return Err(io::Error::new(ErrorKind::UnexpectedEof, text));
@@ -67,32 +67,32 @@ impl<S: Read + Write> TlsStream<S> {
         Ok(())
     }
 
-    /// Whether the input has ended and is all read. It may read the socket, but consumes no plaintext.
+    /// Whether the input has ended and been fully read. May read from the socket, but consumes no plaintext.
     pub fn is_at_end(&mut self) -> io::Result<bool> {
-        if self.plain.is_empty() && !self.ended {
+        if self.plaintext.is_empty() && !self.ended {
             self.receive(&mut [0; 4096])?;
         }
-        Ok(self.plain.is_empty() && self.ended)
+        Ok(self.plaintext.is_empty() && self.ended)
     }
 
-    /// Takes bytes that came from the socket.
+    /// Decrypts bytes read from the socket.
     pub(super) fn decrypt(&mut self, mut input: &[u8]) -> io::Result<()> {
         while !input.is_empty() && !self.ended {
             self.tls.read_tls(&mut input)?;
             let state = self.tls.process_new_packets().map_err(|error| {
-                // The alert tells the other side why. The connection ends whether it can be sent or not.
+                // Try to send the alert that tells the peer why. The connection ends either way.
                 let _ = self.send();
                 super::invalid((self.explain)(&error))
             })?;
-            let start = self.plain.len();
-            self.plain.resize(start + state.plaintext_bytes_to_read(), 0);
-            self.tls.reader().read_exact(&mut self.plain[start..])?;
+            let start = self.plaintext.len();
+            self.plaintext.resize(start + state.plaintext_bytes_to_read(), 0);
+            self.tls.reader().read_exact(&mut self.plaintext[start..])?;
             self.ended = state.peer_has_closed();
         }
         Ok(())
     }
 
-    /// Writes everything that is encrypted to the socket.
+    /// Writes all pending TLS records to the socket.
     fn send(&mut self) -> io::Result<()> {
         while self.tls.wants_write() {
             match self.tls.write_tls(&mut self.socket) {
@@ -104,9 +104,9 @@ impl<S: Read + Write> TlsStream<S> {
         Ok(())
     }
 
-    /// Tells the other side that the output is complete, if it is and if the socket has room.
+    /// Sends `close_notify` if the output is complete and nothing is waiting to be written.
     fn notify_close(&mut self) {
-        if !self.is_cut_off && !self.is_handshaking() && !self.tls.wants_write() {
+        if !self.is_truncated && !self.is_handshaking() && !self.tls.wants_write() {
             self.tls.send_close_notify();
             let _ = self.send();
         }
@@ -115,17 +115,17 @@ impl<S: Read + Write> TlsStream<S> {
 
 impl<S: Read + Write> Read for TlsStream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.plain.is_empty() && !self.ended && !buffer.is_empty() {
-            let before = self.unannounced;
+        if self.plaintext.is_empty() && !self.ended && !buffer.is_empty() {
+            let before = self.may_have_input;
             self.receive(buffer)?;
-            // The event loop asks `short_read_drains` before it reads, so it must ask again when the answer changes.
-            if self.plain.is_empty() && !self.ended || !self.plain.is_empty() && self.unannounced != before {
+            // The event loop checks `short_read_drains` before reading, so make it retry if that value has changed.
+            if self.plaintext.is_empty() && !self.ended || !self.plaintext.is_empty() && self.may_have_input != before {
                 return Err(ErrorKind::Interrupted.into());
             }
         }
-        let count = self.plain.as_slice().read(buffer)?;
+        let count = self.plaintext.as_slice().read(buffer)?;
         // This frees the memory when nothing is left.
-        self.plain = self.plain[count..].to_vec();
+        self.plaintext = self.plaintext[count..].to_vec();
         Ok(count)
     }
 }
@@ -133,7 +133,7 @@ impl<S: Read + Write> Read for TlsStream<S> {
 impl<S: Read + Write> Write for TlsStream<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.has_written = true;
-        // The library takes 64 KiB at most until that is sent.
+        // rustls buffers at most 64 KiB, so flush when it accepts nothing.
         match self.tls.writer().write(bytes)? {
             0 => self.flush().and_then(|()| self.tls.writer().write(bytes)),
             count => Ok(count),
@@ -162,8 +162,8 @@ impl Transport for TlsStream<TcpStream> {
         self.socket.shutdown(Shutdown::Write)
     }
 
-    fn cut_off(&mut self) {
-        self.is_cut_off = true;
+    fn mark_truncated(&mut self) {
+        self.is_truncated = true;
     }
 
     fn is_handshaking(&self) -> bool {
@@ -171,10 +171,10 @@ impl Transport for TlsStream<TcpStream> {
     }
 
     fn peer_lifetime(&self) -> Option<Lifetime> {
-        Some(Dated::read(self.tls.peer_certificates()?.first()?)?.lifetime)
+        Some(CertificateInfo::read(self.tls.peer_certificates()?.first()?)?.lifetime)
     }
 
     fn short_read_drains(&self) -> bool {
-        SHORT_READ_DRAINS && !self.unannounced
+        SHORT_READ_DRAINS && !self.may_have_input
     }
 }

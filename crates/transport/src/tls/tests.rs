@@ -7,7 +7,7 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::*;
 
-/// Writes a certificate for `name` that is its own authority.
+/// Writes a self-signed certificate for `name`, which also serves as the CA.
 fn files(dir: &Path, name: &str) -> CertificateFiles {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
     let certificate = dir.join(format!("{name}.pem"));
@@ -17,8 +17,8 @@ fn files(dir: &Path, name: &str) -> CertificateFiles {
     Certificates::files().identity(&certificate, key).authority(certificate)
 }
 
-/// Sends bytes from a client to a server as the event loop would: it reads only after an event, and stops at a short
-/// read if it may. Returns what the server has read at the end of its input.
+/// Sends `bytes` from a client to a server, and returns what the server received. Like the event loop, it reads only
+/// after an event, and stops at a short read where allowed.
 fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let unblocked = |socket: std::net::TcpStream| socket.set_nonblocking(true).map(|()| TcpStream::from_std(socket));
@@ -69,7 +69,7 @@ fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u
     panic!("the transfer stalled after {} bytes", got.len());
 }
 
-/// Writes as much as the connection takes. Returns whether all has reached the socket.
+/// Writes until the connection would block. Returns whether everything was flushed.
 fn send(to: &mut impl Write, unsent: &mut &[u8]) -> io::Result<bool> {
     let mut write_all = || {
         while !unsent.is_empty() {
@@ -133,7 +133,7 @@ fn a_file_that_cannot_be_used_is_named_with_the_reason() {
 }
 
 /// Writes `NAME.pem` like `openssl req -x509`: self-signed, and marked as an authority.
-fn own_authority(dir: &Path, name: &str, change: fn(&mut rcgen::CertificateParams)) -> CertificateFiles {
+fn self_signed_ca(dir: &Path, name: &str, change: fn(&mut rcgen::CertificateParams)) -> CertificateFiles {
     let mut params = rcgen::CertificateParams::new(["lab".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     change(&mut params);
@@ -146,7 +146,7 @@ fn own_authority(dir: &Path, name: &str, change: fn(&mut rcgen::CertificateParam
 #[test]
 fn a_certificate_that_is_its_own_authority_is_accepted_only_if_it_is_trusted_and_fit() {
     let dir = tempfile::tempdir().unwrap();
-    let good = own_authority(dir.path(), "good", |_| {});
+    let good = self_signed_ca(dir.path(), "good", |_| {});
     let call = |client: &CertificateFiles, server: &CertificateFiles, host| {
         transfer(&client.clone().load().unwrap(), &server.clone().load().unwrap(), host, b"x")
     };
@@ -156,10 +156,10 @@ fn a_certificate_that_is_its_own_authority_is_accepted_only_if_it_is_trusted_and
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
     };
     for (bad, expected) in [
-        (own_authority(dir.path(), "old", |it| it.not_after = rcgen::date_time_ymd(2001, 1, 1)), "renew it"),
-        (own_authority(dir.path(), "new", |it| it.not_before = rcgen::date_time_ymd(3001, 1, 1)), "check the clocks"),
-        (own_authority(dir.path(), "mail", mail), "extendedKeyUsage="),
-        (own_authority(dir.path(), "stranger", |_| {}).authority(dir.path().join("good.pem")), "not trusted here"),
+        (self_signed_ca(dir.path(), "old", |it| it.not_after = rcgen::date_time_ymd(2001, 1, 1)), "renew it"),
+        (self_signed_ca(dir.path(), "new", |it| it.not_before = rcgen::date_time_ymd(3001, 1, 1)), "check the clocks"),
+        (self_signed_ca(dir.path(), "mail", mail), "extendedKeyUsage="),
+        (self_signed_ca(dir.path(), "stranger", |_| {}).authority(dir.path().join("good.pem")), "not trusted here"),
     ] {
         let trusting = CertificateFiles { authority: bad.authority.clone(), ..good.clone() };
         let showing = CertificateFiles { authority: good.authority.clone(), ..bad };

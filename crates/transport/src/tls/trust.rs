@@ -1,8 +1,8 @@
-//! Decides which certificates of the other side are accepted.
+//! Verifies the certificates of TLS peers.
 //!
-//! The library's verification holds, with one addition: a certificate that is marked as an authority, as those of
-//! `openssl req -x509` are, may be shown if the user has named exactly this one as trusted. Its dates, its names and
-//! its purposes are checked like those of any other.
+//! The library's verification applies, with one exception: a peer may present a certificate that is marked as a CA, as
+//! those from `openssl req -x509` are, if the user has listed that exact certificate as trusted. Its dates, names and
+//! purposes are checked as usual.
 
 use std::sync::Arc;
 
@@ -17,72 +17,81 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use super::configs::{ANY_MASTER, certificates};
-use super::words::cause;
+use super::errors::cause;
 
 /// The object identifiers of the extension `extendedKeyUsage` and of two of its values, in DER.
 const USAGES: &[u8] = b"\x06\x03\x55\x1d\x25";
 const SERVER_AUTH: &[u8] = b"\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x01";
 const CLIENT_AUTH: &[u8] = b"\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x02";
 
-type Signed = Result<HandshakeSignatureValid, Error>;
+type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
-/// What this side trusts. It verifies the certificates of servers.
+/// The certificates that this side trusts. Also acts as the verifier of server certificates.
 #[derive(Clone, Debug)]
-pub struct Trust {
+pub struct TrustStore {
     pub roots: RootCertStore,
-    /// The certificates in the user's file.
-    named: Vec<CertificateDer<'static>>,
+    /// The certificates in the user's CA file.
+    configured: Vec<CertificateDer<'static>>,
     /// Whether a certificate with the name [`ANY_MASTER`] is accepted for every host.
-    pub(super) knows_masters: bool,
+    pub(super) accepts_any_master: bool,
     /// The fingerprint of the only trusted authority, which the server must send with its certificate.
     pinned: Option<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Trust {
-    /// Trusts nothing yet.
-    pub fn new() -> Trust {
+impl TrustStore {
+    /// Creates an empty trust store.
+    pub fn new() -> TrustStore {
         let algorithms = default_provider().signature_verification_algorithms;
-        Trust { roots: RootCertStore::empty(), named: Vec::new(), knows_masters: false, pinned: None, algorithms }
+        TrustStore {
+            roots: RootCertStore::empty(),
+            configured: Vec::new(),
+            accepts_any_master: false,
+            pinned: None,
+            algorithms,
+        }
     }
 
     /// Trusts only the authority whose certificate has this [`mutirao_auth::fingerprint`].
-    pub fn pinned(fingerprint: &str) -> Trust {
-        Trust { pinned: Some(fingerprint.to_owned()), ..Trust::new() }
+    pub fn pinned(fingerprint: &str) -> TrustStore {
+        TrustStore { pinned: Some(fingerprint.to_owned()), ..TrustStore::new() }
     }
 
     /// Adds the certificates in a file to the trusted ones. There must be at least one.
     pub fn add(&mut self, pem: &[u8]) -> Result<(), String> {
         for certificate in certificates(pem)? {
             self.roots.add(certificate.clone()).map_err(|_| "a certificate in it is damaged")?;
-            self.named.push(certificate);
+            self.configured.push(certificate);
         }
         Ok(())
     }
 
-    /// Verifies the certificates of clients. There must be an authority.
-    pub(super) fn of_clients(&self, are_optional: bool) -> Arc<dyn ClientCertVerifier> {
+    /// Builds a verifier for client certificates. The store must contain at least one CA.
+    pub(super) fn client_verifier(&self, are_optional: bool) -> Arc<dyn ClientCertVerifier> {
         let strict = WebPkiClientVerifier::builder_with_provider(self.roots.clone().into(), default_provider().into());
-        let usual = if are_optional { strict.allow_unauthenticated() } else { strict }.build();
-        Arc::new(Clients { trust: self.clone(), usual: usual.expect("there is an authority, and no revocation list") })
+        let standard = if are_optional { strict.allow_unauthenticated() } else { strict }.build();
+        Arc::new(ClientVerifier {
+            trust: self.clone(),
+            standard: standard.expect("there is an authority, and no revocation list"),
+        })
     }
 
-    /// Returns the library's refusal, unless `shown` is its own authority. The library has checked the dates before it
-    /// refuses a certificate for that reason, but not yet the purpose.
-    fn excuse(&self, refusal: Error, shown: &CertificateDer, purpose: &[u8]) -> Result<(), Error> {
-        if cause(&refusal) != Some(&webpki::Error::CaUsedAsEndEntity) || !self.named.contains(shown) {
+    /// Returns the library's error, unless `presented` is itself a trusted CA certificate. When the library rejects a
+    /// certificate for being a CA, it has already checked the dates, but not the purpose.
+    fn allow_trusted_ca(&self, refusal: Error, presented: &CertificateDer, purpose: &[u8]) -> Result<(), Error> {
+        if cause(&refusal) != Some(&webpki::Error::CaUsedAsEndEntity) || !self.configured.contains(presented) {
             return Err(refusal);
         }
-        // Searching the bytes is enough, because they are those of the user's own file.
-        let has = |identifier| memmem::find(shown, identifier).is_some();
+        // A byte search is safe here, because the certificate comes from the user's own file.
+        let has = |identifier| memmem::find(presented, identifier).is_some();
         if has(USAGES) && !has(purpose) { Err(CertificateError::InvalidPurpose.into()) } else { Ok(()) }
     }
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer,
+        presented: &CertificateDer,
         intermediates: &[CertificateDer],
         host: &ServerName,
         _ocsp: &[u8],
@@ -90,26 +99,36 @@ impl ServerCertVerifier for Trust {
     ) -> Result<ServerCertVerified, Error> {
         if let Some(pinned) = &self.pinned {
             let authority = intermediates.iter().find(|it| mutirao_auth::fingerprint(it) == *pinned);
-            let mut trust = Trust::new();
+            let mut trust = TrustStore::new();
             trust.roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-            return trust.verify_server_cert(shown, &[], host, &[], now);
+            return trust.verify_server_cert(presented, &[], host, &[], now);
         }
-        let parsed = ParsedCertificate::try_from(shown)?;
+        let parsed = ParsedCertificate::try_from(presented)?;
         let all = self.algorithms.all;
         rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)
-            .or_else(|refusal| self.excuse(refusal, shown, SERVER_AUTH))?;
+            .or_else(|refusal| self.allow_trusted_ca(refusal, presented, SERVER_AUTH))?;
         let master = ServerName::try_from(ANY_MASTER).expect("the constant is a host name");
-        if !(self.knows_masters && verify_server_name(&parsed, &master).is_ok()) {
+        if !(self.accepts_any_master && verify_server_name(&parsed, &master).is_ok()) {
             verify_server_name(&parsed, host)?;
         }
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, text: &[u8], by: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(
+        &self,
+        text: &[u8],
+        by: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
         verify_tls12_signature(text, by, signed, &self.algorithms)
     }
 
-    fn verify_tls13_signature(&self, text: &[u8], by: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(
+        &self,
+        text: &[u8],
+        by: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
         verify_tls13_signature(text, by, signed, &self.algorithms)
     }
 
@@ -119,39 +138,51 @@ impl ServerCertVerifier for Trust {
 }
 
 #[derive(Debug)]
-struct Clients {
-    trust: Trust,
-    usual: Arc<dyn ClientCertVerifier>,
+struct ClientVerifier {
+    trust: TrustStore,
+    standard: Arc<dyn ClientCertVerifier>,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer,
+        presented: &CertificateDer,
         intermediates: &[CertificateDer],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let excuse = |refusal| self.trust.excuse(refusal, shown, CLIENT_AUTH).map(|()| ClientCertVerified::assertion());
-        self.usual.verify_client_cert(shown, intermediates, now).or_else(excuse)
+        let allow_trusted_ca = |refusal| {
+            self.trust.allow_trusted_ca(refusal, presented, CLIENT_AUTH).map(|()| ClientCertVerified::assertion())
+        };
+        self.standard.verify_client_cert(presented, intermediates, now).or_else(allow_trusted_ca)
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.usual.client_auth_mandatory()
+        self.standard.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.usual.root_hint_subjects()
+        self.standard.root_hint_subjects()
     }
 
-    fn verify_tls12_signature(&self, text: &[u8], by: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
-        self.usual.verify_tls12_signature(text, by, signed)
+    fn verify_tls12_signature(
+        &self,
+        text: &[u8],
+        by: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.standard.verify_tls12_signature(text, by, signed)
     }
 
-    fn verify_tls13_signature(&self, text: &[u8], by: &CertificateDer, signed: &DigitallySignedStruct) -> Signed {
-        self.usual.verify_tls13_signature(text, by, signed)
+    fn verify_tls13_signature(
+        &self,
+        text: &[u8],
+        by: &CertificateDer,
+        signed: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.standard.verify_tls13_signature(text, by, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard.supported_verify_schemes()
     }
 }

@@ -18,7 +18,7 @@ use mutirao_files::link::{
 use mutirao_files::{Object, ObjectSource, STALL_TIMEOUT};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
-use mutirao_transport::tls::{Trust, client_config};
+use mutirao_transport::tls::{TrustStore, client_config};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 
@@ -175,7 +175,7 @@ pub(super) fn connect(to: &ForwarderReferral) -> io::Result<(TransferLink, TcpSt
     let socket = TcpStream::connect_timeout(&to.address, CONNECT_TIMEOUT)?;
     configure_socket(&socket)?;
     let name = TLS_SERVER_NAME.try_into().expect("the constant is a host name");
-    let tls = ClientConnection::new(client_config(Trust::pinned(&to.fingerprint), None), name);
+    let tls = ClientConnection::new(client_config(TrustStore::pinned(&to.fingerprint), None), name);
     Ok((TransferLink::new(Box::new(StreamOwned::new(tls.map_err(io::Error::other)?, socket.try_clone()?))), socket))
 }
 

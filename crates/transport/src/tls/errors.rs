@@ -1,10 +1,10 @@
-//! Says what is wrong with a certificate, a file or a handshake, and what to change. "It" is the other side, or the
-//! file.
+//! Error messages that explain what is wrong with a certificate, file or handshake, and how to fix it. In the messages,
+//! "it" is the peer or the file.
 
 use memchr::memmem;
 use rustls::{AlertDescription as Alert, CertificateError as Fault, Error};
 
-/// Explains a failed handshake. `option` names the trusted authorities of this side.
+/// Explains a failed handshake. `option` is the command-line option that sets the trusted CAs.
 pub fn explain(error: &Error, option: &str) -> String {
     let untrusted =
         format!("its certificate comes from an authority that is not trusted here; name the authority with {option}");
@@ -22,7 +22,7 @@ pub fn explain(error: &Error, option: &str) -> String {
         Error::InvalidCertificate(_) => format!("its certificate was rejected: {}", remedy(error)),
         Error::InvalidMessage(error) => format!("it does not speak TLS ({error:?})"),
         Error::PeerIncompatible(_) | Error::AlertReceived(Alert::HandshakeFailure) => format!(
-            "the TLS handshake failed: {error}; both sides need TLS 1.2 or 1.3, keys of type {KEYS}, and a \
+            "the TLS handshake failed: {error}; both sides need TLS 1.2 or 1.3, keys of type {SUPPORTED_KEYS}, and a \
              certificate if the other demands one"
         ),
         error => format!("the TLS handshake failed: {error}"),
@@ -30,9 +30,9 @@ pub fn explain(error: &Error, option: &str) -> String {
 }
 
 /// The kinds of keys that can be used.
-pub(super) const KEYS: &str = "P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
+pub(super) const SUPPORTED_KEYS: &str = "P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
-/// What is wrong with a certificate, and how to make one that is right.
+/// Explains why a certificate is invalid, and how to reissue it.
 pub(super) fn remedy(error: &Error) -> String {
     let Error::InvalidCertificate(fault) = error else { return error.to_string() };
     match (fault, cause(error)) {
@@ -50,7 +50,7 @@ pub(super) fn remedy(error: &Error) -> String {
         (Fault::UnsupportedSignatureAlgorithmContext { .. }, _)
         | (Fault::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }, _) => format!(
             "it is signed with a weak or unknown algorithm, such as SHA-1; issue it again with -sha256, by an \
-             authority with a key of type {KEYS}"
+             authority with a key of type {SUPPORTED_KEYS}"
         ),
         (_, Some(webpki::Error::UnsupportedCertVersion)) => {
             "it is an X.509 version 1 certificate, which has no extensions; issue it again with a subjectAltName, as \
@@ -67,7 +67,7 @@ pub(super) fn remedy(error: &Error) -> String {
     }
 }
 
-/// The reason for refusing a certificate, where `rustls` has no name of its own for it.
+/// The underlying `webpki` error, for certificate errors that `rustls` has no variant for.
 pub(super) fn cause(error: &Error) -> Option<&webpki::Error> {
     let Error::InvalidCertificate(Fault::Other(other)) = error else { return None };
     other.0.downcast_ref()
@@ -83,7 +83,7 @@ pub(super) fn explain_for_node(error: &Error) -> String {
     explain(error, "--tls-ca FILE") + &advice
 }
 
-/// Explains a failure between a master and the neighbour that it calls.
+/// Explains a failure on a master's connection to a neighbour.
 pub(super) fn explain_for_neighbour(error: &Error) -> String {
     let advice = match error {
         Error::InvalidMessage(_) => "; ca=none in --neighbour calls it without TLS",
@@ -93,8 +93,8 @@ pub(super) fn explain_for_neighbour(error: &Error) -> String {
     explain(error, "ca=FILE in --neighbour") + advice
 }
 
-/// What helps if the other side refuses the certificate of this one.
-/// With `--tls-` as `options`, the text names `--tls-cert`.
+/// Advice for when the peer rejects this side's certificate. `options` is the option prefix: with `--tls-`, the text
+/// mentions `--tls-cert`.
 pub(super) fn advice(error: &Error, options: &str) -> String {
     let Error::AlertReceived(alert) = error else { return String::new() };
     match alert {
@@ -112,9 +112,9 @@ pub(super) fn advice(error: &Error, options: &str) -> String {
     }
 }
 
-/// How to convert a file that is not in the expected form, if its form is a known one. `tool` is the command of
-/// `openssl` for what is expected.
-pub(super) fn conversion(file: &[u8], tool: &str) -> Option<String> {
+/// If a file is in a recognised but unsupported format, explains how to convert it. `tool` is the `openssl` subcommand
+/// for the expected content.
+pub(super) fn conversion_hint(file: &[u8], tool: &str) -> Option<String> {
     let has = |text: &str| memmem::find(file, text.as_bytes()).is_some();
     Some(match file {
         [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..] => {
