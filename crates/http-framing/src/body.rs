@@ -5,25 +5,25 @@ use super::{MAX_HEAD_BYTES, Violation, bad, is_token};
 /// How the end of a body is found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
-    /// It has this many bytes.
+    /// The body has this many bytes.
     Fixed(u64),
-    /// It comes in chunks.
+    /// The body uses chunked encoding.
     Chunked,
 }
 
-/// Takes the content of one body from its encoding. Chunk extensions and trailers are checked and dropped.
+/// Extracts the content of one body from its transfer encoding. Chunk extensions and trailers are checked and dropped.
 #[derive(Clone, Debug)]
 pub struct BodyDecoder {
-    state: State,
-    /// Bytes that remain of the body or chunk; in a size line, the size so far.
+    state: DecoderState,
+    /// The bytes remaining in the body or chunk. While a size line is parsed, the size read so far.
     left: u64,
     /// Bytes of extensions and trailers so far.
     extras: usize,
 }
 
-/// What comes next.
+/// The part of the body that the decoder expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum DecoderState {
     Content,
     Size { digits: u8 },
     BeforeExtension,
@@ -45,20 +45,20 @@ impl BodyDecoder {
     /// A decoder at the start of a body.
     pub fn new(length: Length) -> BodyDecoder {
         let (state, left) = match length {
-            Length::Fixed(0) => (State::Done, 0),
-            Length::Fixed(bytes) => (State::Content, bytes),
-            Length::Chunked => (State::Size { digits: 0 }, 0),
+            Length::Fixed(0) => (DecoderState::Done, 0),
+            Length::Fixed(bytes) => (DecoderState::Content, bytes),
+            Length::Chunked => (DecoderState::Size { digits: 0 }, 0),
         };
         BodyDecoder { state, left, extras: 0 }
     }
 
     /// Whether the body has ended.
     pub fn is_done(&self) -> bool {
-        self.state == State::Done
+        self.state == DecoderState::Done
     }
 
-    /// Takes bytes from the front of `input` and returns the next piece of content. `None` if `input` is used up or the
-    /// body has ended.
+    /// Consumes bytes from `input`, and returns the next slice of content. Returns `None` once `input` is exhausted or
+    /// the body has ended.
     ///
     /// # Errors
     /// The chunked encoding is malformed, or its extensions and trailers are too long.
@@ -73,20 +73,25 @@ impl BodyDecoder {
         mut trailer: impl FnMut(u8),
     ) -> Result<Option<&'b [u8]>, Violation> {
         while let Some((byte, rest)) = input.split_first().filter(|_| !self.is_done()) {
-            if let State::Content | State::Chunk = self.state {
+            if let DecoderState::Content | DecoderState::Chunk = self.state {
                 let (content, rest) = input.split_at(input.len().min(self.left.try_into().unwrap_or(usize::MAX)));
                 *input = rest;
                 self.left -= content.len() as u64;
                 if self.left == 0 {
-                    self.state = if self.state == State::Chunk { State::ChunkCr } else { State::Done };
+                    self.state =
+                        if self.state == DecoderState::Chunk { DecoderState::ChunkCr } else { DecoderState::Done };
                 }
                 return Ok(Some(content));
             }
             *input = rest;
-            if let State::Trailer | State::TrailerName | State::TrailerValue | State::TrailerLf = self.state {
+            if let DecoderState::Trailer
+            | DecoderState::TrailerName
+            | DecoderState::TrailerValue
+            | DecoderState::TrailerLf = self.state
+            {
                 trailer(*byte);
             }
-            self.state = self.after(*byte).ok_or(bad("the chunked encoding of the body is malformed"))?;
+            self.state = self.next_state(*byte).ok_or(bad("the chunked encoding of the body is malformed"))?;
             if self.extras > MAX_HEAD_BYTES {
                 return Err(Violation { status: 431, detail: "chunk extensions and trailers are longer than 16 KiB" });
             }
@@ -94,9 +99,9 @@ impl BodyDecoder {
         Ok(None)
     }
 
-    /// The state after a byte that is not content. `None` if the byte may not stand here.
-    fn after(&mut self, byte: u8) -> Option<State> {
-        use State::*;
+    /// The state after a framing byte. `None` if the byte is not allowed here.
+    fn next_state(&mut self, byte: u8) -> Option<DecoderState> {
+        use DecoderState::*;
         let is_text = byte == b'\t' || !byte.is_ascii_control();
         self.extras += usize::from(!matches!(self.state, Size { .. } | SizeLf | ChunkCr | ChunkLf));
         Some(match (self.state, byte) {

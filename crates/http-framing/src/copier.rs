@@ -1,14 +1,14 @@
-//! Copies a body from one connection to another. Chunks are encoded anew, so the receiver never parses the sender's
+//! Copies an HTTP body from one connection to another. Chunks are re-encoded, so the receiver never parses the sender's
 //! framing.
 
 use std::io::Write;
 
 use super::{BodyDecoder, Length, Violation};
 
-/// Copies one body, in pieces of any size. It keeps nothing but the trailers.
+/// Copies one body incrementally, buffering only the trailers.
 #[derive(Debug)]
 pub struct BodyCopier {
-    /// `None`: the body ends with its connection.
+    /// `None` if the body is terminated by closing the connection.
     decoder: Option<BodyDecoder>,
     chunked: bool,
     trailers: Vec<u8>,
@@ -16,8 +16,8 @@ pub struct BodyCopier {
 }
 
 impl BodyCopier {
-    /// A copier for a body of this length, or `None` for one that ends with its connection. `chunked`: whether the copy
-    /// is written in chunks. Only then does it have trailers.
+    /// Creates a copier. `length` is `None` if the body ends when the connection closes. If `chunked` is set, the copy
+    /// uses chunked encoding and can have trailers.
     pub fn new(length: Option<Length>, chunked: bool) -> BodyCopier {
         let done = length == Some(Length::Fixed(0)) && !chunked;
         BodyCopier { decoder: length.map(BodyDecoder::new), chunked, trailers: Vec::new(), done }
@@ -28,7 +28,7 @@ impl BodyCopier {
         self.done
     }
 
-    /// Moves what belongs to the body from the front of `input` to `out`. `keeps` selects trailers by their name.
+    /// Moves body bytes from the front of `input` to `out`. `keeps` selects trailers by name.
     ///
     /// # Errors
     /// The chunked encoding is malformed. The copy stays incomplete.

@@ -1,4 +1,5 @@
-//! The head of a request: `httparse` splits it, and this module checks what decides its length and its receiver.
+//! Parses the head of a request: `httparse` splits it, and this module validates the fields that determine the body's
+//! length and the target.
 
 use std::mem::MaybeUninit;
 
@@ -6,15 +7,15 @@ use httparse::{Header, Status};
 
 use super::{Length, MAX_FIELDS, MAX_HEAD_BYTES, Violation, bad};
 
-/// Room for the fields of one head, on the stack of the caller.
+/// Storage for the header fields of one head, on the caller's stack.
 pub type FieldSpace<'b> = [MaybeUninit<Header<'b>>; MAX_FIELDS];
 
-/// Makes room for fields without writing to it.
+/// Creates uninitialised storage for header fields.
 pub const fn field_space<'b>() -> FieldSpace<'b> {
     [const { MaybeUninit::uninit() }; MAX_FIELDS]
 }
 
-/// A valid head.
+/// A validated HTTP request head: the request line and header fields.
 #[derive(Debug)]
 pub struct Head<'a> {
     /// The method, such as `GET`.
@@ -24,15 +25,15 @@ pub struct Head<'a> {
     pub target: &'a str,
     /// The path, not decoded. `*` if `OPTIONS` asks about the whole server.
     pub path: &'a str,
-    /// What follows `?`, not decoded.
+    /// The query string, not decoded.
     pub query: &'a str,
-    /// Host and port, from an absolute target or else from `Host`. Empty if HTTP/1.0 names none.
+    /// The host and port, from an absolute target or else from `Host`. Empty for an HTTP/1.0 request with neither.
     pub host: &'a str,
     /// Whether the version is 1.0 instead of 1.1.
     pub is_http_10: bool,
-    /// All fields in their order.
+    /// All header fields, in order.
     pub fields: &'a [Header<'a>],
-    /// The bytes of the head, with its empty line.
+    /// The length of the head in bytes, including the blank line.
     pub bytes: usize,
     /// The length of the body.
     pub length: Length,
@@ -50,7 +51,7 @@ impl<'a> Head<'a> {
     pub fn parse<'b: 'a>(input: &'b [u8], space: &'a mut FieldSpace<'b>) -> Result<Option<Head<'a>>, Violation> {
         let input = &input[..input.len().min(MAX_HEAD_BYTES)];
         let mut request = httparse::Request::new(&mut []);
-        let bytes = match request.parse_with_uninit_headers(input, space).map_err(|error| explain(error, input))? {
+        let bytes = match request.parse_with_uninit_headers(input, space).map_err(|error| to_violation(error, input))? {
             Status::Complete(bytes) => bytes,
             Status::Partial if input.len() < MAX_HEAD_BYTES => return Ok(None),
             Status::Partial if request.path.is_none() => {
@@ -75,7 +76,7 @@ impl<'a> Head<'a> {
             expects_continue: false,
         };
         head.length = head.body_length()?;
-        head.locate(head.target)?;
+        head.parse_target(head.target)?;
         let has_option = |option: &str| head.list("connection").any(|item| item.eq_ignore_ascii_case(option));
         head.keep_alive = !has_option("close") && (!head.is_http_10 || has_option("keep-alive"));
         if head.list("expect").any(|item| !item.eq_ignore_ascii_case("100-continue")) {
@@ -135,7 +136,7 @@ impl<'a> Head<'a> {
     }
 
     /// Sets host, path and query.
-    fn locate(&mut self, target: &'a str) -> Result<(), Violation> {
+    fn parse_target(&mut self, target: &'a str) -> Result<(), Violation> {
         let named = self.single("host")?.or(self.is_http_10.then_some("")).ok_or(bad("Host is missing"))?;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let is_web = |scheme: &str| scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
@@ -171,7 +172,8 @@ fn is_host(host: &str) -> bool {
     }
 }
 
-/// Whether a server that normalises names, as CGI does, could take this name for a field that gives the length.
+/// Whether a server that normalises header names, as CGI does, could mistake this one for Content-Length or
+/// Transfer-Encoding.
 fn resembles_length(name: &str) -> bool {
     fn letters(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
@@ -180,7 +182,7 @@ fn resembles_length(name: &str) -> bool {
     resembles("content-length") || resembles("transfer-encoding")
 }
 
-fn explain(error: httparse::Error, input: &[u8]) -> Violation {
+fn to_violation(error: httparse::Error, input: &[u8]) -> Violation {
     match error {
         httparse::Error::TooManyHeaders => Violation { status: 431, detail: "the head has more than 100 fields" },
         _ if input.starts_with(b"PRI * HTTP/2") => Violation { status: 505, detail: "this server speaks HTTP/1.1" },

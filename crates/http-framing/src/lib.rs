@@ -15,16 +15,17 @@ mod tests;
 pub use body::{BodyDecoder, Length};
 pub use copier::BodyCopier;
 pub use head::{FieldSpace, Head, field_space};
-pub use reader::{Reader, Receiver};
+pub use reader::{Reader, RequestHandler};
 pub use response::ResponseHead;
 
-/// Bytes of a head, and of the extensions and trailers of a chunked body. Cookies of other programs on `localhost` fit.
+/// The maximum size of a head, and of a chunked body's extensions and trailers. It allows for other programs' cookies
+/// on `localhost`.
 pub const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// Fields in a head. Browsers send about twenty.
+/// The maximum number of header fields. Browsers send about twenty.
 pub const MAX_FIELDS: usize = 100;
 
-/// Bytes of a body that [`Reader`] collects. A body becomes a message, so it is as long as a line.
+/// The maximum size of a body that [`Reader`] collects. A body becomes a message, so it has the same limit as a line.
 pub const MAX_BODY_BYTES: usize = mutirao_wire::MAX_LINE_BYTES;
 
 /// Why a request cannot be read. The connection must be closed, because the start of the next request is unknown.
@@ -32,7 +33,7 @@ pub const MAX_BODY_BYTES: usize = mutirao_wire::MAX_LINE_BYTES;
 pub struct Violation {
     /// The status of the response.
     pub status: u16,
-    /// What is wrong, for people.
+    /// What is wrong, for display.
     pub detail: &'static str,
 }
 

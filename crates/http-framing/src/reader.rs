@@ -8,20 +8,22 @@ use mutirao_wire::time::Time;
 
 use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 
-/// Time from the first byte of a request to the end of its body. The longest value then needs 35 KiB/s.
+/// The time limit from the first byte of a request to the end of its body. The largest shared value then needs 35
+/// KiB/s.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Takes a request from a [`Reader`].
-pub trait Receiver {
+/// Handles the requests that a [`Reader`] collects.
+pub trait RequestHandler {
     type Output;
     type Error: From<Violation>;
 
-    /// Whether the body may have 1 MiB. Asked before a body that is chunked or longer than [`MAX_BODY_BYTES`].
+    /// Whether the body may be up to 1 MiB. Called before reading a body that is chunked or longer than
+    /// [`MAX_BODY_BYTES`].
     fn allows_long_body(&mut self, _: &Head<'_>) -> Result<bool, Self::Error> {
         Ok(false)
     }
 
-    /// Whether the receiver reads the body itself. It then gets the head at once, and the reader must not be used
+    /// Whether the handler reads the body itself. It then gets the head immediately, and the reader must not be used
     /// again.
     fn streams_body(&self, _: &Head<'_>) -> bool {
         false
@@ -30,7 +32,7 @@ pub trait Receiver {
     fn handle(self, head: &Head<'_>, body: &[u8]) -> Self::Output;
 }
 
-impl<T, F: FnOnce(&Head<'_>, &[u8]) -> T> Receiver for F {
+impl<T, F: FnOnce(&Head<'_>, &[u8]) -> T> RequestHandler for F {
     type Output = T;
     type Error = Violation;
 
@@ -41,12 +43,12 @@ impl<T, F: FnOnce(&Head<'_>, &[u8]) -> T> Receiver for F {
 
 /// Reads the requests of one connection. Between requests it holds no memory.
 #[derive(Debug, Default)]
-pub struct Reader(Option<Box<Partial>>);
+pub struct Reader(Option<Box<PartialRequest>>);
 
-/// A request that has begun.
+/// A partially received request.
 #[derive(Debug)]
-struct Partial {
-    begun: Time,
+struct PartialRequest {
+    started_at: Time,
     head: Vec<u8>,
     /// `None` until the head is complete.
     decoder: Option<BodyDecoder>,
@@ -55,8 +57,8 @@ struct Partial {
 }
 
 impl Reader {
-    /// Takes bytes from the front of `input` until a request is complete, and passes its head and body to `handle`.
-    /// `None` if `input` is used up before that. Appends `100 Continue` to `out` if the client waits for it.
+    /// Consumes `input` until a request is complete, then passes its head and body to `handle`. Returns `None` if more
+    /// input is needed. Appends `100 Continue` to `out` if the client expects it.
     ///
     /// # Errors
     /// The request is malformed, ambiguous or too large. The reader must not be used again.
@@ -67,17 +69,17 @@ impl Reader {
         out: &mut Vec<u8>,
         handle: impl FnOnce(&Head<'_>, &[u8]) -> T,
     ) -> Result<Option<T>, Violation> {
-        self.read_for(input, now, out, handle)
+        self.read_with_handler(input, now, out, handle)
     }
 
-    /// Like [`Reader::read`], for a receiver that may allow long bodies.
+    /// Like [`Reader::read`], for a handler that may allow long bodies.
     #[doc(hidden)]
-    pub fn read_for<R: Receiver>(
+    pub fn read_with_handler<R: RequestHandler>(
         &mut self,
         input: &mut &[u8],
         now: Time,
         out: &mut Vec<u8>,
-        mut receiver: R,
+        mut handler: R,
     ) -> Result<Option<R::Output>, R::Error> {
         if self.0.is_none() {
             // Some clients send an empty line after a body. It does not begin a request.
@@ -88,40 +90,47 @@ impl Reader {
                 return Ok(None);
             }
             if let Some(head) = Head::parse(input, &mut field_space())?
-                && !receiver.streams_body(&head)
+                && !handler.streams_body(&head)
                 && let Some(length) = short_length(&head)
                 && let Some((body, rest)) = input[head.bytes..].split_at_checked(length)
             {
                 *input = rest;
-                return Ok(Some(receiver.handle(&head, body)));
+                return Ok(Some(handler.handle(&head, body)));
             }
         }
-        let begin =
-            || Box::new(Partial { begun: now, head: Vec::new(), decoder: None, body: Vec::new(), may_be_long: false });
+        let begin = || {
+            Box::new(PartialRequest {
+                started_at: now,
+                head: Vec::new(),
+                decoder: None,
+                body: Vec::new(),
+                may_be_long: false,
+            })
+        };
         let mut partial = self.0.take().unwrap_or_else(begin);
-        if !partial.extend(input, out, &mut receiver)? {
+        if !partial.extend(input, out, &mut handler)? {
             self.0 = Some(partial);
             return Ok(None);
         }
-        Ok(Head::parse(&partial.head, &mut field_space())?.map(|head| receiver.handle(&head, &partial.body)))
+        Ok(Head::parse(&partial.head, &mut field_space())?.map(|head| handler.handle(&head, &partial.body)))
     }
 
-    /// When the request that has begun must be complete. `None` between requests.
+    /// The deadline for completing the current request. `None` between requests.
     pub fn deadline(&self) -> Option<Time> {
-        self.0.as_ref().map(|it| it.begun + if it.decoder.is_some() { BODY_DEADLINE } else { HEAD_DEADLINE })
+        self.0.as_ref().map(|it| it.started_at + if it.decoder.is_some() { BODY_DEADLINE } else { HEAD_DEADLINE })
     }
 }
 
-impl Partial {
-    /// Takes what belongs to this request, and returns whether it is complete.
-    fn extend<R: Receiver>(
+impl PartialRequest {
+    /// Consumes this request's bytes from `input`, and returns whether the request is complete.
+    fn extend<R: RequestHandler>(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        receiver: &mut R,
+        handler: &mut R,
     ) -> Result<bool, R::Error> {
         if self.decoder.is_none() {
-            self.extend_head(input, out, receiver)?;
+            self.extend_head(input, out, handler)?;
         }
         let Some(decoder) = &mut self.decoder else { return Ok(false) };
         while let Some(content) = decoder.next(input)? {
@@ -131,11 +140,11 @@ impl Partial {
         Ok(decoder.is_done())
     }
 
-    fn extend_head<R: Receiver>(
+    fn extend_head<R: RequestHandler>(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        receiver: &mut R,
+        handler: &mut R,
     ) -> Result<(), R::Error> {
         let before = self.head.len();
         let new = &input[..input.len().min(MAX_HEAD_BYTES - before)];
@@ -144,11 +153,11 @@ impl Partial {
         let may_end = new.contains(&b'\n') || self.head.len() == MAX_HEAD_BYTES;
         if may_end && let Some(head) = Head::parse(&self.head, &mut field_space())? {
             *input = &input[head.bytes - before..];
-            if receiver.streams_body(&head) {
+            if handler.streams_body(&head) {
                 self.decoder = Some(BodyDecoder::new(Length::Fixed(0)));
                 return Ok(());
             }
-            self.may_be_long = short_length(&head).is_none() && receiver.allows_long_body(&head)?;
+            self.may_be_long = short_length(&head).is_none() && handler.allows_long_body(&head)?;
             if let Length::Fixed(length) = head.length {
                 check_length(length, self.may_be_long)?;
             }
@@ -163,16 +172,16 @@ impl Partial {
     }
 }
 
-/// The length of the body. `None` if it is chunked or long.
+/// The body's length, unless it is chunked or exceeds `MAX_BODY_BYTES`.
 fn short_length(head: &Head<'_>) -> Option<usize> {
     let Length::Fixed(length) = head.length else { return None };
     length.try_into().ok().filter(|length| *length <= MAX_BODY_BYTES)
 }
 
 fn check_length(length: u64, may_be_long: bool) -> Result<(), Violation> {
-    let (most, detail) = match may_be_long {
+    let (limit, detail) = match may_be_long {
         true => (MAX_VALUE_BYTES, "the body is longer than 1 MiB"),
         false => (MAX_BODY_BYTES, "the body is longer than 64 KiB"),
     };
-    if length > most as u64 { Err(Violation { status: 413, detail }) } else { Ok(()) }
+    if length > limit as u64 { Err(Violation { status: 413, detail }) } else { Ok(()) }
 }

@@ -1,22 +1,22 @@
-//! The head of a response, as a proxy reads it.
+//! Parses and validates the head of an HTTP response, for the proxy and the client.
 
 use httparse::{Header, ParserConfig, Status};
 
 use super::{FieldSpace, Length, MAX_HEAD_BYTES, Violation, items};
 
-/// A valid head of a response.
+/// A validated HTTP response head.
 #[derive(Debug)]
 pub struct ResponseHead<'a> {
     /// The status, from 100 to 999.
     pub status: u16,
-    /// The text after the status. It may be empty.
+    /// The reason phrase, which may be empty.
     pub reason: &'a str,
-    /// All fields in their order.
+    /// All header fields, in order.
     pub fields: &'a [Header<'a>],
-    /// The bytes of the head, with its empty line.
+    /// The length of the head in bytes, including the blank line.
     pub bytes: usize,
-    /// The length that the fields declare. `None`: a body ends with the connection. Responses to `HEAD`, and those with
-    /// status 1xx, 204 or 304, have no body whatever they declare.
+    /// The declared body length, or `None` if the body ends when the connection closes. Responses to `HEAD`, and those
+    /// with status 1xx, 204 or 304, have no body regardless.
     pub length: Option<Length>,
     /// Whether the connection may carry another request.
     pub keep_alive: bool,
@@ -32,7 +32,8 @@ impl<'a> ResponseHead<'a> {
         let input = &input[..input.len().min(MAX_HEAD_BYTES)];
         let mut response = httparse::Response::new(&mut []);
         let mut parser = ParserConfig::default();
-        // A proxy must remove white space before a colon (RFC 9112 section 5.1). The names come without it.
+        // A proxy must strip whitespace before the colon (RFC 9112 section 5.1). The parser returns the names without
+        // it.
         parser.allow_spaces_after_header_name_in_responses(true);
         let bytes = match parser.parse_response_with_uninit_headers(&mut response, input, space) {
             Ok(Status::Complete(bytes)) => bytes,

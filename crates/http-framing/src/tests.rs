@@ -1,11 +1,11 @@
-//! The requirements of RFC 9110 and 9112 for reading requests. Those for responses are in `tests/it/http/semantics.rs`.
+//! Tests request parsing against RFC 9110 and 9112. The tests for responses are in `tests/it/http/semantics.rs`.
 
 use mutirao_wire::time::Time;
 
 use super::*;
 
-/// Each request as `method host path?query body`, with `!` if the connection ends after it, and the status of a
-/// violation.
+/// Parses `text` and summarises each request as `method host path?query body`, plus `!` if it closes the connection. A
+/// violation adds its status.
 fn read(text: &str, piece: usize) -> String {
     let mut reader = Reader::default();
     let mut seen = Vec::new();

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_http_framing::{Head, Reader, Receiver};
+use mutirao_http_framing::{Head, Reader, RequestHandler};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
 
@@ -152,7 +152,8 @@ impl HttpSession {
         let current = &mut self.current;
         let caller = &mut self.caller;
         current.options.head_only |= is_new && input.starts_with(b"HEAD ");
-        let read = self.reader.read_for(input, view.now, out, RequestDispatcher { current, api, view, caller });
+        let read =
+            self.reader.read_with_handler(input, view.now, out, RequestDispatcher { current, api, view, caller });
         let handled = read.transpose()?.unwrap_or_else(Err);
         self.last_activity = view.now;
         match handled {
@@ -283,7 +284,7 @@ struct RequestDispatcher<'a> {
     caller: &'a mut HttpCaller,
 }
 
-impl Receiver for RequestDispatcher<'_> {
+impl RequestHandler for RequestDispatcher<'_> {
     type Output = HandlerResult;
     type Error = Response;
 
