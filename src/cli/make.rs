@@ -14,7 +14,7 @@ use std::{env, io};
 use clap::Args;
 use mutirao_client::engine::terminal::exported;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical_parent};
-use mutirao_os::{Commit, Stamp, replace_private};
+use mutirao_os::{CommitMode, FileStamp, replace_private};
 use mutirao_wire::shell;
 use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
 
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &MakeArgs) -> Result<u8, Box<dyn Error>> {
     let dir = mutirao_os::local_directory().or(cfg!(target_os = "macos").then(env::temp_dir));
     let dir = dir.ok_or("cannot create a private directory in /var/tmp or /tmp")?;
     let name = format!("mutirao-make-{:08x}", checksum(SCRIPT));
-    replace_private(&dir, &name, SCRIPT.as_bytes(), Commit::UNSYNCED)?;
+    replace_private(&dir, &name, SCRIPT.as_bytes(), CommitMode::UNSYNCED)?;
     make.args(&args.words)
         .env("GPATH", env::var("GPATH").unwrap_or_default() + "$(MUTIRAO_MAKE_HOOK)")
         .env("MUTIRAO_MAKE_HOOK", HOOK)
@@ -109,7 +109,7 @@ pub(crate) fn makefile_exports() -> Vec<(String, String)> {
 fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
     let is_unshared = |word: &String| {
         let path = Path::new(word);
-        let is_program = Stamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0);
+        let is_program = FileStamp::at(path).is_ok_and(|stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0);
         let is_installed = is_program && path.starts_with("/usr") || path.starts_with("/usr/include");
         MACHINE_LOCAL_DIRS.iter().any(|dir| path.starts_with(dir))
             && !projects.iter().any(|dir| path.starts_with(dir))
@@ -128,7 +128,7 @@ fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
 #[derive(Clone)]
 pub(crate) struct MakeTarget {
     path: PathBuf,
-    before: Option<Stamp>,
+    before: Option<FileStamp>,
 }
 
 impl MakeTarget {
@@ -147,7 +147,7 @@ impl MakeTarget {
             && !is_plain_echo
             && !must_run_locally(line, &projects)
         {
-            return Ok(MakeTarget { before: Stamp::at(&path).ok(), path });
+            return Ok(MakeTarget { before: FileStamp::at(&path).ok(), path });
         }
         let line = if is_plain_echo { format!("exec {line}") } else { line.clone() };
         Err(exec_command(Command::new(program).args(flags).arg(line).env_remove(TARGET_VARIABLE)))
@@ -158,7 +158,7 @@ impl MakeTarget {
     pub(crate) fn written(&self) -> Option<(Option<SystemTime>, (u64, u64))> {
         let _: io::Result<_> = Path::new(".").join(&self.path).with_file_name("").read_dir();
         let metadata = self.path.is_file().then(|| File::open(&self.path)?.metadata())?.ok()?;
-        let stamp = Stamp::of(&metadata);
+        let stamp = FileStamp::of(&metadata);
         (Some(stamp) != self.before).then(|| (metadata.created().ok(), stamp.id))
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use mutirao_client::files::bundle::{CondaBundle, INSTALLER};
 use mutirao_files::local::with_path;
-use mutirao_os::{Commit, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
+use mutirao_os::{CommitMode, create_dir, create_scratch_dir, remove_all, replace_private, state_directory};
 use mutirao_wire::conda::BUNDLE;
 use tempfile::{NamedTempFile, TempDir};
 
@@ -105,7 +105,12 @@ impl BundleCache {
             fs::rename(made, dir.join(BUNDLE))?;
         }
         create_dir(&self.lists).map_err(with_path(&self.lists))?;
-        replace_private(&self.lists, key, &serde_json::to_vec(list)?, Commit { syncs_dir: false, ..Commit::DURABLE })?;
+        replace_private(
+            &self.lists,
+            key,
+            &serde_json::to_vec(list)?,
+            CommitMode { syncs_dir: false, ..CommitMode::DURABLE },
+        )?;
         let _: io::Result<()> = remove_all(&self.dir.join("work")).and(remove_all(&self.unfinished()));
         trim(&self.lists, MAX_LISTS)?;
         trim(&self.bundles(), MAX_BUNDLES)?;

@@ -12,7 +12,7 @@ use std::path::{MAIN_SEPARATOR, Path, PathBuf};
 use ignore::WalkBuilder;
 use mutirao_files::local::{hash_file, with_path};
 use mutirao_files::scan::IGNORE_FILE;
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 use zip::write::SimpleFileOptions;
@@ -155,7 +155,7 @@ impl EditableProject {
         }
         for (name, (path, _)) in &files {
             let mut file = File::open(path).map_err(with_path(path))?;
-            let Stamp { mode, size, .. } = Stamp::of(&file.metadata()?);
+            let FileStamp { mode, size, .. } = FileStamp::of(&file.metadata()?);
             let options = SimpleFileOptions::default().unix_permissions(if mode & 0o100 == 0 { 0o644 } else { 0o755 });
             packed.start_file(name, options.large_file(size >= u32::MAX.into()))?;
             io::copy(&mut file, &mut packed)?;

@@ -34,7 +34,7 @@ use cache::BundleCache;
 use environment_file::EnvironmentFile;
 use mamba::Micromamba;
 use mutirao_client::files::bundle::{CondaBundle, INSTALLER, ORDER_FILE, PACKAGES, WHEELS};
-use mutirao_os::Commit;
+use mutirao_os::CommitMode;
 use mutirao_wire::conda::BUNDLE;
 use solved_list::SolvedList;
 pub use step::{CondaReporter, DownloadProgress, StepDisplay};
@@ -98,7 +98,7 @@ fn with_best_installer(bundle: CondaBundle, reporter: CondaReporter) -> io::Resu
     let copy = tempfile::NamedTempFile::new_in(bundle.path.with_file_name(""))?;
     fs::copy(better, &copy)?;
     set_fixed_times(copy.path())?;
-    Commit::DURABLE.persist(copy, &cached)?;
+    CommitMode::DURABLE.persist(copy, &cached)?;
     CondaBundle::open(&bundle.path, bundle.needs)
 }
 

@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 pub use mutirao_os::remove_all;
 
 use crate::listing::ListingMap;
@@ -23,12 +23,12 @@ pub fn set_modified(file: &File, nanoseconds: i64) {
 }
 
 /// Hashes a file, retrying if it changes meanwhile. Returns its content hash and its stamp.
-pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
+pub fn hash_file(path: &Path) -> io::Result<(Object, FileStamp)> {
     for _ in 0..MAX_HASH_TRIES {
         let mut file = File::open(path)?;
-        let before = Stamp::of(&file.metadata()?);
+        let before = FileStamp::of(&file.metadata()?);
         let object = Object::from_reader(&mut file, before.size);
-        if Stamp::of(&file.metadata()?) == before {
+        if FileStamp::of(&file.metadata()?) == before {
             return Ok((object?, before));
         }
     }
@@ -39,7 +39,7 @@ pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
 #[derive(Clone)]
 pub enum ObjectOrigin {
     /// A file, with its stamp at the time of hashing.
-    Path(PathBuf, Stamp),
+    Path(PathBuf, FileStamp),
     /// A temporary file, and the object's offset in it.
     TempFile(std::sync::Arc<File>, u64),
 }
@@ -57,7 +57,7 @@ impl LocalObjects {
     /// Finds a file that has changed since it was hashed.
     pub fn find_changed(&self) -> Option<&Path> {
         self.files.values().find_map(|origin| match origin {
-            ObjectOrigin::Path(path, stamp) if Stamp::at(path).ok() != Some(*stamp) => Some(&**path),
+            ObjectOrigin::Path(path, stamp) if FileStamp::at(path).ok() != Some(*stamp) => Some(&**path),
             _ => None,
         })
     }

@@ -18,7 +18,7 @@ use exclusions::IgnoreRules;
 pub use exclusions::{Exclusions, IGNORE_FILE};
 use hash_cache::HashCache;
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use crate::listing::too_many_entries;
 use crate::local::{LocalObjects, ObjectOrigin, hash_file, with_path};
@@ -54,7 +54,7 @@ impl InputScan {
         let metadata = path.metadata().map_err(with_path(path))?;
         // Files in /proc report a size of zero.
         if !metadata.is_dir() && (!metadata.is_file() || metadata.len() == 0) {
-            let stamp = metadata.is_file().then(|| Stamp::of(&metadata));
+            let stamp = metadata.is_file().then(|| FileStamp::of(&metadata));
             return File::open(path)
                 .and_then(|pipe| self.add_stream(name, exclusions.limited(pipe), stamp))
                 .map_err(with_path(path));
@@ -71,7 +71,7 @@ impl InputScan {
     }
 
     /// Adds a stream that can be read only once. It is copied to a temporary file, so that its upload can be resumed.
-    pub fn add_stream(&mut self, name: TreePath, mut from: impl Read, stamp: Option<Stamp>) -> io::Result<()> {
+    pub fn add_stream(&mut self, name: TreePath, mut from: impl Read, stamp: Option<FileStamp>) -> io::Result<()> {
         let mut copy = tempfile::tempfile()?;
         let size = io::copy(&mut from, &mut copy)?;
         copy.rewind()?;
@@ -110,7 +110,7 @@ impl InputWalker<'_> {
         depth: usize,
     ) -> io::Result<()> {
         if metadata.is_file() {
-            let known = self.hashes.get(path, within, Stamp::of(metadata));
+            let known = self.hashes.get(path, within, FileStamp::of(metadata));
             let (content, stamp) =
                 known.map_or_else(|| self.hash(path, within, metadata), Ok).map_err(with_path(path))?;
             self.scan.local.files.insert(content, ObjectOrigin::Path(path.to_owned(), stamp));
@@ -198,8 +198,8 @@ impl InputWalker<'_> {
         is_skipped
     }
 
-    fn hash(&mut self, path: &Path, within: &TreePath, metadata: &Metadata) -> io::Result<(Object, Stamp)> {
-        let before = Stamp::of(metadata);
+    fn hash(&mut self, path: &Path, within: &TreePath, metadata: &Metadata) -> io::Result<(Object, FileStamp)> {
+        let before = FileStamp::of(metadata);
         self.ignore_rules.check_size(before.size)?;
         let is_cacheable = self.hashes.prepare(path, before);
         let (content, stamp) = hash_file(path)?;

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use crate::{Object, refused};
 
@@ -146,7 +146,7 @@ impl FileEntry {
     }
 
     /// Creates an entry with the permissions and modification time of `stamp`.
-    pub fn from_stamp(content: Object, stamp: Stamp) -> FileEntry {
+    pub fn from_stamp(content: Object, stamp: FileStamp) -> FileEntry {
         FileEntry { content, mode: stamp.mode, modified: Some(stamp.modified_nanoseconds()) }
     }
 

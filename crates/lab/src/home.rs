@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use mutirao_os::{Commit, replace_private};
+use mutirao_os::{CommitMode, replace_private};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -39,7 +39,7 @@ impl LabHome {
         let base = mutirao_store::default_base()?;
         let plain = LabHome(base.join("lab"));
         // Keep a directory that release 0.4.0 set up on a cluster file system, because its nodes may still be running.
-        let is_kept = mutirao_os::is_on_cluster_disk(&base) && plain.path("machine.json").exists();
+        let is_kept = mutirao_os::is_on_cluster_filesystem(&base) && plain.path("machine.json").exists();
         // Network home directories are often shared, so each host gets its own lab directory. On a local disk, the
         // directory must survive a change of host name.
         Ok(if mutirao_os::is_on_network(&base) && !is_kept { crate::hosts::find(&base) } else { plain })
@@ -64,19 +64,19 @@ impl LabHome {
 
     /// Replaces a file durably, unless its content is unchanged.
     pub fn write(&self, name: &str, text: &str) -> LabResult<()> {
-        self.replace(name, text, Commit::DURABLE)
+        self.replace(name, text, CommitMode::DURABLE)
     }
 
     /// Like [`LabHome::write`], but without fsync, so a power failure may leave the file unchanged or empty.
     pub(crate) fn write_unsynced(&self, name: &str, text: &str) -> LabResult<()> {
-        self.replace(name, text, Commit::UNSYNCED)
+        self.replace(name, text, CommitMode::UNSYNCED)
     }
 
-    fn replace(&self, name: &str, text: &str, commit: Commit) -> LabResult<()> {
+    fn replace(&self, name: &str, text: &str, commit: CommitMode) -> LabResult<()> {
         if self.read(name)? == text {
             return Ok(());
         }
-        let written = replace_private(&self.0, name, text.as_bytes(), Commit { waits_for_readers: true, ..commit });
+        let written = replace_private(&self.0, name, text.as_bytes(), CommitMode { waits_for_readers: true, ..commit });
         Ok(written.map_err(|error| format!("cannot write {}: {error}", self.path(name).display()))?)
     }
 

@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 /// The polling interval while nothing changes. Wake-ups are the main cost of an idle lab.
 pub const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct FileWatch {
-    stamps: Vec<Option<Stamp>>,
+    stamps: Vec<Option<FileStamp>>,
     active_period: Duration,
     max_interval: Duration,
     changed_at: Option<Instant>,
@@ -32,7 +32,7 @@ impl FileWatch {
 
     /// Whether these files or directories should be read now.
     pub fn is_due(&mut self, paths: impl IntoIterator<Item = impl AsRef<Path>>, now: Instant) -> bool {
-        let stamps = Vec::from_iter(paths.into_iter().map(|path| Stamp::at(path).ok()));
+        let stamps = Vec::from_iter(paths.into_iter().map(|path| FileStamp::at(path).ok()));
         if stamps != self.stamps {
             self.stamps = stamps;
             self.changed_at = Some(now);

@@ -31,7 +31,7 @@ pub fn now() -> Time {
     Time::from_micros(1 + mutirao_wire::time::micros(START.elapsed()))
 }
 
-/// The time since 1970 by the wall clock, which people and programs may set. Zero if it shows an earlier date.
+/// The wall-clock time since 1970, which may jump. Zero if the clock is set to an earlier date.
 pub fn wall_clock() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

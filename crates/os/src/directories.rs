@@ -1,4 +1,4 @@
-//! Where a user's state is kept, and directories that only their owner can enter.
+//! The location of a user's state, private directories, and detection of network file systems.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -28,26 +28,26 @@ fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Res
     Ok(base.join("mutirao"))
 }
 
-/// Whether other machines may see this path too. It need not exist. Only Linux is asked.
+/// Whether the path is on a network file system. It need not exist. Always false except on Linux.
 pub fn is_on_network(path: &Path) -> bool {
-    mount_of(path) != Mount::Local
+    mount_kind(path) != Mount::Local
 }
 
-/// The types of Weka, GFS2, OCFS2, PanFS and OrangeFS.
-const CLUSTER_DISKS: [u32; 5] = [0x18031977, 0x1161970, 0x7461636f, 0xaad7aaea, 0x20030528];
+/// The file system magic numbers of Weka, GFS2, OCFS2, PanFS and OrangeFS.
+const CLUSTER_FILESYSTEMS: [u32; 5] = [0x18031977, 0x1161970, 0x7461636f, 0xaad7aaea, 0x20030528];
 
-/// The types of OpenAFS and of the kernel's AFS.
+/// The file system magic numbers of OpenAFS and the kernel's AFS.
 const AFS: [u32; 2] = [0x5346414f, 0x6b414653];
 
-/// Whether this path is on a shared file system that releases up to 0.4.0 take for a local one.
-pub fn is_on_cluster_disk(path: &Path) -> bool {
-    CLUSTER_DISKS.contains(&type_of(path))
+/// Whether the path is on a cluster file system that releases up to 0.4.0 mistook for a local one.
+pub fn is_on_cluster_filesystem(path: &Path) -> bool {
+    CLUSTER_FILESYSTEMS.contains(&filesystem_type(path))
 }
 
 /// Whether access to this path needs a Kerberos ticket or an AFS token, which expires.
 pub fn needs_ticket(path: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    AFS.contains(&type_of(path)) || path.canonicalize().is_ok_and(|path| has_kerberos(&mounts, &path))
+    AFS.contains(&filesystem_type(path)) || path.canonicalize().is_ok_and(|path| has_kerberos(&mounts, &path))
 }
 
 fn has_kerberos(mounts: &str, path: &Path) -> bool {
@@ -56,9 +56,9 @@ fn has_kerberos(mounts: &str, path: &Path) -> bool {
     innermost.is_some_and(|(_, options)| options.contains("sec=krb5"))
 }
 
-pub(crate) fn mount_of(path: &Path) -> Mount {
-    match type_of(path) {
-        found if CLUSTER_DISKS.contains(&found) || AFS.contains(&found) => Mount::Network,
+pub(crate) fn mount_kind(path: &Path) -> Mount {
+    match filesystem_type(path) {
+        found if CLUSTER_FILESYSTEMS.contains(&found) || AFS.contains(&found) => Mount::Network,
         // NFS, Ceph, Lustre, GPFS and BeeGFS.
         0x6969 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => Mount::Network,
         // CIFS, SMB2, and FUSE for GlusterFS and sshfs.
@@ -68,16 +68,16 @@ pub(crate) fn mount_of(path: &Path) -> Mount {
 }
 
 #[cfg(target_os = "linux")]
-fn type_of(path: &Path) -> u32 {
+fn filesystem_type(path: &Path) -> u32 {
     path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()).map_or(0, |system| system.f_type as u32)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn type_of(_path: &Path) -> u32 {
+fn filesystem_type(_path: &Path) -> u32 {
     0
 }
 
-/// Makes or finds a directory on a disk of this machine that only this user can enter, and in which programs can run.
+/// Finds or creates a private directory for this user, on a local disk that is not mounted `noexec`.
 #[cfg(target_os = "linux")]
 pub fn local_directory() -> Option<PathBuf> {
     use std::os::unix::fs::MetadataExt;
@@ -86,7 +86,7 @@ pub fn local_directory() -> Option<PathBuf> {
 
     let user = rustix::process::geteuid().as_raw();
     let runs_programs = |base: &Path| statvfs(base).is_ok_and(|disk| !disk.f_flag.contains(StatVfsMountFlags::NOEXEC));
-    // Anybody could have made something of this name.
+    // Another user could have created an entry with this name, so check its owner and mode.
     let is_private = |found: fs::Metadata| found.is_dir() && found.uid() == user && found.mode() & 0o077 == 0;
     let bases = ["/var/tmp", "/scratch", "/tmp"].map(Path::new).into_iter();
     let mut dirs = bases
@@ -95,13 +95,13 @@ pub fn local_directory() -> Option<PathBuf> {
     dirs.find(|dir| create_scratch_dir(dir).is_ok() && fs::symlink_metadata(dir).is_ok_and(is_private))
 }
 
-/// Only Linux tells which disks are local.
+/// Always `None`: local disks can only be identified on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn local_directory() -> Option<PathBuf> {
     None
 }
 
-/// The bytes that this user can still write to the disk of `dir`, and the size of that disk. Only Unix is asked.
+/// The free bytes available to this user on the disk of `dir`, and the disk's total size. `None` except on Unix.
 pub fn disk_space(_dir: &Path) -> Option<(u64, u64)> {
     #[cfg(unix)]
     return rustix::fs::statvfs(_dir)
@@ -128,14 +128,14 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|path| !path.exists()).count();
     create_scratch_dir(&dir)?;
-    // The name of a directory is stored in its parent. A parent that may not be read cannot be synced.
+    // Sync the parent of each new directory, since it holds the entry. An unreadable parent cannot be synced.
     dir.ancestors().skip(1).take(missing).try_for_each(|parent| match sync_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         result => result,
     })
 }
 
-/// Like [`create_dir`], without waiting for the disk. A power cut may lose the directory.
+/// Like [`create_dir`], but without syncing, so a power cut may lose the directory.
 pub fn create_scratch_dir(dir: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_place_follows_the_system() {
+    fn the_state_directory_depends_on_the_system() {
         let vars = |pairs: &'static [(&str, &str)]| {
             move |name: &str| pairs.iter().find(|pair| pair.0 == name).map(|pair| PathBuf::from(pair.1))
         };

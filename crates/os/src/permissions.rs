@@ -1,10 +1,10 @@
-//! What this user may do with a file, and the access control lists and other extended attributes that a file carries.
+//! File permission checks, and copying of access control lists and other extended attributes.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// The number of this user. 0 on Windows, like the owner in a [`Stamp`](crate::Stamp).
+/// The effective user id. 0 on Windows, like the owner in a [`FileStamp`](crate::FileStamp).
 pub fn user_id() -> u32 {
     #[cfg(unix)]
     return rustix::process::geteuid().as_raw();
@@ -12,7 +12,7 @@ pub fn user_id() -> u32 {
     0
 }
 
-/// Whether the system denies this user writing to the file, or creating entries in the directory. False if it is missing.
+/// Whether this user is denied write access to the file or directory. False if it does not exist.
 #[cfg(unix)]
 pub fn is_write_protected(path: &Path) -> bool {
     use rustix::io::Errno;
@@ -25,28 +25,29 @@ pub fn is_write_protected(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().readonly())
 }
 
-/// Gives `to` the extended attributes of the file at `from`. Fails only if an access control list cannot be copied,
-/// because without it the group bits of the mode would grant what was only their mask.
+/// Copies the extended attributes of `from` to `to`. Only failing to copy an ACL is an error: without it, the mode's
+/// group bits, which were just the ACL's mask, would grant real access.
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 pub fn copy_extended_attributes(from: &Path, to: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr, listxattr};
 
     const ACL: &[u8] = b"system.posix_acl_access";
     let read = |call: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
-        let with_room = |size| {
+        let with_capacity = |size| {
             let mut bytes = vec![0; size];
             call(&mut bytes).map(|count| bytes[..count].to_vec())
         };
-        // Linux allows no longer list or value.
-        with_room(512).or_else(|error| if error == rustix::io::Errno::RANGE { with_room(64 << 10) } else { Err(error) })
+        // 64 KiB is Linux's limit for an attribute list or value.
+        with_capacity(512)
+            .or_else(|error| if error == rustix::io::Errno::RANGE { with_capacity(64 << 10) } else { Err(error) })
     };
     let Ok(names) = read(&|buffer| listxattr(from, buffer)) else { return Ok(()) };
     let names = Vec::from_iter(names.split(|byte| *byte == 0).filter(|name| !name.is_empty()));
     if !names.contains(&ACL) {
-        // The new file may have inherited a list from its directory.
+        // The new file may have inherited an access control list from its directory.
         let _ = fremovexattr(to, ACL);
     }
-    // Writing to a file drops its capabilities.
+    // Skip file capabilities, as writing to the file would also have dropped them.
     for name in names.into_iter().filter(|name| *name != b"security.capability") {
         let value = read(&|buffer| getxattr(from, name, buffer));
         let copied = value.and_then(|value| fsetxattr(to, name, &value, XattrFlags::empty()));

@@ -1,4 +1,4 @@
-//! The name of this program in the commands that its messages suggest.
+//! The program name to use in messages that suggest a command.
 //!
 //! The wheel and the Debian package put only `mutirao` on the PATH, where `node` is missing or is Node.js. Messages
 //! that a node sends to other processes say `node`, because it does not know how they were started.
@@ -8,26 +8,27 @@ use std::sync::LazyLock;
 use std::{env, fmt};
 
 /// Displays as `mutirao` if this process was started under that name, and otherwise as `node`.
-pub const PROGRAM: Program = Program;
+pub const PROGRAM: InvokedName = InvokedName;
 
 /// The type of [`PROGRAM`].
 #[derive(Clone, Copy, Debug)]
-pub struct Program;
+pub struct InvokedName;
 
-impl Program {
+impl InvokedName {
     /// `mutirao` or `node`.
     pub fn as_str(self) -> &'static str {
         static NAME: LazyLock<&str> = LazyLock::new(|| name_of(env::args_os().next().unwrap_or_default().as_ref()));
         *NAME
     }
 
-    /// Puts this name into each command in backticks. The text is a constant, so users' text is never rewritten.
+    /// Replaces `node` with the invoked name in each command in backticks. Only static text is accepted, so user input
+    /// is never rewritten.
     pub fn substitute(self, text: &'static str) -> String {
         text.replace("`node ", &format!("`{self} "))
     }
 }
 
-impl fmt::Display for Program {
+impl fmt::Display for InvokedName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }

@@ -1,11 +1,11 @@
-//! Deletes what a job has left, whatever it has done to it.
+//! Deletes the files that a job leaves behind, even if the job has removed their permissions.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-/// Deletes a file, a link, or a directory with everything in it, also where a job has taken the permissions away.
-/// Links are not followed. It is no error if nothing is there.
+/// Deletes a file, link or directory tree, restoring directory permissions where necessary. Does not follow links.
+/// Succeeds if the path does not exist.
 pub fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {}

@@ -16,27 +16,27 @@ use tempfile::NamedTempFile;
 
 use crate::sync_dir;
 
-/// How often a refused rename is repeated for [`Commit::waits_for_readers`], and the pause before each retry.
+/// The number of retries of a refused rename for [`CommitMode::waits_for_readers`], and the delay before each.
 const RETRIES: u32 = 20;
-const RETRY_PAUSE: Duration = Duration::from_millis(30);
+const RETRY_DELAY: Duration = Duration::from_millis(30);
 
-/// How a temporary file takes the place of its target.
+/// Options for renaming a temporary file over its target.
 #[derive(Clone, Copy, Debug)]
-pub struct Commit {
-    /// Without this, a power cut may leave the target empty.
+pub struct CommitMode {
+    /// Whether to sync the file before the rename. Otherwise a power cut may leave the target empty.
     pub syncs_file: bool,
-    /// Without this, a power cut may bring back the old file.
+    /// Whether to sync the directory after the rename. Otherwise a power cut may bring back the old file.
     pub syncs_dir: bool,
     /// Whether to retry for 0.6 seconds on Windows, which refuses to replace a file while another process reads it.
     pub waits_for_readers: bool,
 }
 
-impl Commit {
+impl CommitMode {
     /// The new content survives a power cut.
-    pub const DURABLE: Commit = Commit { syncs_file: true, syncs_dir: true, waits_for_readers: false };
+    pub const DURABLE: CommitMode = CommitMode { syncs_file: true, syncs_dir: true, waits_for_readers: false };
 
-    /// Does not wait for the disk.
-    pub const UNSYNCED: Commit = Commit { syncs_file: false, syncs_dir: false, waits_for_readers: false };
+    /// Does not sync anything to disk.
+    pub const UNSYNCED: CommitMode = CommitMode { syncs_file: false, syncs_dir: false, waits_for_readers: false };
 
     /// Renames `temporary`, which is open as `file`, to `target`, or deletes it if that fails. An owned file is closed
     /// before the rename; pass a reference to keep a lock on it.
@@ -52,7 +52,7 @@ impl Commit {
         if self.syncs_dir { sync_dir(dir) } else { Ok(()) }
     }
 
-    /// Like [`Commit::rename`], for a temporary file with a random name.
+    /// Like [`CommitMode::rename`], for a temporary file with a random name.
     pub fn persist(self, temporary: NamedTempFile, target: &Path) -> io::Result<()> {
         let (file, path) = temporary.keep()?;
         self.rename(file, &path, target)
@@ -64,7 +64,7 @@ fn rename_with_retries(from: &Path, to: &Path, retries: u32) -> io::Result<()> {
         if fs::rename(from, to).is_ok() {
             return Ok(());
         }
-        thread::sleep(RETRY_PAUSE);
+        thread::sleep(RETRY_DELAY);
     }
     fs::rename(from, to)
 }
@@ -108,12 +108,12 @@ pub fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!(".{name}.tmp"));
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
-    Commit::DURABLE.rename(file, &temporary, &dir.join(name))
+    CommitMode::DURABLE.rename(file, &temporary, &dir.join(name))
 }
 
 /// Replaces the file `name` in or below `dir` with one that only its owner can read on Unix. Several callers may do so
 /// at once, and the last one wins.
-pub fn replace_private(dir: &Path, name: impl AsRef<Path>, bytes: &[u8], commit: Commit) -> io::Result<()> {
+pub fn replace_private(dir: &Path, name: impl AsRef<Path>, bytes: &[u8], commit: CommitMode) -> io::Result<()> {
     let mut temporary = NamedTempFile::new_in(dir)?;
     temporary.write_all(bytes)?;
     commit.persist(temporary, &dir.join(name))
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_file_of_a_crash_is_overwritten() {
+    fn a_temporary_file_left_by_a_crash_is_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(".a.json.tmp"), b"half a fi").unwrap();
         replace(dir.path(), "a.json", b"new").unwrap();
@@ -156,7 +156,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("a")).unwrap();
         replace(dir.path(), "a", b"new").unwrap_err();
-        replace_private(dir.path(), "a", b"new", Commit { waits_for_readers: true, ..Commit::DURABLE }).unwrap_err();
+        replace_private(dir.path(), "a", b"new", CommitMode { waits_for_readers: true, ..CommitMode::DURABLE })
+            .unwrap_err();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
@@ -167,8 +168,8 @@ mod tests {
         let [link, public] = ["link", "public"].map(|name| dir.path().join(name));
         fs::write(&public, "old").unwrap();
         std::os::unix::fs::symlink(&public, &link).unwrap();
-        replace_private(dir.path(), "link", b"secret", Commit::UNSYNCED).unwrap();
-        assert_eq!(crate::Stamp::of(&link.symlink_metadata().unwrap()).mode, 0o600);
+        replace_private(dir.path(), "link", b"secret", CommitMode::UNSYNCED).unwrap();
+        assert_eq!(crate::FileStamp::of(&link.symlink_metadata().unwrap()).mode, 0o600);
         assert_eq!([link, public].map(|path| fs::read_to_string(path).unwrap()), ["secret", "old"]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
@@ -179,7 +180,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("written"), "").unwrap();
         replace(dir.path(), "replaced", b"").unwrap();
-        let mode = |name| crate::Stamp::at(dir.path().join(name)).unwrap().mode;
+        let mode = |name| crate::FileStamp::at(dir.path().join(name)).unwrap().mode;
         assert_eq!(mode("replaced"), mode("written"));
     }
 }

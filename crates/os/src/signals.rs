@@ -1,11 +1,11 @@
-//! The signals that this process has inherited as ignored.
+//! Detects signals that were already ignored when this process started.
 
 use rustix::process::Signal;
 
 /// Whether a signal was ignored when this process started, as under `nohup`. It must then stay ignored.
 ///
-/// Without unsafe code, only Linux tells. On other systems SIGHUP counts as ignored, so its default action stays in
-/// effect.
+/// Without unsafe code, this can be determined only on Linux. On other systems SIGHUP counts as ignored, so its default
+/// action stays in effect.
 pub fn is_ignored(signal: i32) -> bool {
     if !cfg!(target_os = "linux") {
         return signal == Signal::HUP.as_raw();

@@ -1,14 +1,15 @@
-//! Answers "has this file changed?" without reading it: take a [`Stamp`] now, and compare it with one taken later.
+//! Detects file changes from metadata alone: take a [`FileStamp`] now, and compare it with one taken later.
 //!
 //! | compare | if |
 //! |---|---|
 //! | whole stamps | any change counts; this is the safe choice |
-//! | [`Stamp::ignoring_links`] | hard links to the file come and go |
-//! | [`Stamp::size_and_time`] | two machines or two boots must agree, or only writes count |
-//! | [`Stamp::digest`] | there are many files, and one number for each must do |
+//! | [`FileStamp::ignoring_links`] | hard links to the file come and go |
+//! | [`FileStamp::size_and_time`] | two machines or two boots must agree, or only writes count |
+//! | [`FileStamp::digest`] | there are many files, and one number for each must do |
 //!
-//! Equal stamps prove that nothing has changed only if the earlier one had [settled](Stamp::settles_in) when the file
-//! was read, and its file system [shows changes](shows_changes). Otherwise compare the content, or look again later.
+//! Equal stamps prove that nothing has changed only if the earlier one had [settled](FileStamp::settles_in) when the
+//! file was read, and its file system [shows changes](shows_changes). Otherwise compare the content, or check again
+//! later.
 
 use std::fs::{FileType, Metadata};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,31 +17,31 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What is known about a file, directory or link without reading it.
+/// The metadata of a file, directory or link that is used to detect changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct FileStamp {
     pub kind: FileType,
-    /// In bytes.
+    /// The size in bytes.
     pub size: u64,
     pub modified: SystemTime,
     /// The time of the last change (ctime), which no program can set, in nanoseconds since 1970. 0 on Windows.
     pub changed: i64,
-    /// The numbers of its device and its inode, or zeroes.
+    /// The device and inode numbers, or zeroes.
     pub id: (u64, u64),
-    /// The nine bits of its permissions.
+    /// The nine permission bits.
     pub mode: u32,
-    /// The numbers of its user and its group, or zeroes.
+    /// The user and group ids, or zeroes.
     pub owner: (u32, u32),
-    /// All bits of `st_mode`, or 0.
+    /// The full `st_mode`, or 0 on Windows.
     raw_mode: u32,
 }
 
-impl Stamp {
-    pub fn of(metadata: &Metadata) -> Stamp {
-        let stamp = Stamp {
+impl FileStamp {
+    pub fn of(metadata: &Metadata) -> FileStamp {
+        let stamp = FileStamp {
             kind: metadata.file_type(),
             size: metadata.len(),
-            // All supported systems have this time.
+            // All supported platforms provide the modification time.
             modified: metadata.modified().unwrap_or(UNIX_EPOCH),
             changed: 0,
             id: (0, 0),
@@ -51,7 +52,7 @@ impl Stamp {
         #[cfg(unix)]
         let stamp = {
             use std::os::unix::fs::MetadataExt;
-            Stamp {
+            FileStamp {
                 changed: metadata.ctime().saturating_mul(1_000_000_000).saturating_add(metadata.ctime_nsec()),
                 id: (metadata.dev(), metadata.ino()),
                 mode: metadata.mode() & 0o777,
@@ -63,26 +64,26 @@ impl Stamp {
         stamp
     }
 
-    /// The stamp of what `path` leads to. Symbolic links are followed. Fails if it is missing or out of reach.
-    pub fn at(path: impl AsRef<Path>) -> io::Result<Stamp> {
-        path.as_ref().metadata().map(|metadata| Stamp::of(&metadata))
+    /// The stamp of the file at `path`, following symbolic links. Fails if it is missing or inaccessible.
+    pub fn at(path: impl AsRef<Path>) -> io::Result<FileStamp> {
+        path.as_ref().metadata().map(|metadata| FileStamp::of(&metadata))
     }
 
-    /// The stamp without the time of the last change, which also moves when a hard link is made or removed. It misses
-    /// a write that keeps the size and restores the modification time.
-    pub fn ignoring_links(self) -> Stamp {
-        Stamp { changed: 0, ..self }
+    /// Clears the ctime, which also changes when a hard link is created or removed. The result misses a write that
+    /// keeps the size and restores the modification time.
+    pub fn ignoring_links(self) -> FileStamp {
+        FileStamp { changed: 0, ..self }
     }
 
-    /// The part that does not depend on the machine, the mount, the permissions or the links.
+    /// The size and modification time, which do not depend on the machine, mount, permissions or links.
     pub fn size_and_time(&self) -> (u64, SystemTime) {
         (self.size, self.modified)
     }
 
-    /// A hash of the kind, permissions and inode, and except for a directory also of the size and modification time.
-    /// It includes the time of the last change only if the file `is_private`, that is, gets no hard links.
+    /// Hashes the file type, permissions and inode and, except for a directory, the size and modification time. The
+    /// ctime is included only if `is_private`, meaning that the file is never hard-linked.
     ///
-    /// Setups store it, so another value would run each of them again.
+    /// Setups store this digest, so changing the algorithm would rerun all of them.
     pub fn digest(&self, is_private: bool) -> u64 {
         let mut hasher = DefaultHasher::new();
         if !self.kind.is_dir() {
@@ -105,15 +106,15 @@ impl Stamp {
         }
     }
 
-    /// When anything last happened to the file. Windows knows only the modification time.
+    /// The ctime on Unix, or the modification time on Windows.
     pub fn last_change(&self) -> SystemTime {
         if cfg!(unix) { UNIX_EPOCH + Duration::from_nanos(self.changed.unsigned_abs()) } else { self.modified }
     }
 
-    /// How long the file could still change without getting another stamp, because the clock of a disk moves in steps.
-    /// Zero if any later change shows.
+    /// How much longer the file could change without its stamp changing, given the granularity of file timestamps. Zero
+    /// if any later change will show.
     pub fn settles_in(&self) -> Duration {
-        // The coarsest disks count in steps of two seconds. All others follow the ticks of the kernel.
+        // The coarsest file systems have two-second timestamps. All others follow the kernel's clock tick.
         let step: i64 = if self.changed % 10_000_000 == 0 { 2_100_000_000 } else { 20_000_000 };
         let left = self.changed.saturating_add(step).saturating_sub(nanoseconds_of(SystemTime::now()));
         Duration::from_nanos(left.clamp(0, step).unsigned_abs())
@@ -125,15 +126,15 @@ pub fn nanoseconds_of(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
-/// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they
-/// are. FAT, exFAT and many disks behind FUSE have no time that programs cannot set.
+/// Whether stamps detect every change below `dir`. On tmpfs, writes through a memory map may not update the timestamps.
+/// FAT, exFAT and many FUSE file systems have no real ctime.
 #[cfg(target_os = "linux")]
 pub fn shows_changes(dir: &Path) -> bool {
     const UNRELIABLE: [rustix::fs::FsWord; 4] = [0x0102_1994, 0x4d44, 0x2011_bab0, 0x6573_5546];
     rustix::fs::statfs(dir).is_ok_and(|disk| !UNRELIABLE.contains(&disk.f_type))
 }
 
-/// Whether stamps show every change. Only Unix has a time that programs cannot set.
+/// Whether stamps detect every change. This needs a ctime, which only Unix has.
 #[cfg(not(target_os = "linux"))]
 pub fn shows_changes(_: &Path) -> bool {
     cfg!(unix)
@@ -151,17 +152,17 @@ mod tests {
         File::open(path).unwrap().set_modified(modified).unwrap();
     }
 
-    /// The comparisons that notice `change`.
+    /// Returns the names of the comparisons that detect `change`.
     fn noticed_by(change: impl FnOnce(&Path)) -> Vec<&'static str> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         write(&path, "old", UNIX_EPOCH);
-        let old = Stamp::at(&path).unwrap();
+        let old = FileStamp::at(&path).unwrap();
         while !old.settles_in().is_zero() {
             std::thread::sleep(old.settles_in());
         }
         change(&path);
-        let new = Stamp::at(&path).unwrap();
+        let new = FileStamp::at(&path).unwrap();
         let comparisons = [
             ("whole", old != new),
             ("private digest", old.digest(true) != new.digest(true)),
@@ -198,23 +199,23 @@ mod tests {
                 (found.len(), found.modified().ok(), false).hash(&mut hasher);
             }
             (found.mode(), found.ino()).hash(&mut hasher);
-            assert_eq!(Stamp::of(&found).digest(false), hasher.finish());
+            assert_eq!(FileStamp::of(&found).digest(false), hasher.finish());
         }
     }
 
     #[test]
     fn times_before_1970_are_negative() {
-        let now = Stamp::at(".").unwrap();
+        let now = FileStamp::at(".").unwrap();
         let distance = Duration::from_millis(1500);
         let times = [UNIX_EPOCH - distance, UNIX_EPOCH, UNIX_EPOCH + distance];
-        let nanoseconds = times.map(|modified| Stamp { modified, ..now }.modified_nanoseconds());
+        let nanoseconds = times.map(|modified| FileStamp { modified, ..now }.modified_nanoseconds());
         assert_eq!(nanoseconds, [-1_500_000_000, 0, 1_500_000_000]);
     }
 
     #[test]
     fn a_stamp_settles_one_step_of_the_clock_after_its_change() {
-        let now = Stamp::at(".").unwrap();
-        let settles_in = |changed| Stamp { changed, ..now }.settles_in().as_millis();
+        let now = FileStamp::at(".").unwrap();
+        let settles_in = |changed| FileStamp { changed, ..now }.settles_in().as_millis();
         let next_year = (nanoseconds_of(SystemTime::now()) / 1_000_000_000 + 365 * 86_400) * 1_000_000_000;
         assert_eq!([1, next_year + 1, next_year].map(settles_in), [0, 20, 2100]);
     }

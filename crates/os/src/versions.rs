@@ -7,21 +7,22 @@ use std::time::UNIX_EPOCH;
 
 use mutirao_wire::batch::digest;
 
-use crate::{Stamp, is_on_network};
+use crate::{FileStamp, is_on_network};
 
-/// 16 hexadecimal digits that depend on the names, sizes and times of the files at and below `path`. Links are followed.
+/// Hashes the names, sizes and modification times of all files under `path` into 16 hexadecimal digits. Follows
+/// symbolic links.
 ///
 /// # Errors
-/// If the path is missing, a directory cannot be listed, or `may_see` refuses a real path.
+/// Fails if the path is missing, a directory cannot be listed, or `may_see` rejects a canonical path.
 pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<String> {
     let mut sum: u64 = 0;
-    // Each has the real paths of the directories on the way to it.
-    let mut open = vec![(path.to_owned(), Vec::new())];
-    let mut add = |entry: &Path, facts: &str| {
+    // Each pending entry carries the real paths of its ancestors, to detect cycles.
+    let mut pending = vec![(path.to_owned(), Vec::new())];
+    let mut add = |entry: &Path, description: &str| {
         let name = entry.strip_prefix(path).unwrap_or(entry).as_os_str();
-        sum = sum.wrapping_add(digest([name.as_encoded_bytes(), facts.as_bytes()]));
+        sum = sum.wrapping_add(digest([name.as_encoded_bytes(), description.as_bytes()]));
     };
-    while let Some((next, mut above)) = open.pop() {
+    while let Some((next, mut ancestors)) = pending.pop() {
         let real = match next.canonicalize() {
             Ok(real) if may_see(&real) => real,
             Ok(_) => return Err(ErrorKind::PermissionDenied.into()),
@@ -33,33 +34,33 @@ pub fn version_of(path: &Path, may_see: &dyn Fn(&Path) -> bool) -> io::Result<St
         };
         let is_remote = is_on_network(&real);
         let found = real.metadata()?;
-        add(&next, &facts_of(&real, &found, is_remote));
-        if !found.is_dir() || above.contains(&real) {
+        add(&next, &describe_file(&real, &found, is_remote));
+        if !found.is_dir() || ancestors.contains(&real) {
             continue;
         }
-        above.push(real);
+        ancestors.push(real);
         for entry in fs::read_dir(&next)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                add(&entry.path(), &facts_of(&entry.path(), &entry.metadata()?, is_remote));
+                add(&entry.path(), &describe_file(&entry.path(), &entry.metadata()?, is_remote));
             } else if entry.file_name() != "lost+found" {
-                open.push((entry.path(), above.clone()));
+                pending.push((entry.path(), ancestors.clone()));
             }
         }
     }
     Ok(format!("{sum:016x}"))
 }
 
-fn facts_of(path: &Path, listed: &Metadata, is_remote: bool) -> String {
+fn describe_file(path: &Path, listed: &Metadata, is_remote: bool) -> String {
     if !listed.is_file() {
         return String::new();
     }
     let current = if is_remote { current_metadata(path).ok() } else { None };
-    let (size, modified) = Stamp::of(current.as_ref().unwrap_or(listed)).size_and_time();
+    let (size, modified) = FileStamp::of(current.as_ref().unwrap_or(listed)).size_and_time();
     format!("{size} {}", modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos())
 }
 
-/// The metadata of a regular file as its server has it. NFS answers from a cache for a minute, unless the file is opened.
+/// Fetches a regular file's up-to-date metadata. NFS serves cached attributes for a minute unless the file is opened.
 pub fn current_metadata(path: &Path) -> io::Result<Metadata> {
     File::open(path)?.metadata()
 }

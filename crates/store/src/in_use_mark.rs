@@ -24,7 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use uuid::Uuid;
 
 pub(super) const MARK: &str = "mark";
@@ -182,7 +182,7 @@ impl MarkLine {
 
     /// Whether another node renews the mark within `watch`.
     fn changes_within(&self, watch: Duration) -> bool {
-        let sample = || (fs::read(&self.file).ok(), Stamp::at(&self.file).ok().map(|stamp| stamp.size_and_time()));
+        let sample = || (fs::read(&self.file).ok(), FileStamp::at(&self.file).ok().map(|stamp| stamp.size_and_time()));
         let before = sample();
         let end = Instant::now() + watch;
         while Instant::now() < end {

@@ -72,7 +72,7 @@ pub(crate) struct UpArgs {
 
 pub(crate) fn up(args: &UpArgs) -> LabResult<String> {
     if let Some(dir) = &args.supervise {
-        mutirao_os::leave_terminal();
+        mutirao_os::detach_from_terminal();
         return mutirao_supervisor::run(&LabHome(dir.clone()), CLI, false).map(|()| "stopped".to_owned());
     }
     if let Some(dir) = &args.stand_by {
@@ -136,7 +136,7 @@ impl MachineChange {
         }
         machine.is_up = true;
         machine.program = env::current_exe()?;
-        let (size, modified) = mutirao_os::Stamp::at(&machine.program)?.size_and_time();
+        let (size, modified) = mutirao_os::FileStamp::at(&machine.program)?.size_and_time();
         machine.build = spelled("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
         if !home.is_running(SUPERVISOR) {
             variables::capture_account(machine);

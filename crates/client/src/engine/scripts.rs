@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::TreePath;
 use mutirao_files::after::TakePattern;
-use mutirao_os::surroundings::read_script;
+use mutirao_os::fingerprints::read_script;
 use mutirao_wire::{Json, shell};
 
 use super::naming::{choose_naming, named_inputs, nested_inputs, paths_in, words};

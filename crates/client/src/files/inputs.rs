@@ -12,7 +12,7 @@ use mutirao_files::local::{ObjectOrigin, hash_file, with_path};
 pub use mutirao_files::scan::Exclusions;
 use mutirao_files::scan::{IGNORE_FILE, InputScan};
 use mutirao_files::{Object, TreeNode, TreePath, listing};
-use mutirao_os::{Stamp, state_directory};
+use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::text::{Decoder, bytes_text, printable, to_utf8};
@@ -245,7 +245,7 @@ impl InputFiles {
 
     /// Whether this local file is among the inputs.
     pub fn has(&self, path: &Path) -> bool {
-        let Some(stamp) = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {
+        let Some(stamp) = FileStamp::at(path).ok().filter(|stamp| stamp.kind.is_file()) else {
             return false;
         };
         let is_same_file = |origin: &ObjectOrigin| matches!(origin, ObjectOrigin::Path(_, own) if *own == stamp);

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use mutirao_files::{FileEntry, Object};
-use mutirao_os::{PROGRAM, Stamp, is_write_protected, nanoseconds_of};
+use mutirao_os::{FileStamp, PROGRAM, is_write_protected, nanoseconds_of};
 use mutirao_wire::batch::digest;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{BatchName, JobId};
@@ -211,7 +211,7 @@ impl SavedOutputs {
 
     /// Whether the file at this canonical path has changed since the command started.
     pub(super) fn changed_since_start(&self, path: &Path) -> bool {
-        Stamp::at(path).is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > self.started_at)
+        FileStamp::at(path).is_ok_and(|stamp| nanoseconds_of(stamp.last_change()) > self.started_at)
     }
 
     /// Records new content for this canonical path in the journal, and then calls `change` to write it. In this order,
@@ -312,7 +312,7 @@ impl SavedOutputs {
             return self.files.install(partial, old, OldVersionPolicy::Trash).map(drop);
         }
         check_writable(path)?;
-        let found = Stamp::at(path)?;
+        let found = FileStamp::at(path)?;
         let is_newer = |than: i64| found.modified_nanoseconds() > than;
         let entry = self.entry(path);
         let is_edited = match &entry {

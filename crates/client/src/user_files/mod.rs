@@ -28,7 +28,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, RwLockRea
 use mutirao_files::Object;
 use mutirao_files::local::{create_symlink, set_mode, set_modified, with_path};
 use mutirao_files::project::TRASH_PREFIX;
-use mutirao_os::{Stamp, create_scratch_dir, exchange, is_write_protected, rename_new};
+use mutirao_os::{FileStamp, create_scratch_dir, exchange, is_write_protected, rename_new};
 use mutirao_wire::{BatchName, JobId};
 
 pub use self::log::FileChange;
@@ -183,7 +183,7 @@ impl UserFiles {
     pub fn free_space(&self, is_full: bool) -> bool {
         let mut devices = HashSet::new();
         let mut dirs = locked(&self.recorder).download_dirs.clone();
-        dirs.retain(|dir| Stamp::at(dir).is_ok_and(|stamp| devices.insert(stamp.id.0)));
+        dirs.retain(|dir| FileStamp::at(dir).is_ok_and(|stamp| devices.insert(stamp.id.0)));
         dirs.iter().filter(|dir| trash::evict(dir, is_full)).count() > 0
     }
 
@@ -214,7 +214,7 @@ impl UserFiles {
         let kept = if old == FileVersion::Absent {
             self.move_in(hidden, path, partial.version).map(|()| None)?
         } else if old.matches(partial.version) {
-            let modified = Stamp::at(hidden)?.modified_nanoseconds();
+            let modified = FileStamp::at(hidden)?.modified_nanoseconds();
             return self.set_attributes(path, old, partial.version.mode(), Some(modified)).map(|()| None);
         } else {
             Some(self.move_old_version(FileChange::new(path, old, partial.version), retention, &|kept| {
@@ -277,7 +277,7 @@ impl UserFiles {
             return self.create_link(text.as_os_str().as_encoded_bytes(), path);
         }
         let mut source = File::open(from)?;
-        let stamp = Stamp::of(&source.metadata()?);
+        let stamp = FileStamp::of(&source.metadata()?);
         let mut partial = self.begin(Destination::of(path, "copy"), 0)?;
         partial.complete(None, |_, _| stamp.mode | 0o600)?;
         io::copy(&mut source, &mut partial)?;
@@ -295,7 +295,7 @@ impl UserFiles {
 
     /// Removes an empty directory.
     pub fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        let mode = Some(Stamp::at(path)?.mode);
+        let mode = Some(FileStamp::at(path)?.mode);
         self.apply(FileChange { mode, ..FileChange::new(path, FileVersion::Directory, FileVersion::Absent) }, || {
             fs::remove_dir(path)
         })
@@ -340,7 +340,7 @@ impl UserFiles {
         modified: Option<i64>,
     ) -> io::Result<()> {
         let FileVersion::File(content, _) = old else { return Ok(()) };
-        let before = Stamp::at(path)?;
+        let before = FileStamp::at(path)?;
         let mode = mode.filter(|mode| *mode != before.mode);
         let modified = modified.filter(|modified| *modified != before.modified_nanoseconds());
         if mode.is_none() && modified.is_none() {
@@ -374,7 +374,7 @@ impl UserFiles {
     ) -> io::Result<PathBuf> {
         let path = &change.path.0;
         check_outside_trash(path)?;
-        let before = Stamp::of(&path.symlink_metadata()?);
+        let before = FileStamp::of(&path.symlink_metadata()?);
         let backup_error = |error: io::Error| {
             io::Error::new(error.kind(), format!("it is unchanged, because its old version cannot be kept: {error}"))
         };

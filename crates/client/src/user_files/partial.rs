@@ -9,7 +9,7 @@ use std::time::Duration;
 use mutirao_files::local::{set_mode, set_modified};
 use mutirao_files::project::is_partial;
 use mutirao_files::{Object, ObjectHasher, for_each_chunk};
-use mutirao_os::{Stamp, copy_extended_attributes};
+use mutirao_os::{FileStamp, copy_extended_attributes};
 
 use super::{FileVersion, canonical, canonical_parent, trash};
 
@@ -101,8 +101,8 @@ impl PartialFile {
             version: FileVersion::Unknown,
         };
         let (Some(file), false) = (&partial.file, partial.destination.is_stream()) else { return Ok(partial) };
-        let own = Stamp::of(&file.metadata()?);
-        let before = partial.destination.path.symlink_metadata().map(|found| Stamp::of(&found));
+        let own = FileStamp::of(&file.metadata()?);
+        let before = partial.destination.path.symlink_metadata().map(|found| FileStamp::of(&found));
         if let Some(before) = before.ok().filter(|before| before.kind.is_file()) {
             // Only root can change a file's owner, but any user can set a group that they belong to.
             #[cfg(unix)]
@@ -148,7 +148,7 @@ impl PartialFile {
         self.flush()?;
         let (Some(file), false) = (&self.file, self.destination.is_stream()) else { return Ok(()) };
         modified.into_iter().for_each(|modified| set_modified(file, modified));
-        let present = Stamp::of(&file.metadata()?).mode;
+        let present = FileStamp::of(&file.metadata()?).mode;
         let mode = mode(self.inherited_mode, present);
         if mode != present {
             set_mode(file, mode);
@@ -199,7 +199,7 @@ impl Drop for PartialFile {
 /// Deletes the hidden files in a directory that have not changed for this long, and that no command is writing.
 pub(super) fn remove_abandoned(dir: &Path, age: Duration) {
     for path in trash::entries(dir) {
-        let is_old = || Stamp::at(&path).is_ok_and(|it| it.last_change().elapsed().unwrap_or_default() >= age);
+        let is_old = || FileStamp::at(&path).is_ok_and(|it| it.last_change().elapsed().unwrap_or_default() >= age);
         let is_written = || {
             let file = File::options().write(true).open(&path);
             file.is_ok_and(|file| matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)))

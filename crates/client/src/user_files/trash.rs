@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use mutirao_files::local::with_path;
 use mutirao_files::project::TRASH_PREFIX;
-use mutirao_os::{Stamp, create_scratch_dir, disk_space, remove_all, state_directory, user_id};
+use mutirao_os::{FileStamp, create_scratch_dir, disk_space, remove_all, state_directory, user_id};
 
 use super::log::{UndoLog, UndoLogLine};
 use super::{canonical, partial};
@@ -56,11 +56,11 @@ pub(super) fn trash_in(dir: &Path) -> PathBuf {
 /// The trash directories that may be usable for this file, best first: the home trash, the one in the working
 /// directory, and those in the file's ancestors that the user owns, outermost first.
 pub(super) fn candidates(path: &Path, directory: &Path) -> Vec<PathBuf> {
-    let stamp_near = |path: &Path| path.ancestors().find_map(|dir| Stamp::at(dir).ok());
+    let stamp_near = |path: &Path| path.ancestors().find_map(|dir| FileStamp::at(dir).ok());
     let device = path.parent().and_then(stamp_near).map(|stamp| stamp.id.0);
     let is_below = path.starts_with(directory);
     let is_suitable = |dir: &&Path| {
-        let is_own = || Stamp::at(dir).is_ok_and(|stamp| stamp.owner.0 == user_id());
+        let is_own = || FileStamp::at(dir).is_ok_and(|stamp| stamp.owner.0 == user_id());
         if is_below { dir.starts_with(directory) } else { is_own() || Some(*dir) == path.parent() }
     };
     let above = Vec::from_iter(path.ancestors().skip(1).filter(is_suitable));
@@ -72,9 +72,9 @@ pub(super) fn candidates(path: &Path, directory: &Path) -> Vec<PathBuf> {
 pub(super) fn prepare(trash: &Path) -> io::Result<()> {
     create_scratch_dir(trash).map_err(with_path(trash))?;
     let is_home = home().is_ok_and(|home| home == trash);
-    let found = Stamp::of(&trash.symlink_metadata()?);
+    let found = FileStamp::of(&trash.symlink_metadata()?);
     // A file system without ownership reports the same owner for everything, so also accept the parent's owner.
-    let is_own = found.owner.0 == user_id() || Stamp::at(trash.join("..")).is_ok_and(|it| it.owner == found.owner);
+    let is_own = found.owner.0 == user_id() || FileStamp::at(trash.join("..")).is_ok_and(|it| it.owner == found.owner);
     let is_trusted = is_home || (found.kind.is_dir() && is_own);
     if !is_trusted {
         return Err(with_path(trash)(io::Error::other("expected a directory of your own")));
@@ -97,7 +97,7 @@ pub(super) fn prepare(trash: &Path) -> io::Result<()> {
 /// may have come with the project.
 pub(super) fn log_trashes(directory: &Path) -> Vec<PathBuf> {
     let own = trash_in(directory);
-    let found = own.symlink_metadata().map(|found| Stamp::of(&found));
+    let found = own.symlink_metadata().map(|found| FileStamp::of(&found));
     let is_private = found.is_ok_and(|it| it.owner.0 == user_id() && (cfg!(windows) || it.mode & 0o077 == 0));
     home().into_iter().chain(is_private.then_some(own)).collect()
 }
@@ -193,7 +193,8 @@ pub fn empty() -> io::Result<u64> {
 /// Evicts old outputs if space is low, and deletes entries older than [`LIFETIME`] unless that was checked recently.
 /// Failures are retried later.
 pub(super) fn expire(directory: &Path) {
-    let is_older = |path: &Path, age| Stamp::at(path).is_ok_and(|it| it.modified.elapsed().is_ok_and(|it| it > age));
+    let is_older =
+        |path: &Path, age| FileStamp::at(path).is_ok_and(|it| it.modified.elapsed().is_ok_and(|it| it > age));
     for trash in log_trashes(directory) {
         evict(&trash, false);
         let mark = trash.join(EXPIRY_MARK);
@@ -230,7 +231,7 @@ fn discard(log: &UndoLog) -> io::Result<()> {
                     kept.parent().filter(|dir| dir.ends_with(Path::new(RUNS).join(log.id()))).map(Path::to_owned),
                 );
                 // A later command may have put a newer version in its place.
-                let found = kept.symlink_metadata().map(|found| Stamp::of(&found).modified_nanoseconds());
+                let found = kept.symlink_metadata().map(|found| FileStamp::of(&found).modified_nanoseconds());
                 if is_old_output(&kept) && found.ok() == change.modified {
                     remove_all(&kept)?;
                 }
@@ -250,8 +251,8 @@ pub(super) fn evict(dir: &Path, is_full: bool) -> bool {
     if !is_short() {
         return false;
     }
-    let device = Stamp::at(dir).ok().map(|stamp| stamp.id.0);
-    let stamped = |path: PathBuf| Some((Stamp::of(&path.symlink_metadata().ok()?), path));
+    let device = FileStamp::at(dir).ok().map(|stamp| stamp.id.0);
+    let stamped = |path: PathBuf| Some((FileStamp::of(&path.symlink_metadata().ok()?), path));
     let outputs = all(&current_dir()).into_iter().flat_map(|trash| entries(&trash.join(OUTPUTS))).filter_map(stamped);
     let mut outputs = Vec::from_iter(outputs.filter(|(stamp, _)| Some(stamp.id.0) == device));
     outputs.sort_by_key(|(stamp, _)| stamp.last_change());

@@ -327,7 +327,8 @@ fn plan<'a>(
 /// Whether a path, whose current version is `found`, is already as it was before this change.
 fn is_reverted(path: &Path, found: FileVersion, change: &FileChange) -> bool {
     let has_time = || {
-        mutirao_os::Stamp::at(path).is_ok_and(|it| change.modified.is_none_or(|old| old == it.modified_nanoseconds()))
+        mutirao_os::FileStamp::at(path)
+            .is_ok_and(|it| change.modified.is_none_or(|old| old == it.modified_nanoseconds()))
     };
     found.matches(change.old) && (found.mode().is_none() || (wanted_mode(found, change) == found.mode() && has_time()))
 }

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use super::locked;
 use crate::local::{self, remove_all};
@@ -19,7 +19,7 @@ use crate::{FileEntry, KeepaliveFn, KeepaliveReader, Object};
 pub(super) enum CopyState {
     /// The file is missing, incomplete, or left over from an earlier process.
     Unchecked,
-    Verified(Stamp),
+    Verified(FileStamp),
     /// The file has been deleted, and another copy may now use its path.
     Invalidated,
 }
@@ -70,7 +70,7 @@ impl SharedCopy {
         let file = File::open(&self.path)?;
         local::set_mode(&file, (self.entry.mode & 0o555) | 0o400);
         local::set_modified(&file, self.entry.modified.unwrap_or(0));
-        *locked(&self.state) = CopyState::Verified(Stamp::of(&file.metadata()?));
+        *locked(&self.state) = CopyState::Verified(FileStamp::of(&file.metadata()?));
         Ok(())
     }
 
@@ -87,14 +87,14 @@ impl SharedCopy {
     fn check(&self, state: &mut CopyState, has_reliable_stamps: bool) -> bool {
         let CopyState::Verified(before) = *state else { return false };
         let is_writable = before.owner.0 == 0 || before.mode & 0o200 != 0;
-        let is_same = |now: &Stamp| {
+        let is_same = |now: &FileStamp| {
             if *now == before && (has_reliable_stamps || !is_writable) {
                 return true;
             }
             // Only the content distinguishes a new hard link from an edit whose mtime was reset.
             now.ignoring_links() == before.ignoring_links() && self.matches_hash(&|| Ok(())).unwrap_or(false)
         };
-        *state = Stamp::at(&self.path).ok().filter(is_same).map_or(CopyState::Invalidated, CopyState::Verified);
+        *state = FileStamp::at(&self.path).ok().filter(is_same).map_or(CopyState::Invalidated, CopyState::Verified);
         if *state == CopyState::Invalidated {
             // If the deletion fails, the next copy at this path detects the bad file and deletes it again.
             let _: io::Result<()> = remove_all(&self.path);
@@ -109,7 +109,7 @@ impl SharedCopy {
         self.check(&mut state, true);
         if let CopyState::Verified(stamp) = &mut *state {
             change()?;
-            stamp.changed = Stamp::at(&self.path)?.changed;
+            stamp.changed = FileStamp::at(&self.path)?.changed;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use copy::{CopyState, SharedCopy};
-use mutirao_os::{Stamp, shows_changes};
+use mutirao_os::{FileStamp, shows_changes};
 use mutirao_sorted::Order;
 pub use view::ReadyDataset;
 
@@ -273,7 +273,7 @@ impl DatasetCache {
         let mut files = locked(&self.files);
         if files.is_empty() {
             files.extend(fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(|entry| {
-                let stamp = Stamp::of(&entry.metadata().ok()?);
+                let stamp = FileStamp::of(&entry.metadata().ok()?);
                 // Each new hard link updates the ctime, so that is the time of last use.
                 let last_used = if cfg!(unix) { stamp.last_change() } else { SystemTime::now() };
                 Some((entry.file_name().into_string().ok()?, CachedFile { bytes: stamp.size, last_used, copy: None }))

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use super::copy::{CopyState, SharedCopy};
 use super::{DatasetSpec, locked};
@@ -139,14 +139,14 @@ impl ReadyDataset {
     /// Hashes the names and identities of the files in a view. Also makes the view's directories read-only.
     fn layout_digest(&self, view: &Path) -> io::Result<u64> {
         let top = view.symlink_metadata()?;
-        let mut sum = hash_of((top.file_type(), Stamp::of(&top).id, top.created().ok()));
+        let mut sum = hash_of((top.file_type(), FileStamp::of(&top).id, top.created().ok()));
         for name in &self.spec.directories {
             let path = self.path_in(view, name)?;
             let found = path.symlink_metadata()?;
             if !found.is_dir() {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
-            if Stamp::of(&found).mode != 0o555 {
+            if FileStamp::of(&found).mode != 0o555 {
                 set_mode(&path, 0o555);
             }
             for entry in fs::read_dir(path)? {
@@ -205,5 +205,5 @@ fn file_id(entry: &DirEntry) -> u64 {
 /// The standard library does not expose the identity of a file on this system.
 #[cfg(not(unix))]
 fn file_id(entry: &DirEntry) -> u64 {
-    hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| Stamp::of(&found).size_and_time()))
+    hash_of(entry.metadata().ok().filter(fs::Metadata::is_file).map(|found| FileStamp::of(&found).size_and_time()))
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use mutirao_auth::AnyClaims;
-use mutirao_os::{Stamp, state_directory};
+use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::Token;
 
 /// The contents of the token, secret and private key files that this process uses.
@@ -32,7 +32,7 @@ pub(super) fn is_credential(path: &Path, found: &Metadata) -> bool {
         return true;
     }
     // Reading every small file would defeat the hash cache.
-    let is_suspect = Stamp::of(found).mode & 0o077 == 0 || name.contains("token") || name.contains("secret");
+    let is_suspect = FileStamp::of(found).mode & 0o077 == 0 || name.contains("token") || name.contains("secret");
     let Some(Ok(text)) = is_suspect.then(|| fs::read_to_string(path)) else { return false };
     let text = text.trim();
     let is_secret = name.contains("secret") && text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());

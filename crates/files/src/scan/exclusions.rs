@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use mutirao_wire::text::to_utf8;
 
 use crate::local::with_path;
@@ -81,7 +81,7 @@ fn redirected_files() -> Vec<(u64, u64)> {
     use std::os::fd::AsFd;
     let streams = [io::stdout().as_fd().try_clone_to_owned(), io::stderr().as_fd().try_clone_to_owned()];
     let found = streams.into_iter().filter_map(|stream| fs::File::from(stream.ok()?).metadata().ok());
-    found.filter(Metadata::is_file).map(|it| Stamp::of(&it).id).collect()
+    found.filter(Metadata::is_file).map(|it| FileStamp::of(&it).id).collect()
 }
 
 /// The standard library does not expose the identity of a file on this system.
@@ -196,7 +196,7 @@ impl<'a> IgnoreRules<'a> {
         let is_written = match is_dir {
             _ if path.file_name().and_then(OsStr::to_str).is_some_and(is_bookkeeping) => true,
             true => !directories.is_empty() && fs::canonicalize(path).is_ok_and(|real| directories.contains(&real)),
-            false => files.contains(&Stamp::of(metadata).id),
+            false => files.contains(&FileStamp::of(metadata).id),
         };
         if is_written || (patterns.is_none() && self.files.is_empty()) {
             return is_written;

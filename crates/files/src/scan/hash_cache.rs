@@ -9,7 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{Commit, Stamp, current_metadata, is_on_network, nanoseconds_of, replace_private, shows_changes};
+use mutirao_os::{
+    CommitMode, FileStamp, current_metadata, is_on_network, nanoseconds_of, replace_private, shows_changes,
+};
 
 use crate::{Object, TreePath};
 
@@ -55,12 +57,12 @@ impl HashCache {
     }
 
     /// Looks up the cached hash of the file with this relative path and stamp.
-    pub(super) fn get(&mut self, file: &Path, path: &TreePath, stamp: Stamp) -> Option<(Object, Stamp)> {
+    pub(super) fn get(&mut self, file: &Path, path: &TreePath, stamp: FileStamp) -> Option<(Object, FileStamp)> {
         let key = self.file.as_ref().map(|_| cache_key(path, stamp))?;
         let content = Object { hash: *self.previous.get(&key)?, size: stamp.size };
         let is_remote =
             self.is_remote.entry(stamp.id.0).or_insert_with(|| !cfg!(target_os = "linux") || is_on_network(file));
-        if *is_remote && Stamp::of(&current_metadata(file).ok()?) != stamp {
+        if *is_remote && FileStamp::of(&current_metadata(file).ok()?) != stamp {
             return None;
         }
         self.push_record(key, content);
@@ -71,7 +73,7 @@ impl HashCache {
     ///
     /// With a memory-mapped file, only the first write to a page updates the timestamps, until that page is written
     /// back.
-    pub(super) fn prepare(&self, file: &Path, stamp: Stamp) -> bool {
+    pub(super) fn prepare(&self, file: &Path, stamp: FileStamp) -> bool {
         if self.file.is_none() || !stamp.settles_in().is_zero() {
             return false;
         }
@@ -85,7 +87,7 @@ impl HashCache {
         is_written && shows_changes(file)
     }
 
-    pub(super) fn put(&mut self, path: &TreePath, stamp: Stamp, content: Object) {
+    pub(super) fn put(&mut self, path: &TreePath, stamp: FileStamp, content: Object) {
         self.is_dirty = true;
         self.push_record(cache_key(path, stamp), content);
     }
@@ -106,7 +108,7 @@ impl HashCache {
         }
         let write = || -> io::Result<()> {
             mutirao_os::create_scratch_dir(dir)?;
-            replace_private(dir, name, &self.current, Commit::UNSYNCED)?;
+            replace_private(dir, name, &self.current, CommitMode::UNSYNCED)?;
             // Clean up only once: a sweep may have thousands of inputs, and each would scan the records of all others.
             static TIDIED: std::sync::Once = std::sync::Once::new();
             TIDIED.call_once(|| remove_old(dir));
@@ -134,8 +136,8 @@ fn remove_old(dir: &Path) {
     }
 }
 
-fn cache_key(path: &TreePath, stamp: Stamp) -> Sha256Bytes {
-    let Stamp { size, changed, id, .. } = stamp;
+fn cache_key(path: &TreePath, stamp: FileStamp) -> Sha256Bytes {
+    let FileStamp { size, changed, id, .. } = stamp;
     let numbers = [size, stamp.modified_nanoseconds() as u64, changed as u64, id.0, id.1].map(u64::to_le_bytes);
     Object::of(&[numbers.as_flattened(), &path.to_bytes()].concat()).hash
 }

@@ -16,7 +16,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use mutirao_auth::nonce;
-use mutirao_os::{Stamp, create_scratch_dir, nanoseconds_of, shows_changes};
+use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
 use mutirao_sorted::Order;
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
 pub use outputs::RunOutputs;
@@ -51,7 +51,7 @@ pub fn main_input(tree: &Tree, datasets: &[TreePath]) -> Option<TreePath> {
 /// An input that was placed in the directory of a run.
 struct PlacedInput {
     node: TreeNode,
-    stamp: Stamp,
+    stamp: FileStamp,
     /// Whether the file was written so shortly before the run that a change might not alter its stamp.
     is_racy: bool,
 }
@@ -59,7 +59,7 @@ struct PlacedInput {
 impl PlacedInput {
     /// Whether the input is untouched, as far as its stamp shows.
     fn is_unchanged(&self, found: &Metadata) -> bool {
-        let now = Stamp::of(found);
+        let now = FileStamp::of(found);
         match self.node {
             TreeNode::Directory => found.is_dir() && (now.mode, now.owner) == (self.stamp.mode, self.stamp.owner),
             TreeNode::File(_) => found.is_file() && now == self.stamp,
@@ -240,7 +240,7 @@ impl Checkout {
             if entry.mode & 0o200 == 0 && placed.stamp.mode != mode {
                 let file = File::open(dir.join(name.to_path()?))?;
                 local::set_mode(&file, mode);
-                placed.stamp = Stamp::of(&file.metadata()?);
+                placed.stamp = FileStamp::of(&file.metadata()?);
                 placed.is_racy = true;
             }
         }
@@ -255,7 +255,7 @@ impl Checkout {
 
     fn record_input(&mut self, name: TreePath, node: TreeNode, metadata: &Metadata) {
         let is_racy = matches!(node, TreeNode::File(_));
-        self.placed.insert(name, PlacedInput { node, stamp: Stamp::of(metadata), is_racy });
+        self.placed.insert(name, PlacedInput { node, stamp: FileStamp::of(metadata), is_racy });
     }
 
     /// Whether the directory itself is unchanged. If it has become a symlink, the files behind it must not be touched.
@@ -355,7 +355,7 @@ impl Checkout {
         let until = Instant::now() + Duration::from_secs(3);
         while Instant::now() < until {
             fs::write(&probe, "x")?;
-            if Some(Stamp::at(&probe)?.changed) > newest {
+            if Some(FileStamp::at(&probe)?.changed) > newest {
                 self.placed.values_mut().for_each(|it| it.is_racy = false);
                 break;
             }

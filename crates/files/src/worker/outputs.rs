@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use mutirao_auth::nonce;
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use super::{Checkout, PlacedInput, walk};
 use crate::attached::{DELETED_FILE, INTERNAL_OUTPUTS, hidden_name};
@@ -67,7 +67,7 @@ impl Checkout {
             let placed = self.placed.get(name);
             if is_merged
                 && found.is_dir()
-                && self.default_dir_mode(placed).is_some_and(|it| it != Stamp::of(found).mode)
+                && self.default_dir_mode(placed).is_some_and(|it| it != FileStamp::of(found).mode)
             {
                 outputs.directory_with_mode.get_or_insert_with(|| name.clone());
             }
@@ -119,7 +119,7 @@ impl Checkout {
     pub fn stray_writes(&self, is_known: fn(&str) -> bool) -> Vec<String> {
         // File timestamps may lag behind the system clock by one kernel tick.
         let began = self.checked_out_at - Duration::from_millis(10);
-        let is_new = |found: &Metadata| Stamp::of(found).last_change() >= began;
+        let is_new = |found: &Metadata| FileStamp::of(found).last_change() >= began;
         let has_changed = |entry: &fs::DirEntry| {
             let mut has_new = entry.metadata().is_ok_and(|found| is_new(&found));
             let _: io::Result<()> = walk(&entry.path(), &TreePath::default(), &mut |_, _, found| {
@@ -140,7 +140,7 @@ impl Checkout {
         static NEW_DIR_MODE: OnceLock<Option<u32>> = OnceLock::new();
         let probe = || {
             let path = self.root.join(nonce());
-            let mode = fs::create_dir(&path).and_then(|()| Stamp::at(&path)).ok()?.mode;
+            let mode = fs::create_dir(&path).and_then(|()| FileStamp::at(&path)).ok()?.mode;
             fs::remove_dir(path).ok().and(Some(mode))
         };
         placed
@@ -231,7 +231,7 @@ impl RunOutputs {
     }
 
     fn add_file(&mut self, name: &TreePath, path: &Path, found: &Metadata, placed: Option<&PlacedInput>) -> bool {
-        let now = Stamp::of(found);
+        let now = FileStamp::of(found);
         let before = placed.filter(|it| it.stamp.size_and_time() == now.size_and_time() && it.stamp.mode == now.mode);
         let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };
         let hashed = is_allowed(if before.is_some() { 0 } else { now.size }).and_then(|()| hash_file(path));

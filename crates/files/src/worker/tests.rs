@@ -132,7 +132,7 @@ fn inputs_keep_their_times_and_modes() {
     inputs.insert(name("run"), TreeNode::File(file)).unwrap();
     let fixture = CheckoutFixture::new();
     let checkout = fixture.provide(&inputs).unwrap();
-    assert_eq!(FileEntry::from_stamp(file.content, Stamp::at(checkout.dir().join("run")).unwrap()), file);
+    assert_eq!(FileEntry::from_stamp(file.content, FileStamp::at(checkout.dir().join("run")).unwrap()), file);
 }
 
 #[test]

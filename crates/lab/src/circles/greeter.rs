@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Backoff;
 
@@ -183,7 +183,7 @@ pub struct CircleGreeter {
     home: LabHome,
     lab: Arc<LabState>,
     /// The stamps of the files from which `lab` was read.
-    stamps: [Option<Stamp>; 2],
+    stamps: [Option<FileStamp>; 2],
     schedule: GreetingSchedule,
     started: Instant,
     results: (Sender<GreetingExchange>, Receiver<GreetingExchange>),
@@ -252,7 +252,7 @@ impl CircleGreeter {
     }
 
     fn reload_if_changed(&mut self) -> LabResult<()> {
-        let stamps = [Circles::FILE, LabRoster::FILE].map(|name| Stamp::at(self.home.path(name)).ok());
+        let stamps = [Circles::FILE, LabRoster::FILE].map(|name| FileStamp::at(self.home.path(name)).ok());
         if stamps[0].is_some() && stamps != self.stamps {
             // This also removes pairings left over from a crash between writing the two files.
             self.lab = Arc::new(LabState::update(&self.home, |lab| Ok(lab.clone()))?);

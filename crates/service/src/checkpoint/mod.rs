@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use mutirao_process::sandbox::SandboxSpec;
 use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_sorted::Order;
@@ -46,7 +46,7 @@ struct CheckpointEntry {
     /// The entry's path within the checkpoint (`name`), and its location on disk (`path`).
     name: PathBuf,
     path: PathBuf,
-    stamp: Stamp,
+    stamp: FileStamp,
 }
 
 /// A listing of the checkpoint at one point in time. Each directory precedes its entries.
@@ -359,7 +359,7 @@ fn snapshot_of(dir: &Path, names: &[PathBuf]) -> io::Result<CheckpointSnapshot> 
 
 impl CheckpointEntry {
     fn at(name: PathBuf, path: PathBuf) -> io::Result<CheckpointEntry> {
-        let stamp = Stamp::of(&path.symlink_metadata()?);
+        let stamp = FileStamp::of(&path.symlink_metadata()?);
         Ok(CheckpointEntry { name, path, stamp })
     }
 }

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{ServiceName, text};
 
@@ -160,7 +160,7 @@ impl ManifestDirectory {
         };
         let Ok(manifest) = manifest.map_err(|warning| warnings.push(warning)) else { return false };
         let state = |file: PathBuf| {
-            let stamp = Stamp::at(&file).ok()?;
+            let stamp = FileStamp::at(&file).ok()?;
             Some((file, stamp.size_and_time()))
         };
         let files = manifest.files().filter_map(state).collect();

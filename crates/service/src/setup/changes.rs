@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_os::Stamp;
+use mutirao_os::FileStamp;
 
 use super::contents::walk;
 
@@ -26,7 +26,7 @@ pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Resul
         if found.is_dir() {
             enter(&top.join(path));
         }
-        sum = sum.wrapping_add(entry_hash(path, Stamp::of(found).digest(false)));
+        sum = sum.wrapping_add(entry_hash(path, FileStamp::of(found).digest(false)));
         Ok(true)
     })?;
     Ok(sum)
@@ -46,7 +46,7 @@ pub(super) fn entry_hashes(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
         if let Some(count) = path.parent().and_then(|dir| counts.get_mut(dir)) {
             *count += 1;
         }
-        entries.push((path.to_owned(), Stamp::of(found).digest(false)));
+        entries.push((path.to_owned(), FileStamp::of(found).digest(false)));
         Ok(true)
     })?;
     Ok(entries.into_iter().chain(counts).map(|(path, value)| (path.clone(), entry_hash(&path, value))).collect())

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mutirao_os::{Stamp, remove_all};
+use mutirao_os::{FileStamp, remove_all};
 use mutirao_wire::spelling::spelled;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ impl SetupInput {
     fn is_untouched(&self, found: &Metadata) -> bool {
         match self.digest.is_empty() {
             true => found.is_dir(),
-            false => !found.is_dir() && Stamp::of(found).size_and_time() == (self.bytes, self.modified),
+            false => !found.is_dir() && FileStamp::of(found).size_and_time() == (self.bytes, self.modified),
         }
     }
 }
@@ -148,7 +148,7 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
         if keep { Ok(true) } else { remove_all(&dir.join(path)).map(|()| false) }
     })?;
     // Directories keep their order and come first; files follow by mtime.
-    wanted.sort_by_key(|(_, found, _)| (!found.is_dir()).then(|| Stamp::of(found).modified));
+    wanted.sort_by_key(|(_, found, _)| (!found.is_dir()).then(|| FileStamp::of(found).modified));
     let mut manifest = InputManifest { bytes: old.bytes, ..InputManifest::default() };
     for (path, found, digest) in wanted {
         let source = from.unwrap_or(root).join(&path);
@@ -167,7 +167,7 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) 
                 copy(&source, &target, before.map_or_else(SystemTime::now, |it| it.modified))?;
             }
         }
-        let (bytes, modified) = Stamp::of(&target.symlink_metadata()?).size_and_time();
+        let (bytes, modified) = FileStamp::of(&target.symlink_metadata()?).size_and_time();
         manifest.inputs.insert(key_of(&path), SetupInput { digest, bytes, modified });
     }
     manifest.write(root)

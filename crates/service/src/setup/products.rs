@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use mutirao_os::{Stamp, create_scratch_dir, remove_all};
+use mutirao_os::{FileStamp, create_scratch_dir, remove_all};
 
 use super::changes::{ChangeWatcher, entry_hashes, fingerprint, is_cache};
 use super::contents::{FILES, copy, find_products, link, walk};
@@ -87,7 +87,7 @@ impl SetupProducts {
                     return Ok(false);
                 }
                 if found.is_file() {
-                    files.push((found.len(), path.to_owned(), Stamp::of(found).digest(false)));
+                    files.push((found.len(), path.to_owned(), FileStamp::of(found).digest(false)));
                 }
                 Ok(true)
             })?;
@@ -118,7 +118,7 @@ impl SetupProducts {
     /// Whether the directory is as the setup left it. A sandboxed job can modify only the hard-linked files.
     pub(crate) fn is_intact(&self, is_sandboxed: bool) -> bool {
         let stamp_at =
-            |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| Stamp::of(&found).digest(false));
+            |path: &Path| self.dir.join(path).symlink_metadata().ok().map(|found| FileStamp::of(&found).digest(false));
         self.large.iter().all(|(path, before)| stamp_at(path) == Some(*before))
             && (is_sandboxed || locked(&self.watch).is_unchanged(&self.dir, self.fingerprint))
     }
@@ -197,7 +197,7 @@ impl SetupProducts {
             } else if !found.is_file() {
                 link(&source, &target)?;
             } else if !(may_share && self.large.contains_key(path) && fs::hard_link(&source, &target).is_ok()) {
-                copy(&source, &target, Stamp::of(found).modified)?;
+                copy(&source, &target, FileStamp::of(found).modified)?;
             }
             if !path.ancestors().any(is_cache) {
                 stamps.insert(path.to_owned(), self.stamp_of_copy(path, &target.symlink_metadata()?));
@@ -208,7 +208,7 @@ impl SetupProducts {
     }
 
     fn stamp_of_copy(&self, path: &Path, found: &Metadata) -> u64 {
-        Stamp::of(found).digest(!self.large.contains_key(path))
+        FileStamp::of(found).digest(!self.large.contains_key(path))
     }
 
     /// Saves an unchanged copy for the next job. If it was changed, deletes everything except what the job wrote.

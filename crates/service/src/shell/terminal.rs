@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, io};
 
-use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version};
+use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::terminal::{ENVIRONMENTS, MAX_NAMES, Terminal, Variables, checksum, is_inherited, setting};
@@ -106,7 +106,7 @@ impl PreparedCommand {
         self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));
         let differs = |name: &&String| setting(name, &|name| self.variable(name)) != terminal.settings[*name];
         self.differences.settings = reportable_names(terminal.settings.keys().filter(differs));
-        if terminal.boot == Some(boot()) && self.sandbox().is_none() {
+        if terminal.boot == Some(boot_id()) && self.sandbox().is_none() {
             let differs =
                 |name: &&String| directory_of_program(name, &path).map(checksum) != Some(terminal.programs[*name]);
             self.differences.programs = reportable_names(terminal.programs.keys().filter(differs));

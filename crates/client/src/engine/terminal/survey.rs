@@ -9,8 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mutirao_os::Stamp;
-use mutirao_os::surroundings::{boot, directory_id, directory_of_program, file_version, read_script};
+use mutirao_os::FileStamp;
+use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version, read_script};
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, Use, is_in_name};
@@ -166,7 +166,7 @@ impl TerminalSurvey {
             }
             terminal.programs =
                 programs().filter_map(|(name, dir)| Some((name.clone(), (*dir)?))).take(MAX_NAMES).collect();
-            terminal.boot = (!terminal.programs.is_empty()).then(boot);
+            terminal.boot = (!terminal.programs.is_empty()).then(boot_id);
         }
         names.retain(|name| self.exported.0.contains_key(*name) && !spec.env.contains_key(*name));
         let value_of = |name: &str| self.exported.0.get(name).cloned();
@@ -214,7 +214,7 @@ impl TerminalSurvey {
             found.variables.values_mut().for_each(|usage| *usage = Use::Possible);
         } else {
             // A user's own binary may need libraries from an environment module. A Python invoked by its path does not.
-            let is_executable = Stamp::at(&path).is_ok_and(|stamp| stamp.mode & 0o111 != 0);
+            let is_executable = FileStamp::at(&path).is_ok_and(|stamp| stamp.mode & 0o111 != 0);
             found.uses_software = is_executable && file.starts_with("./") && !file.contains("/bin/python");
         }
         if self.scripts.len() > MAX_CACHED {

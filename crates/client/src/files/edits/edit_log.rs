@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use mutirao_os::{Commit, create_scratch_dir, replace_private};
+use mutirao_os::{CommitMode, create_scratch_dir, replace_private};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::record::LONG_RESUME_WINDOW;
@@ -113,7 +113,7 @@ impl EditLog {
 
     /// Reads a log. One that has expired or is unreadable counts as empty.
     fn read(path: PathBuf) -> EditLog {
-        if mutirao_os::Stamp::at(&path)
+        if mutirao_os::FileStamp::at(&path)
             .is_ok_and(|stamp| stamp.modified.elapsed().is_ok_and(|age| age > LONG_RESUME_WINDOW))
         {
             let _: io::Result<()> = fs::remove_file(&path);
@@ -202,7 +202,7 @@ impl EditLog {
             lines.map(|line| json_lines::line(&line)).collect::<io::Result<Vec<_>>>().and_then(|lines| {
                 match path.parent().zip(path.file_name()) {
                     Some((dir, name)) if !lines.is_empty() => {
-                        replace_private(dir, name, &lines.concat(), Commit::UNSYNCED)
+                        replace_private(dir, name, &lines.concat(), CommitMode::UNSYNCED)
                     }
                     _ => fs::remove_file(&path),
                 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use mutirao_files::project::{ENVIRONMENT_MARKERS, PARENT, is_environment, is_in_git, outermost};
 use mutirao_files::{FileEntry, Object, Tree, TreeNode, TreePath};
-use mutirao_os::{Stamp, is_write_protected, state_directory, user_id};
+use mutirao_os::{FileStamp, is_write_protected, state_directory, user_id};
 
 use super::report::MergeDifference;
 use super::{JobToMerge, OutputMerge};
@@ -29,7 +29,7 @@ pub(super) struct PlannedRemoval {
     pub path: PathBuf,
     pub found: FileVersion,
     pub base: FileVersion,
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<FileStamp>,
     /// Whether the same command wrote this file, so that removing it loses none of the user's data.
     pub is_own: bool,
 }
@@ -42,7 +42,7 @@ pub(super) struct PlannedWrite {
     /// The version on disk: nothing, a file to be replaced, or already the new version.
     pub found: FileVersion,
     pub base: FileVersion,
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<FileStamp>,
     /// The path's nearest ancestor directory that exists and that the merge does not remove.
     pub existing_dir: PathBuf,
     /// The journal's record of the file on disk, if it is an earlier output.
@@ -279,7 +279,7 @@ impl<'a> MergePlanner<'a> {
         path: PathBuf,
         found: FileVersion,
         base: FileVersion,
-        stamp: Option<Stamp>,
+        stamp: Option<FileStamp>,
     ) {
         self.removed_lowercase.insert(path.to_string_lossy().to_lowercase());
         self.removed_ids.extend(stamp.map(|stamp| stamp.id).filter(|id| *id != (0, 0)));
@@ -357,7 +357,7 @@ impl<'a> MergePlanner<'a> {
         node: &TreeNode,
         base: FileVersion,
         parent: &TargetDirectory,
-    ) -> io::Result<(PathBuf, Option<Stamp>, FileVersion)> {
+    ) -> io::Result<(PathBuf, Option<FileStamp>, FileVersion)> {
         let mut path = parent.path.join(name.last().to_path()?);
         let Some(stamp) = (parent.path == parent.existing).then(|| stamp_at(&path)).flatten() else {
             return Ok((path, None, FileVersion::Absent));
@@ -479,8 +479,8 @@ pub(super) fn starts_with(path: &Path, old: Object) -> bool {
     File::open(path).and_then(start).unwrap_or(false)
 }
 
-pub(super) fn stamp_at(path: &Path) -> Option<Stamp> {
-    path.symlink_metadata().ok().map(|found| Stamp::of(&found))
+pub(super) fn stamp_at(path: &Path) -> Option<FileStamp> {
+    path.symlink_metadata().ok().map(|found| FileStamp::of(&found))
 }
 
 fn has_other_links(_path: &Path) -> bool {

@@ -124,7 +124,7 @@ pub(super) fn memory_file(path: &Path, bytes: &[u8]) -> Option<OwnedFd> {
     copy.write_all(bytes).and_then(|()| copy.rewind()).ok()?;
     if let Ok(original) = path.metadata() {
         copy.set_permissions(original.permissions()).ok()?;
-        copy.set_modified(mutirao_os::Stamp::of(&original).modified).ok()?;
+        copy.set_modified(mutirao_os::FileStamp::of(&original).modified).ok()?;
     }
     Some(copy.into())
 }

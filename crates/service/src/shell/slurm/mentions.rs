@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use mutirao_os::surroundings::{directory_of_program, read_script};
+use mutirao_os::fingerprints::{directory_of_program, read_script};
 use mutirao_wire::shell::{self, is_in_name};
 
 pub(super) const ID_VARIABLES: [&str; 2] = ["SLURM_JOB_ID", "SLURM_JOBID"];

@@ -82,7 +82,7 @@ fn task_prolog() -> Option<PathBuf> {
         let script = tempfile::NamedTempFile::new_in(&dir).ok()?;
         std::fs::write(&script, "#!/bin/sh\nprintf %s \"$MUTIRAO_TASK_EXPORTS\"\n").ok()?;
         std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o700)).ok()?;
-        mutirao_os::Commit::DURABLE.persist(script, &path).ok()?;
+        mutirao_os::CommitMode::DURABLE.persist(script, &path).ok()?;
     }
     Some(path)
 }

@@ -1,5 +1,5 @@
-//! Describes directories, files and programs in the same way on a client and on a worker, so that the two can be compared.
-//! Nothing is written. `None` stands for something that is missing or cannot be read.
+//! Fingerprints directories, files and programs, so that a client and a worker can compare their environments. All
+//! functions are read-only, and return `None` for anything missing or unreadable.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -10,13 +10,14 @@ use std::{env, fs};
 
 use mutirao_wire::terminal::{DirectoryId, checksum, short_checksum};
 
-use crate::directories::mount_of;
-use crate::{Stamp, nanoseconds_of};
+use crate::directories::mount_kind;
+use crate::{FileStamp, nanoseconds_of};
 
-/// Larger files are compared by size and time, because a client must not read all data of a batch.
+/// Larger files are compared by size and modification time, so that a client does not have to read all of a batch's
+/// data.
 const MAX_COMPARED_BYTES: u64 = 256 << 10;
 
-const EXTENSIONS: [&str; 11] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m", "slurm", "sbatch"];
+const SCRIPT_EXTENSIONS: [&str; 11] = ["sh", "bash", "py", "r", "pl", "rb", "jl", "js", "m", "slurm", "sbatch"];
 
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
@@ -27,8 +28,8 @@ fn host() -> String {
     env::var("COMPUTERNAME").unwrap_or_default()
 }
 
-/// Stands for the running kernel, or for the machine if the system has no id for that.
-pub fn boot() -> u32 {
+/// Identifies the running kernel, or the machine if the system has no boot id.
+pub fn boot_id() -> u32 {
     static BOOT: LazyLock<u32> =
         LazyLock::new(|| checksum(fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host())));
     *BOOT
@@ -37,19 +38,19 @@ pub fn boot() -> u32 {
 /// The id of a directory. Symbolic links are followed.
 pub fn directory_id(path: &Path) -> Option<DirectoryId> {
     let metadata = path.metadata().ok()?;
-    let (device, inode) = Stamp::of(&metadata).id;
+    let (device, inode) = FileStamp::of(&metadata).id;
     Some(DirectoryId {
-        boot: boot(),
+        boot: boot_id(),
         device: checksum(device.to_string()),
         inode: checksum(inode.to_string()),
         origin: checksum(format!("{} {}", host(), metadata.created().map_or(0, nanoseconds_of))),
-        mount: mount_of(path),
+        mount: mount_kind(path),
     })
 }
 
-/// The version of a regular file.
+/// A short checksum of a regular file's content or, for a large file, of its size and modification time.
 pub fn file_version(path: &Path) -> Option<u16> {
-    let stamp = Stamp::at(path).ok().filter(|stamp| stamp.kind.is_file())?;
+    let stamp = FileStamp::at(path).ok().filter(|stamp| stamp.kind.is_file())?;
     if stamp.size <= MAX_COMPARED_BYTES {
         return fs::read(path).ok().map(|bytes| short_checksum(&bytes));
     }
@@ -60,7 +61,8 @@ pub fn file_version(path: &Path) -> Option<u16> {
 pub fn read_script(path: &Path) -> Option<String> {
     // Reading a pipe would consume it.
     path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
-    let has_extension = path.extension().is_some_and(|own| EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));
+    let has_extension =
+        path.extension().is_some_and(|own| SCRIPT_EXTENSIONS.iter().any(|it| own.eq_ignore_ascii_case(it)));
     let mut start = [0; 2];
     File::open(path).ok()?.read_exact(&mut start).ok()?;
     if !has_extension && start != *b"#!" {
@@ -69,10 +71,10 @@ pub fn read_script(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
 }
 
-/// The real directory in which this `PATH` has a program. The program's own link is not followed, because the Python of
-/// a venv is a link to that of the system.
+/// Finds a program in `search_path`, and returns its canonical directory. The program itself is not resolved, because a
+/// venv's Python is a symbolic link to the system's.
 pub fn directory_of_program(name: &str, search_path: &OsStr) -> Option<PathBuf> {
-    let is_program = |stamp: Stamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0;
+    let is_program = |stamp: FileStamp| stamp.kind.is_file() && stamp.mode & 0o111 != 0;
     let mut dirs = env::split_paths(search_path).filter(|dir| dir.is_absolute());
-    dirs.find(|dir| Stamp::at(dir.join(name)).is_ok_and(is_program))?.canonicalize().ok()
+    dirs.find(|dir| FileStamp::at(dir.join(name)).is_ok_and(is_program))?.canonicalize().ok()
 }
