@@ -1,8 +1,8 @@
-//! Tools for people who write their own programs: a conformance checker, a practice partner, a recorder and a load
-//! tester.
+//! Tools for students who implement the protocol themselves: a conformance checker, a practice partner, a recorder and
+//! a load tester.
 //!
-//! They speak plain JSON over sockets of their own, and use none of the node's decoders. These are lenient on purpose,
-//! and would hide the mistakes that the tools must show.
+//! The tools exchange plain JSON over their own sockets. They avoid the node's decoders, which are deliberately lenient
+//! and would hide the mistakes that the tools have to report.
 
 pub mod check;
 pub mod load;

@@ -1,6 +1,6 @@
-//! Blocking connections and listeners for lines of JSON, which record all that they send and receive.
+//! Blocking connections and listeners for newline-delimited JSON, which log all their traffic.
 //!
-//! Every wait has a time limit, and every buffer a size limit. A failed write is not reported: the next read shows it.
+//! Every wait has a timeout, and every buffer is bounded. Write errors are ignored, because the next read reveals them.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -13,13 +13,13 @@ use crossbeam_channel::{Receiver, bounded};
 use serde::Serialize;
 use serde_json::Value;
 
-/// How often a thread looks for something that it cannot wait for.
-pub(crate) const TICK: Duration = Duration::from_millis(20);
-/// After this much silence, a whole object counts as a message although its newline is missing.
-const UNENDED: Duration = Duration::from_millis(250);
-/// The least time between two writes to a program that has called. Many lose a line that comes in one read with
-/// another.
-const GAP: Duration = Duration::from_millis(100);
+/// How often a thread polls for something that it cannot block on.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A complete JSON object without a newline is accepted as a message once the connection has been idle for this long.
+const MISSING_NEWLINE_DELAY: Duration = Duration::from_millis(250);
+/// The minimum time between two writes on an accepted connection. Many programs lose a line that arrives in the same
+/// read as another.
+const MIN_WRITE_GAP: Duration = Duration::from_millis(100);
 const MAX_LINE: usize = 1 << 17;
 const MAX_STEPS: usize = 2000;
 const MAX_CONNECTIONS: usize = 128;
@@ -28,83 +28,86 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Who began a conversation, and over which transport.
+/// Which side started an exchange, and over which transport.
 #[derive(Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Way {
-    Dialled,
+pub(crate) enum ChannelKind {
+    #[serde(rename = "dialled")]
+    Outgoing,
     Accepted,
     UdpAsked,
     UdpAnswered,
 }
 
-/// What happened on a connection.
+/// An event on a connection.
 #[derive(Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Event {
+pub(crate) enum TranscriptEvent {
     Sent,
     Received,
     /// The other side closed.
     Closed,
     /// This side closed.
-    HungUp,
+    #[serde(rename = "hung_up")]
+    ClosedLocally,
 }
 
-/// Identifies a conversation. `address` is that of the listening side.
+/// Identifies a connection or UDP exchange in the log. `address` is the listening side's address.
 #[derive(Clone, Copy, PartialEq, Serialize)]
-pub(crate) struct Channel {
+pub(crate) struct LoggedChannel {
     pub(crate) connection: usize,
-    pub(crate) way: Way,
+    pub(crate) way: ChannelKind,
     pub(crate) address: SocketAddr,
 }
 
-impl Channel {
-    pub(crate) fn new(way: Way, address: SocketAddr) -> Channel {
+impl LoggedChannel {
+    pub(crate) fn new(way: ChannelKind, address: SocketAddr) -> LoggedChannel {
         static COUNT: AtomicUsize = AtomicUsize::new(1);
-        Channel { connection: COUNT.fetch_add(1, Ordering::Relaxed), way, address }
+        LoggedChannel { connection: COUNT.fetch_add(1, Ordering::Relaxed), way, address }
     }
 }
 
-/// One entry of a [`Log`]. `text` is exact, with its newline.
+/// One entry of a [`TrafficLog`]. `text` is verbatim, including any newline.
 #[derive(Clone, Serialize)]
-pub(crate) struct Step {
+pub(crate) struct TranscriptStep {
     #[serde(skip)]
     pub(crate) at: Instant,
     #[serde(flatten)]
-    pub(crate) channel: Channel,
-    pub(crate) event: Event,
+    pub(crate) channel: LoggedChannel,
+    pub(crate) event: TranscriptEvent,
     pub(crate) text: String,
 }
 
-/// The first and the latest steps of several connections. Clones share the entries.
+/// A bounded log of the traffic on several connections, which keeps the oldest and the newest entries. Clones share the
+/// log.
 #[derive(Clone, Default)]
-pub(crate) struct Log(Arc<Mutex<Vec<Step>>>);
+pub(crate) struct TrafficLog(Arc<Mutex<Vec<TranscriptStep>>>);
 
-impl Log {
-    pub(crate) fn add(&self, channel: Channel, event: Event, text: &str) {
+impl TrafficLog {
+    pub(crate) fn add(&self, channel: LoggedChannel, event: TranscriptEvent, text: &str) {
         let mut steps = lock(&self.0);
         if steps.len() == MAX_STEPS {
             steps.remove(MAX_STEPS / 2);
         }
-        steps.push(Step { at: Instant::now(), channel, event, text: text.to_owned() });
+        steps.push(TranscriptStep { at: Instant::now(), channel, event, text: text.to_owned() });
     }
 
-    /// Replaces the entries with those that [`Log::take`] has returned.
-    pub(crate) fn restore(&self, steps: Vec<Step>) {
+    /// Replaces the entries with those that [`TrafficLog::take`] has returned.
+    pub(crate) fn restore(&self, steps: Vec<TranscriptStep>) {
         *lock(&self.0) = steps;
     }
 
     /// Removes and returns the entries.
-    pub(crate) fn take(&self) -> Vec<Step> {
+    pub(crate) fn take(&self) -> Vec<TranscriptStep> {
         std::mem::take(&mut lock(&self.0))
     }
 }
 
 /// The result of a read.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Heard {
+pub(crate) enum ReceivedLine {
     Object(Value),
-    /// A line that is no JSON object.
+    /// A line that is not a JSON object.
     Garbage(String),
     Silence,
     Closed,
@@ -112,148 +115,163 @@ pub(crate) enum Heard {
 
 /// A TCP connection. Clones share it, and it closes with the last one.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct JsonLink {
     stream: Arc<TcpStream>,
     unread: Arc<Mutex<Vec<u8>>>,
     /// When the next write may be made.
     next_write: Arc<Mutex<Instant>>,
-    log: Log,
-    pub(crate) channel: Channel,
+    log: TrafficLog,
+    pub(crate) channel: LoggedChannel,
 }
 
-impl Link {
-    pub(crate) fn connect(address: SocketAddr, limit: Duration, log: &Log) -> io::Result<Link> {
-        Link::new(TcpStream::connect_timeout(&address, limit)?, Channel::new(Way::Dialled, address), log)
+impl JsonLink {
+    pub(crate) fn connect(address: SocketAddr, limit: Duration, log: &TrafficLog) -> io::Result<JsonLink> {
+        JsonLink::new(
+            TcpStream::connect_timeout(&address, limit)?,
+            LoggedChannel::new(ChannelKind::Outgoing, address),
+            log,
+        )
     }
 
-    fn new(stream: TcpStream, channel: Channel, log: &Log) -> io::Result<Link> {
+    fn new(stream: TcpStream, channel: LoggedChannel, log: &TrafficLog) -> io::Result<JsonLink> {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(Duration::from_secs(5)))?;
         let next_write = Arc::new(Mutex::new(Instant::now()));
-        Ok(Link { stream: Arc::new(stream), unread: Arc::default(), next_write, log: log.clone(), channel })
+        Ok(JsonLink { stream: Arc::new(stream), unread: Arc::default(), next_write, log: log.clone(), channel })
     }
 
-    /// This side's address, as the other side reaches it.
+    /// The local address of the connection.
     pub(crate) fn local(&self) -> SocketAddr {
         self.stream.local_addr().unwrap_or(self.channel.address)
     }
 
-    /// The other side's address.
     pub(crate) fn remote(&self) -> SocketAddr {
         self.stream.peer_addr().unwrap_or(self.channel.address)
     }
 
-    /// Sends one line.
     pub(crate) fn send(&self, message: &Value) {
         self.send_raw(&format!("{message}\n"));
     }
 
-    /// Sends exactly `text`, in one write. A NUL in it stands for a pause, during which no clone can write.
+    /// Sends `text` verbatim in a single write. A NUL splits it into separate writes with a delay, during which no
+    /// clone can write.
     pub(crate) fn send_raw(&self, text: &str) {
         let mut next_write = lock(&self.next_write);
         for (at, piece) in text.split('\0').enumerate() {
-            thread::sleep(if at > 0 { UNENDED } else { next_write.saturating_duration_since(Instant::now()) });
-            self.log.add(self.channel, Event::Sent, piece);
+            thread::sleep(if at > 0 {
+                MISSING_NEWLINE_DELAY
+            } else {
+                next_write.saturating_duration_since(Instant::now())
+            });
+            self.log.add(self.channel, TranscriptEvent::Sent, piece);
             let _ = (&*self.stream).write_all(piece.as_bytes());
         }
-        *next_write = Instant::now() + if self.channel.way == Way::Accepted { GAP } else { Duration::ZERO };
+        *next_write =
+            Instant::now() + if self.channel.way == ChannelKind::Accepted { MIN_WRITE_GAP } else { Duration::ZERO };
     }
 
     /// Closes the connection for all clones.
     pub(crate) fn close(&self) {
-        self.log.add(self.channel, Event::HungUp, "");
+        self.log.add(self.channel, TranscriptEvent::ClosedLocally, "");
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    /// Shows the other side the end of the stream. It can still answer.
+    /// Shuts down the sending side. The peer can still answer.
     pub(crate) fn stop_sending(&self) {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
-    /// Waits for the next line that is not blank. An object without a newline counts at the end of the stream, or after
-    /// a pause.
-    pub(crate) fn receive(&self, limit: Duration) -> Heard {
+    /// Waits for the next non-blank line. An object without a trailing newline is accepted at EOF, or after a short
+    /// delay.
+    pub(crate) fn receive(&self, limit: Duration) -> ReceivedLine {
         let end = Instant::now() + limit;
         let mut unread = lock(&self.unread);
         let mut chunk = [0; 8192];
         loop {
             let blank = unread.len() - unread.trim_ascii_start().len();
             unread.drain(..blank);
-            // Objects without a newline may arrive together.
+            // If the peer omits newlines, several objects may arrive in one read.
             let is_object = |last: &usize| serde_json::from_slice::<Value>(&unread[..=*last]).is_ok();
             let glued = memchr::memmem::find(&unread, b"}{").filter(is_object);
             if let Some(last) =
                 glued.or(memchr::memchr(b'\n', &unread)).or((unread.len() > MAX_LINE).then_some(MAX_LINE))
             {
-                return self.heard(unread.drain(..=last).as_slice());
+                return self.parse_line(unread.drain(..=last).as_slice());
             }
             let left = end.saturating_duration_since(Instant::now());
             let whole = serde_json::from_slice::<Value>(&unread).is_ok();
-            let _ = self.stream.set_read_timeout(Some(if whole { UNENDED } else { left.max(TICK / 20) }));
+            let _ = self.stream.set_read_timeout(Some(if whole {
+                MISSING_NEWLINE_DELAY
+            } else {
+                left.max(POLL_INTERVAL / 20)
+            }));
             match (&*self.stream).read(&mut chunk).map_err(|error| error.kind()) {
                 Ok(count @ 1..) => unread.extend(&chunk[..count]),
                 Err(ErrorKind::Interrupted) => continue,
-                Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) if !whole => return Heard::Silence,
-                _ if !unread.is_empty() => return self.heard(&std::mem::take(&mut *unread)),
+                Err(ErrorKind::WouldBlock | ErrorKind::TimedOut) if !whole => return ReceivedLine::Silence,
+                _ if !unread.is_empty() => return self.parse_line(&std::mem::take(&mut *unread)),
                 _ => {
-                    self.log.add(self.channel, Event::Closed, "");
-                    return Heard::Closed;
+                    self.log.add(self.channel, TranscriptEvent::Closed, "");
+                    return ReceivedLine::Closed;
                 }
             }
             if left.is_zero() && !unread.trim_ascii_start().contains(&b'\n') {
-                return Heard::Silence;
+                return ReceivedLine::Silence;
             }
         }
     }
 
-    fn heard(&self, line: &[u8]) -> Heard {
+    fn parse_line(&self, line: &[u8]) -> ReceivedLine {
         let text = String::from_utf8_lossy(line);
-        self.log.add(self.channel, Event::Received, &text);
+        self.log.add(self.channel, TranscriptEvent::Received, &text);
         match serde_json::from_str(&text) {
-            Ok(object @ Value::Object(_)) => Heard::Object(object),
-            _ => Heard::Garbage(text.trim_end().to_owned()),
+            Ok(object @ Value::Object(_)) => ReceivedLine::Object(object),
+            _ => ReceivedLine::Garbage(text.trim_end().to_owned()),
         }
     }
 }
 
 /// Listens on a port and reads all its connections in the background. Dropping it closes them and the port.
-pub(crate) struct Server {
+pub(crate) struct JsonListener {
     pub(crate) address: SocketAddr,
-    heard: Receiver<(Link, Heard)>,
+    incoming: Receiver<(JsonLink, ReceivedLine)>,
     running: Option<(crossbeam_channel::Sender<()>, JoinHandle<()>)>,
 }
 
-impl Server {
-    /// `reflex` sees each object first, and may answer it at once. If it returns true, [`Server::next`] skips the
-    /// object.
+impl JsonListener {
+    /// Starts listening. `auto_reply` sees each object first, and may answer it immediately. If it returns true,
+    /// [`JsonListener::next`] skips the object.
     pub(crate) fn bind(
         address: SocketAddr,
-        log: &Log,
-        reflex: impl Fn(&Link, &Value) -> bool + Send + Sync + 'static,
-    ) -> io::Result<Server> {
+        log: &TrafficLog,
+        auto_reply: impl Fn(&JsonLink, &Value) -> bool + Send + Sync + 'static,
+    ) -> io::Result<JsonListener> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
         let log = log.clone();
-        let (tell, heard) = bounded(MAX_STEPS);
+        let (sender, received) = bounded(MAX_STEPS);
         let (stop, stopped) = bounded(0);
-        let read = Arc::new(move |link: Link| {
+        let read = Arc::new(move |link: JsonLink| {
             loop {
                 match link.receive(Duration::from_secs(60)) {
-                    Heard::Silence => {}
-                    Heard::Object(object) if reflex(&link, &object) => {}
-                    Heard::Closed => return drop(tell.try_send((link, Heard::Closed))),
-                    heard => drop(tell.try_send((link.clone(), heard))),
+                    ReceivedLine::Silence => {}
+                    ReceivedLine::Object(object) if auto_reply(&link, &object) => {}
+                    ReceivedLine::Closed => return drop(sender.try_send((link, ReceivedLine::Closed))),
+                    received => drop(sender.try_send((link.clone(), received))),
                 }
             }
         });
         let thread = thread::spawn(move || {
-            let mut readers: Vec<(Link, JoinHandle<()>)> = Vec::new();
-            while stopped.recv_timeout(TICK).is_err_and(|error| error.is_timeout()) {
+            let mut readers: Vec<(JsonLink, JoinHandle<()>)> = Vec::new();
+            while stopped.recv_timeout(POLL_INTERVAL).is_err_and(|error| error.is_timeout()) {
                 readers.retain(|(_, reader)| !reader.is_finished());
                 for stream in listener.incoming().map_while(Result::ok).take(MAX_CONNECTIONS - readers.len()) {
-                    let Ok(link) = Link::new(stream, Channel::new(Way::Accepted, address), &log) else { continue };
+                    let Ok(link) = JsonLink::new(stream, LoggedChannel::new(ChannelKind::Accepted, address), &log)
+                    else {
+                        continue;
+                    };
                     let read = read.clone();
                     readers.push((link.clone(), thread::spawn(move || read(link))));
                 }
@@ -264,16 +282,17 @@ impl Server {
                 let _ = reader.join();
             }
         });
-        Ok(Server { address, heard, running: Some((stop, thread)) })
+        Ok(JsonListener { address, incoming: received, running: Some((stop, thread)) })
     }
 
-    /// The next object, garbage or close on any connection. Answer on the link, but do not read from it.
-    pub(crate) fn next(&self, limit: Duration) -> Option<(Link, Heard)> {
-        self.heard.recv_timeout(limit).ok()
+    /// Waits for the next message, invalid line or close on any connection. The caller may write to the returned link,
+    /// but must not read from it.
+    pub(crate) fn next(&self, limit: Duration) -> Option<(JsonLink, ReceivedLine)> {
+        self.incoming.recv_timeout(limit).ok()
     }
 }
 
-impl Drop for Server {
+impl Drop for JsonListener {
     fn drop(&mut self) {
         if let Some((stop, thread)) = self.running.take() {
             drop(stop);
@@ -282,18 +301,18 @@ impl Drop for Server {
     }
 }
 
-/// A UDP socket. It asks if it is bound to port 0, and answers otherwise.
-pub(crate) struct Udp(UdpSocket, Channel, Log);
+/// A UDP socket. It acts as a client if it is bound to port 0, and as a server otherwise.
+pub(crate) struct JsonUdpSocket(UdpSocket, LoggedChannel, TrafficLog);
 
-impl Udp {
-    pub(crate) fn bind(address: SocketAddr, log: &Log) -> io::Result<Udp> {
-        let way = if address.port() == 0 { Way::UdpAsked } else { Way::UdpAnswered };
-        Ok(Udp(UdpSocket::bind(address)?, Channel::new(way, address), log.clone()))
+impl JsonUdpSocket {
+    pub(crate) fn bind(address: SocketAddr, log: &TrafficLog) -> io::Result<JsonUdpSocket> {
+        let way = if address.port() == 0 { ChannelKind::UdpAsked } else { ChannelKind::UdpAnswered };
+        Ok(JsonUdpSocket(UdpSocket::bind(address)?, LoggedChannel::new(way, address), log.clone()))
     }
 
-    fn record(&self, other: SocketAddr, event: Event, text: &str) {
+    fn record(&self, other: SocketAddr, event: TranscriptEvent, text: &str) {
         self.2.add(
-            if self.1.way == Way::UdpAsked { Channel { address: other, ..self.1 } } else { self.1 },
+            if self.1.way == ChannelKind::UdpAsked { LoggedChannel { address: other, ..self.1 } } else { self.1 },
             event,
             text,
         );
@@ -301,19 +320,19 @@ impl Udp {
 
     pub(crate) fn send(&self, message: &Value, to: SocketAddr) {
         let line = format!("{message}\n");
-        self.record(to, Event::Sent, &line);
+        self.record(to, TranscriptEvent::Sent, &line);
         let _ = self.0.send_to(line.as_bytes(), to);
     }
 
-    /// The next datagram, or null for one that is no JSON, and its sender.
+    /// Receives a datagram, and returns it with its sender. Invalid JSON yields null.
     pub(crate) fn receive(&self, limit: Duration) -> Option<(Value, SocketAddr)> {
         let mut bytes = [0; 8192];
         let (count, from) = self.0.set_read_timeout(Some(limit)).and_then(|()| self.0.recv_from(&mut bytes)).ok()?;
-        self.record(from, Event::Received, &String::from_utf8_lossy(&bytes[..count]));
+        self.record(from, TranscriptEvent::Received, &String::from_utf8_lossy(&bytes[..count]));
         Some((serde_json::from_slice(&bytes[..count]).unwrap_or_default(), from))
     }
 
-    /// The address at which `other` reaches this socket. Sends nothing.
+    /// The local IP address at which `other` can reach this socket. No packet is sent.
     pub(crate) fn ip_towards(&self, other: SocketAddr) -> Option<IpAddr> {
         let route = UdpSocket::bind((self.1.address.ip(), 0)).ok()?;
         Some(route.connect(other).and_then(|()| route.local_addr()).ok()?.ip())

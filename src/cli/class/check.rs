@@ -6,8 +6,10 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use mutirao_classroom::check::course::catalogue::manifest;
-use mutirao_classroom::check::report::{Format, Language};
-use mutirao_classroom::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
+use mutirao_classroom::check::report::{CheckReportFormat, Language};
+use mutirao_classroom::check::{
+    CaseVerdict, CheckCase, CheckOptions, CheckRun, CheckedGeneration, CheckedRole, cases, cli_name,
+};
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::Address;
 
@@ -36,10 +38,10 @@ pub(crate) struct ClassCheckArgs {
     /// Role of the checked program: a master towards its workers, a worker, or a master towards its peers [default:
     /// master and peer]
     #[arg(long = "as", value_name = "ROLE")]
-    role: Option<Role>,
+    role: Option<CheckedRole>,
     /// Generation of the protocol
     #[arg(long, value_name = "NAME", default_value = "auto")]
-    generation: Generation,
+    generation: CheckedGeneration,
     /// List the cases instead of running them
     #[arg(long)]
     list: bool,
@@ -72,7 +74,7 @@ pub(crate) struct ClassCheckArgs {
     seed: Option<u64>,
     /// Form of the report
     #[arg(long, alias = "output", value_name = "FORM", default_value = "text")]
-    format: Format,
+    format: CheckReportFormat,
     /// Language of the report
     #[arg(long, value_name = "LANGUAGE", default_value = "en", ignore_case = true)]
     lang: Language,
@@ -106,11 +108,12 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         print(&format!("{:#}\n", manifest(&masters, supervisor.map(Address::of))));
         return exit::OK;
     }
-    let has_role = |case: &&Case| role.map_or(args.list || case.role != Role::Worker, |role| role == case.role);
-    let mut chosen: Vec<&Case> = cases().filter(has_role).collect();
+    let has_role =
+        |case: &&CheckCase| role.map_or(args.list || case.role != CheckedRole::Worker, |role| role == case.role);
+    let mut chosen: Vec<&CheckCase> = cases().filter(has_role).collect();
     if let Some(name) = args.cases.iter().find(|name| !chosen.iter().any(|case| case.is_named(name))) {
         let message = match cases().find(|case| case.is_named(name)) {
-            Some(case) => format!("the case {name} needs --as {}", word(&case.role)),
+            Some(case) => format!("the case {name} needs --as {}", cli_name(&case.role)),
             None => format!("there is no case {name:?}; --list shows all"),
         };
         return exit::error(exit::USAGE, message);
@@ -118,22 +121,22 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
     chosen.retain(|case| args.cases.is_empty() || args.cases.iter().any(|name| case.is_named(name)));
     let Some(target) = args.target.filter(|_| !args.list) else {
         for case in
-            chosen.iter().filter(|case| generation == Generation::Auto || case.generations.contains(&generation))
+            chosen.iter().filter(|case| generation == CheckedGeneration::Auto || case.generations.contains(&generation))
         {
-            let generations = case.generations.iter().map(word).collect::<Vec<_>>().join(",");
-            print(&format!("{:<13} {:<7} {generations:<19} {}\n", case.id, word(&case.role), lang.title(case)));
+            let generations = case.generations.iter().map(cli_name).collect::<Vec<_>>().join(",");
+            print(&format!("{:<13} {:<7} {generations:<19} {}\n", case.id, cli_name(&case.role), lang.title(case)));
         }
         return exit::OK;
     };
     match role {
-        Some(Role::Worker) => eprintln!("{} {target}", lang.say("waiting")),
-        _ => eprintln!("{}", lang.say("warning")),
+        Some(CheckedRole::Worker) => eprintln!("{} {target}", lang.phrase("waiting")),
+        _ => eprintln!("{}", lang.phrase("warning")),
     }
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     let neighbours = args.neighbour;
     let worker_port = args.worker_port;
     let time_limit = args.time_limit;
-    let options = Options {
+    let options = CheckOptions {
         target,
         worker_port,
         role,
@@ -146,16 +149,16 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
         wait,
         time_limit,
     };
-    let mut run = match Run::start(options) {
+    let mut run = match CheckRun::start(options) {
         Ok(run) => run,
         Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
     };
     // A case from another protocol generation is only kept if the name that selected it matches no applicable case.
-    let applies = |case: &Case| case.generations.contains(&run.generation());
+    let applies = |case: &CheckCase| case.generations.contains(&run.generation());
     let mut unmatched_names = args.cases;
     unmatched_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
     chosen.retain(|case| applies(case) || unmatched_names.iter().any(|name| case.is_named(name)));
-    let progress = move |text: String| print(if format == Format::Text { &text } else { "" });
+    let progress = move |text: String| print(if format == CheckReportFormat::Text { &text } else { "" });
     let first_heading = lang.heading(&run);
     progress(format!("{first_heading}\n\n"));
     let results = run.check_all(&chosen, move |run, result, earlier| {
@@ -168,9 +171,10 @@ pub(crate) fn run(args: ClassCheckArgs) -> u8 {
     print(&lang.report(format, &run, &results, verbose));
     let count =
         |verdict| results.iter().filter(|result| result.verdict == verdict && !result.case.is_optional()).count();
-    if count(Verdict::Failed) > 0 {
+    if count(CaseVerdict::Failed) > 0 {
         exit::FAILURE
-    } else if count(Verdict::NotReached) + count(Verdict::Undecided) > count(Verdict::Passed) + count(Verdict::Differs)
+    } else if count(CaseVerdict::NotReached) + count(CaseVerdict::Undecided)
+        > count(CaseVerdict::Passed) + count(CaseVerdict::Differs)
     {
         exit::NOT_REACHED
     } else {

@@ -4,9 +4,9 @@ use std::io::ErrorKind;
 use std::net::TcpListener;
 
 use clap::{Args, value_parser};
-use mutirao_classroom::check::Generation;
+use mutirao_classroom::check::CheckedGeneration;
 use mutirao_classroom::partner;
-use mutirao_classroom::partner::{Plan, Rudeness};
+use mutirao_classroom::partner::{Misbehaviour, PartnerOptions};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, DurationArg, parse_port};
 use mutirao_wire::Address;
@@ -19,7 +19,7 @@ use crate::cli::exit;
 pub(crate) struct PartnerArgs {
     /// Generation of the protocol: seed, 2025-2, 2026-1 or 2026-2
     #[arg(long, value_name = "NAME", hide_possible_values = true)]
-    generation: Generation,
+    generation: CheckedGeneration,
     /// Be a worker of this master [default: be a master]
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["port", "host", "peer", "tasks"], value_parser = Address::typed)]
     master: Option<Address>,
@@ -47,7 +47,7 @@ pub(crate) struct PartnerArgs {
     /// Misbehave now and then, in these ways or in all
     #[arg(long, value_name = "WAYS", num_args = 0..=1, value_delimiter = ',')]
     #[arg(default_missing_value = "split,join,duplicate,fields,drop")]
-    rude: Vec<Rudeness>,
+    rude: Vec<Misbehaviour>,
     /// Chooses the messages that --rude affects
     #[arg(long, value_name = "NUMBER", default_value = "1")]
     seed: u64,
@@ -57,21 +57,34 @@ pub(crate) struct PartnerArgs {
 }
 
 pub(crate) fn run(args: PartnerArgs) -> u8 {
-    let PartnerArgs { generation, master, port, host: BindHost(host), peer: peers, tasks, name, rude, seed, .. } = args;
+    let PartnerArgs {
+        generation,
+        master,
+        port,
+        host: BindHost(host),
+        peer: peers,
+        tasks,
+        name,
+        rude: misbehaviours,
+        seed,
+        ..
+    } = args;
     let usage = |text| exit::error(exit::USAGE, text);
     let (home, listener) = match master {
-        _ if generation == Generation::Auto => return usage("--generation: expected seed, 2025-2, 2026-1 or 2026-2"),
+        _ if generation == CheckedGeneration::Auto => {
+            return usage("--generation: expected seed, 2025-2, 2026-1 or 2026-2");
+        }
         _ if name.as_ref().is_some_and(|it| it.is_empty() || it.contains(' ')) => {
             return usage("--name: expected one word");
         }
-        Some(_) if generation == Generation::Seed => {
+        Some(_) if generation == CheckedGeneration::Seed => {
             return usage("--master: the seed form has no workers; use --peer");
         }
         Some(master) => (master, None),
         None if host.is_unspecified() => {
             return usage("--host is announced: expected an address that others can reach");
         }
-        None if generation == Generation::G2026_2 && name.is_some() => {
+        None if generation == CheckedGeneration::G2026_2 && name.is_some() => {
             return usage("--name: a master of 2026-2 has a fixed label");
         }
         None => match TcpListener::bind((host, port)).and_then(|it| Ok((Address::of(it.local_addr()?), Some(it)))) {
@@ -86,7 +99,7 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
     let work = args.work.0;
     let slow = args.slow.0;
     let die_after = args.die_after.unwrap_or(u64::MAX);
-    let plan = Plan { generation, home, name, peers, tasks, work, slow, rude, seed, die_after };
+    let plan = PartnerOptions { generation, home, name, peers, tasks, work, slow, misbehaviours, seed, die_after };
     let end = interrupts(true).and_then(|stop| partner::run(plan, listener, &stop));
     end.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
 }

@@ -7,8 +7,8 @@ use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use mutirao_classroom::recording;
-use mutirao_classroom::recording::diagram::Diagram;
-use mutirao_classroom::recording::{Record, relay};
+use mutirao_classroom::recording::diagram::SequenceDiagram;
+use mutirao_classroom::recording::{TrafficRecord, relay};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::parse_port;
 use mutirao_wire::Address;
@@ -63,7 +63,7 @@ pub(crate) fn run(args: &ListenArgs) -> Result<(), u8> {
         None => record(args, args.to.clone().expect("clap demands --to or --read"))?,
     };
     let diagram =
-        Diagram::of(&records, args.all).ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded"))?;
+        SequenceDiagram::of(&records, args.all).ok_or_else(|| exit::error(exit::FAILURE, "no message was recorded"))?;
     let text = match args.diagram {
         DiagramFormat::Text => diagram.text(),
         DiagramFormat::Mermaid => diagram.mermaid(),
@@ -95,7 +95,7 @@ fn create(path: &Path) -> Result<File, u8> {
     file.map_err(|error| exit::error(exit::USAGE, format!("cannot create {}: {error}", path.display())))
 }
 
-fn record(args: &ListenArgs, to: Address) -> Result<Vec<Record>, u8> {
+fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     if !args.host.is_loopback() && !args.insecure {
         return Err(exit::error(exit::USAGE, format!("this --host opens {to} to other machines; add --insecure")));
     }

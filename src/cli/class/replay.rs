@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mutirao_classroom::recording::read;
-use mutirao_classroom::recording::replay::{Replay, Side, script};
+use mutirao_classroom::recording::replay::{ReplayOptions, ReplaySide, script};
 use mutirao_cli_support::option_types::{DurationArg, parse_port};
 use mutirao_wire::Address;
 
@@ -59,16 +59,16 @@ pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
     let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));
     let (pair, steps) = chosen.map_err(|error| exit::error(exit::USAGE, error))?;
     let side = match args.to {
-        Some(to) => Side::Client(to),
+        Some(to) => ReplaySide::Client(to),
         None => {
             let listener = record::bind(args.host, args.port.unwrap_or_default())?;
             let (sender, connections) = crossbeam_channel::bounded(0);
             std::thread::spawn(move || listener.incoming().map_while(Result::ok).try_for_each(|new| sender.send(new)));
-            Side::Server(connections)
+            ReplaySide::Server(connections)
         }
     };
     let print_line = |line: &str| drop(writeln!(io::stdout(), "{line}"));
-    let replay = Replay { side, timeout: args.timeout.0, pace: args.pace, strict: args.strict };
+    let replay = ReplayOptions { side, timeout: args.timeout.0, keeps_timing: args.pace, strict: args.strict };
     let differences =
         replay.play(&steps, print_line).map_err(|error| exit::error(exit::FAILURE, format!("{pair}: {error}")))?;
     print_line(&format!("{pair}: played to the end; differences: {differences}"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use mutirao_classroom::load;
-use mutirao_classroom::load::{Plan, Report, Request, Url};
+use mutirao_classroom::load::{LoadTestPlan, LoadTestReport, LoadTestRequest, TargetUrl};
 use mutirao_cli_support::interrupts;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_sorted::SortedSet;
@@ -103,11 +103,11 @@ fn measure(args: &LoadArgs) -> Result<(u8, String), (u8, String)> {
 }
 
 /// Builds the load test plan. Errors do not echo the arguments, which may contain secrets.
-fn plan(args: &LoadArgs) -> Result<Plan, String> {
+fn plan(args: &LoadArgs) -> Result<LoadTestPlan, String> {
     let check = |holds: bool, error: &str| if holds { Ok(()) } else { Err(error.to_owned()) };
     let is_name = |it: &str| !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     let is_line = |it: &str| !it.trim().is_empty() && !it.contains(['\r', '\n']);
-    let mut url = Url::parse(args.target.as_deref().unwrap_or_default())?;
+    let mut url = TargetUrl::parse(args.target.as_deref().unwrap_or_default())?;
     // As in the other commands, `--tls-ca` enables TLS for the line protocol.
     url.origin.tls |= !url.origin.http && args.tls_ca.is_some();
     let needs_http = args.method.is_some() || args.body.is_some() || !args.header.is_empty();
@@ -136,8 +136,8 @@ fn plan(args: &LoadArgs) -> Result<Plan, String> {
     if args.concurrent.is_some_and(|asked| asked != connections) {
         eprintln!("warning: ignoring --concurrent: in thread mode, each of the {threads} threads has one connection");
     }
-    Ok(Plan {
-        request: Request { url, method, headers, body, token },
+    Ok(LoadTestPlan {
+        request: LoadTestRequest { url, method, headers, body, token },
         rate: args.rate,
         threads: threads.min(connections).into(),
         connections: connections.into(),
@@ -153,8 +153,8 @@ fn read(file: &Path) -> Result<String, String> {
     Ok(text::decode(std::fs::read(file).map_err(|error| error.to_string())?)?.trim().to_owned())
 }
 
-fn summary(report: &Report) -> String {
-    let Report { target, threads, connections, pipeline, seconds, achieved_rate, .. } = report;
+fn summary(report: &LoadTestReport) -> String {
+    let LoadTestReport { target, threads, connections, pipeline, seconds, achieved_rate, .. } = report;
     let requested = report.requested_rate.map_or("closed loop".to_owned(), |rate| format!("{rate}/s requested"));
     let bound = if report.generator_limited { "at least " } else { "" };
     format!(
@@ -163,17 +163,17 @@ fn summary(report: &Report) -> String {
     )
 }
 
-fn show(report: &Report) -> String {
-    let Report { started, good, unsent, resent, .. } = report;
+fn show(report: &LoadTestReport) -> String {
+    let LoadTestReport { started, good, unsent, resent, .. } = report;
     let failed = report.errors.values().sum::<u64>();
     let mut out = format!("target     {}", summary(report));
     out += &format!("requests   {started} started, {good} good, {failed} failed, {unsent} unsent, {resent} resent\n");
     for (label, counts) in [("error", &report.errors), ("redirect", &report.redirects)] {
         out.extend(counts.iter().map(|(name, count)| format!("{label:11}{count} x {}\n", name.replace('\n', " "))));
     }
-    out += &format!("\nms     {}\n", Report::TIMES.map(|name| format!("{name:>10}")).concat());
+    out += &format!("\nms     {}\n", LoadTestReport::TIMES.map(|name| format!("{name:>10}")).concat());
     for (label, times) in [("service", &report.service_ms), ("latency", &report.latency_ms)] {
-        out += &format!("{label}{}\n", Report::TIMES.map(|name| cell(times.get(name).copied(), 3)).concat());
+        out += &format!("{label}{}\n", LoadTestReport::TIMES.map(|name| cell(times.get(name).copied(), 3)).concat());
     }
     let notes = [
         (report.interrupted, "\nInterrupted. Requests in flight count as neither good nor failed."),
@@ -193,14 +193,15 @@ fn cell(value: Option<f64>, decimals: usize) -> String {
 
 fn compare(before: &Path, after: &Path) -> Result<String, String> {
     let [before, after] = [before, after].map(|file| {
-        let report = read(file).and_then(|text| serde_json::from_str::<Report>(&text).map_err(|it| it.to_string()));
+        let report =
+            read(file).and_then(|text| serde_json::from_str::<LoadTestReport>(&text).map_err(|it| it.to_string()));
         report.map_err(|error| format!("{}: {error}; expected a report from `load --json`", file.display()))
     });
     let before = before?;
     let after = after?;
     let mut out = format!("before     {}after      {}", summary(&before), summary(&after));
     out += "\n    before     after  change %\n";
-    let mut row = |label: &str, decimals, value: &dyn Fn(&Report) -> Option<f64>| {
+    let mut row = |label: &str, decimals, value: &dyn Fn(&LoadTestReport) -> Option<f64>| {
         let old = value(&before);
         let new = value(&after);
         let change = old.zip(new).map(|(old, new)| (new / old - 1.0) * 100.0).filter(|it| it.is_finite());
@@ -213,10 +214,10 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
     for class in before.errors.keys().chain(after.errors.keys()).collect::<SortedSet<_>>() {
         row(&format!("error: {class}"), 0, &|run| Some(run.errors.get(class).map_or(0.0, |count| *count as f64)));
     }
-    for it in Report::TIMES.iter() {
+    for it in LoadTestReport::TIMES.iter() {
         row(&format!("service {it}, ms"), 3, &|run| run.service_ms.get(*it).copied());
     }
-    for it in Report::TIMES.iter() {
+    for it in LoadTestReport::TIMES.iter() {
         row(&format!("latency {it}, ms"), 3, &|run| run.latency_ms.get(*it).copied());
     }
     Ok(out)

@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 
-use super::{Outcome, Run, differs, failed, require};
-use crate::socket::Link;
+use super::{CaseOutcome, CheckRun, differs, failed, require};
+use crate::socket::JsonLink;
 
-/// The name of the checker as a master.
+/// The id that the checker uses when it acts as a master.
 pub(super) const NAME: &str = "CHECKER";
 
-/// Each row has a kind, and a form that means it. The first part of a form identifies it, in any letter case. The
-/// message is official if it has all parts exactly. `-` marks forms that never are.
+/// The known message formats, as pairs of message kind and pattern. A pattern's first part identifies the message,
+/// ignoring case. The message is official only if it matches all parts exactly. `-` marks formats that are never
+/// official.
 const FORMS: &[(&str, &str)] = &[
     ("help", "type=request_help payload/master_id payload/current_load payload/capacity payload/workers_needed"),
     ("accepted", "type=response_accepted payload/workers_offered payload/worker_details"),
@@ -51,7 +52,8 @@ const FORMS: &[(&str, &str)] = &[
     ("keepalive", "TASK=KEEPALIVE"),
 ];
 
-/// The value of the first of these keys, which blanks separate, in any letter case and also inside the payload.
+/// The value of the first of these space-separated keys that is present, in any letter case, at the top level or in the
+/// payload.
 pub(super) fn field<'a>(message: &'a Value, keys: &str) -> &'a Value {
     let get = |from: &'a Value, key: &str| {
         from.as_object()?
@@ -64,7 +66,7 @@ pub(super) fn field<'a>(message: &'a Value, keys: &str) -> &'a Value {
         .unwrap_or(&Value::Null)
 }
 
-/// [`field`] as text in lower case. Empty if it is missing.
+/// Like [`field`], but returns lower-case text, or an empty string if the field is missing.
 pub(super) fn text(message: &Value, keys: &str) -> String {
     match field(message, keys) {
         Value::Null => String::new(),
@@ -77,18 +79,18 @@ fn form(message: &Value) -> (&'static str, &'static str) {
     let fits = |form| mark(form).is_some_and(|(key, word)| text(message, key).eq_ignore_ascii_case(word));
     let known = FORMS.iter().copied().find(|row| fits(row.1)).unwrap_or_default();
     let has = |key| !field(message, key).is_null();
-    // Workers invent words such as ERROR or DONE.
+    // Accept any STATUS, because some workers use non-standard values such as ERROR or DONE.
     let is_result = matches!(known.0, "task" | "") && has("status") && has("worker_uuid") && !has("user");
     if is_result { ("result", "STATUS=OK TASK=QUERY WORKER_UUID") } else { known }
 }
 
-/// What a message means. Empty if no dialect has it.
+/// The kind of a message. Empty if no dialect has it.
 pub(super) fn kind(message: &Value) -> &'static str {
     form(message).0
 }
 
-/// Notes how a message differs from its official form.
-pub(super) fn compare(run: &Run, message: &Value) {
+/// Records a finding for each way in which a message deviates from its official format.
+pub(super) fn note_deviations(run: &CheckRun, message: &Value) {
     let form = form(message).1;
     for part in form.split_whitespace() {
         let (path, word) = part.split_once('=').unwrap_or((part, ""));
@@ -103,7 +105,8 @@ pub(super) fn compare(run: &Run, message: &Value) {
     }
 }
 
-/// The address under the first of these names: `NAME_address`, `NAME_host` and `NAME_port`, or an object `NAME`.
+/// Extracts an address, trying each of `names` as `NAME_address`, as `NAME_host` with `NAME_port`, and as an object
+/// `NAME`.
 pub(super) fn address(message: &Value, names: &str) -> Option<Address> {
     names.split(' ').find_map(|name| {
         let get = |keys: &str| text(message, &keys.replace('*', name));
@@ -114,79 +117,81 @@ pub(super) fn address(message: &Value, names: &str) -> Option<Address> {
     })
 }
 
-/// Fails if another machine cannot use the address that the program gives as its own.
-pub(super) fn usable(run: &Run, own: &Address) -> Outcome {
+/// Fails if the address that the program announces cannot be used from another machine.
+pub(super) fn require_usable_address(run: &CheckRun, own: &Address) -> CaseOutcome {
     let useless = own.is_wildcard() || own.is_loopback() && !run.ip.get().is_loopback();
     require(!useless, failed("own-address").with(own))
 }
 
-/// Which keys the checker's messages have.
+/// The set of JSON keys that the checker includes in its messages.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) enum Keys {
-    /// Only those of the plan's examples, and `master_address`, which protocol.md asks of a request for help.
+pub(super) enum KeySet {
+    /// Only the keys in the specification's examples, plus `master_address`, which protocol.md requires in a request
+    /// for help.
     #[default]
-    OfPlan,
-    /// The plan's keys and those that some teams add, for a program that has failed without them.
-    OfTeams,
+    Official,
+    /// The official keys and those that some teams add, for a program that has failed without them.
+    Extended,
 }
 
-impl Keys {
-    /// The object `of_plan`, with the keys of `of_teams` if these are wanted.
-    pub(super) fn join(self, mut of_plan: Value, of_teams: Value) -> Value {
-        if let (Keys::OfTeams, Some(fields), Value::Object(more)) = (self, of_plan.as_object_mut(), of_teams) {
+impl KeySet {
+    /// Returns the object `official`, with the keys of `extra` added if the extended key set is in use.
+    pub(super) fn join(self, mut official: Value, extra: Value) -> Value {
+        if let (KeySet::Extended, Some(fields), Value::Object(more)) = (self, official.as_object_mut(), extra) {
             fields.extend(more);
         }
-        of_plan
+        official
     }
 
-    /// [`Keys::join`] for the payload of an envelope, whose keys some teams read only in upper case.
-    pub(super) fn payload(self, of_plan: Value, of_teams: Value) -> Value {
-        let payload = self.join(of_plan, of_teams);
-        self.join(payload.clone(), Style::Upper.write(payload))
+    /// Like [`KeySet::join`], for an envelope's payload. The extended set also has upper-case keys, which some teams
+    /// require.
+    pub(super) fn payload(self, official: Value, extra: Value) -> Value {
+        let payload = self.join(official, extra);
+        self.join(payload.clone(), MessageStyle::Upper.write(payload))
     }
 }
 
-/// How a program wants its messages.
+/// The letter case and loan message format that a program expects.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(super) enum Style {
+pub(super) enum MessageStyle {
     #[default]
     Official,
     Lower,
-    /// The envelope of loans in upper case.
+    /// Loan envelopes are in upper case.
     Upper,
-    /// The loans of 2025/2.
+    /// Loan messages have the 2025/2 format.
     Older,
     OlderLower,
 }
 
-impl Style {
+impl MessageStyle {
     pub(super) fn is_older(self) -> bool {
-        matches!(self, Style::Older | Style::OlderLower)
+        matches!(self, MessageStyle::Older | MessageStyle::OlderLower)
     }
 
     pub(super) fn is_lower(self) -> bool {
-        matches!(self, Style::Lower | Style::OlderLower)
+        matches!(self, MessageStyle::Lower | MessageStyle::OlderLower)
     }
 
-    /// The same letter case, with the loans of 2025/2.
-    pub(super) fn older(self) -> Style {
-        if self.is_lower() { Style::OlderLower } else { Style::Older }
+    /// This style with the loan messages of 2025/2.
+    pub(super) fn older(self) -> MessageStyle {
+        if self.is_lower() { MessageStyle::OlderLower } else { MessageStyle::Older }
     }
 
-    /// The same letter case, with the loans of 2026/1.
-    pub(super) fn newer(self) -> Style {
-        if self.is_lower() { Style::Lower } else { Style::Official }
+    /// This style with the loan messages of 2026/1.
+    pub(super) fn newer(self) -> MessageStyle {
+        if self.is_lower() { MessageStyle::Lower } else { MessageStyle::Official }
     }
 
-    /// The same loans, in lower case.
-    pub(super) fn lower(self) -> Style {
-        if self.is_older() { Style::OlderLower } else { Style::Lower }
+    /// This style in lower case.
+    pub(super) fn lower(self) -> MessageStyle {
+        if self.is_older() { MessageStyle::OlderLower } else { MessageStyle::Lower }
     }
 
     pub(super) fn write(self, message: Value) -> Value {
         match (self, message) {
             (_, message) if self.is_lower() => message.to_string().to_lowercase().parse().unwrap_or(message),
-            (Style::Upper, Value::Object(mut fields)) => {
+            (MessageStyle::Upper, Value::Object(mut fields)) => {
                 fields.entry("type").and_modify(|word| *word = word.as_str().map(str::to_uppercase).into());
                 fields.into_iter().map(|(key, value)| (key.to_uppercase(), self.write(value))).collect()
             }
@@ -195,37 +200,37 @@ impl Style {
     }
 
     /// The style in which to answer `message`.
-    pub(super) fn of(message: &Value) -> Style {
+    pub(super) fn of(message: &Value) -> MessageStyle {
         let has = |key| message.get(key).is_some();
         match has("task") && !has("TASK") || has("worker") && !has("WORKER") {
-            true => Style::Lower,
-            _ if has("PAYLOAD") && !has("payload") => Style::Upper,
-            _ => Style::Official,
+            true => MessageStyle::Lower,
+            _ if has("PAYLOAD") && !has("payload") => MessageStyle::Upper,
+            _ => MessageStyle::Official,
         }
     }
 
-    /// A message about loans: the envelope, or else `older`.
+    /// Builds a loan message: an envelope, or the message `older` in the 2025/2 styles.
     pub(super) fn loan(self, name: &str, id: impl Into<Value>, payload: Value, older: Value) -> Value {
         let envelope = json!({"type": name, "request_id": id.into(), "payload": payload});
         self.write(if self.is_older() { older } else { envelope })
     }
 
-    pub(super) fn help(self, keys: Keys, id: String, from: SocketAddr, workers: usize, load: u32) -> Value {
+    pub(super) fn help_request(self, keys: KeySet, id: String, from: SocketAddr, workers: usize, load: u32) -> Value {
         let payload = keys.payload(
             json!({"master_id": NAME, "current_load": load, "capacity": 100, "workers_needed": workers,
                 "master_address": from}),
             json!({"master_host": from.ip(), "master_port": from.port(), "master_uuid": NAME,
                 "master_name": NAME, "saturation_threshold": 100, "release_threshold": 60}),
         );
-        let asker = keys.join(json!({"ip": from.ip(), "port": from.port()}), json!({"needed": workers}));
+        let requester = keys.join(json!({"ip": from.ip(), "port": from.port()}), json!({"needed": workers}));
         let older = keys.join(
-            json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": asker}),
+            json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": requester}),
             json!({"SERVER_UUID": NAME, "WORKERS_NEEDED": workers}),
         );
         self.loan("request_help", id, payload, older)
     }
 
-    pub(super) fn redirect(self, keys: Keys, id: String, to: SocketAddr) -> Value {
+    pub(super) fn redirect(self, keys: KeySet, id: String, to: SocketAddr) -> Value {
         let payload = keys.payload(
             json!({"new_master_address": to}),
             json!({"new_master_host": to.ip(), "new_master_port": to.port(), "new_master_id": "BORROWER",
@@ -238,7 +243,7 @@ impl Style {
         self.loan("command_redirect", id, payload, older)
     }
 
-    pub(super) fn release(self, keys: Keys, id: String, to: SocketAddr) -> Value {
+    pub(super) fn release(self, keys: KeySet, id: String, to: SocketAddr) -> Value {
         let payload = keys.payload(
             json!({"original_master_address": to}),
             json!({"return_to_master_host": to.ip(), "return_to_master_port": to.port()}),
@@ -248,7 +253,8 @@ impl Style {
     }
 }
 
-/// A request for help exactly as in the plan's example, for a master that accepts no further key.
+/// Removes the address from a request for help, as in the specification's example, for a master that accepts no extra
+/// keys.
 pub(super) fn without_address(mut request: Value) -> Value {
     if let Some(Value::Object(payload)) = request.get_mut("payload") {
         payload.remove("master_address");
@@ -256,7 +262,7 @@ pub(super) fn without_address(mut request: Value) -> Value {
     request
 }
 
-/// Where a redirect sends a worker.
+/// The target address of a redirect command.
 pub(super) fn destination(redirect: &Value) -> Option<Address> {
     address(redirect, "new_master server_redirect target_master")
 }
@@ -269,11 +275,11 @@ pub(super) fn ack(message: &Value) -> Value {
     ack
 }
 
-/// Answers what every master answers at once, whichever case runs.
-pub(super) fn routine(link: &Link, message: &Value) {
+/// Answers routine messages such as heartbeats immediately, whichever case is running.
+pub(super) fn answer_routine(link: &JsonLink, message: &Value) {
     let workers = field(message, "workers_uuid");
     let name = field(message, "selected_master");
-    link.send(&Style::of(message).write(match kind(message) {
+    link.send(&MessageStyle::of(message).write(match kind(message) {
         "heartbeat" if message.as_object().is_some_and(|fields| fields.len() == 1) => {
             json!({"SERVER_ID": NAME, "SERVER_UUID": NAME, "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"})
         }

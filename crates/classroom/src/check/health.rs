@@ -1,93 +1,100 @@
-//! Tells a program that has hung or ended from one that only lacks what a case needs.
+//! Distinguishes a program that has hung or exited from one that only lacks a feature that a case needs.
 //!
-//! A program counts as stopped only if it no longer does something that it has done earlier in the same check.
+//! A program only counts as stopped if it fails at something that worked earlier in the same check.
 
-use super::caller::Caller;
 use super::dialect::{kind, text};
-use super::stage::{HOME, stage};
+use super::fake_masters::{HOME, fake_masters};
+use super::fake_worker::FakeWorker;
 use super::*;
 
-/// The cases that may lose a correct worker, or send it what its plan does not have.
+/// The cases that may lose a correct worker, or send it messages that its specification does not have.
 const LOSE_WORKERS: &str = "S21 S3 S2-CT02 S2-CT05 R-BUSY R-SILENCE R-RECONNECT";
 
-/// Whether the master answers a heartbeat on a new connection. The conversation is no part of any case.
-pub(super) fn beats(run: &Run, limit: Duration) -> bool {
-    let Ok(link) = Link::connect(run.heartbeat_port.get(), run.options.timeout, &Log::default()) else { return false };
-    link.send(&master::heartbeat(run));
-    let heard = within(limit, || Ok(Some(link.receive(MOMENT)).filter(|heard| *heard != Heard::Silence)));
-    heard.is_ok_and(|heard| heard.is_some_and(|heard| heard != Heard::Closed))
-}
-
-/// Whether the program has stopped during a case that has ended with `end` after these steps.
-pub(super) fn has_stopped(run: &Run, case: &Case, end: &Finding, steps: &[Step]) -> bool {
-    let has_sent = steps.iter().any(|step| step.event == Event::Sent);
-    let is_lost = |key| run.blocked.borrow().as_ref().is_some_and(|cause| cause.key == key);
-    let is_deaf = || Link::connect(run.options.target, run.options.timeout, &Log::default()).is_err();
-    let has_stopped = match case.role {
-        Role::Worker if end.key == "no-result" => worker_hangs(run, case, steps),
-        Role::Worker => is_lost("no-request") && worker_has_stopped(run, case, steps),
-        _ if is_lost("unreachable") => is_deaf(),
-        _ if !has_sent || run.generation() == Generation::G2026_2 => false,
-        _ if run.has_beaten.get() => misses_heartbeats(run) || ignores_workers(run, case, end),
-        _ => is_deaf() || ignores_workers(run, case, end),
+/// Whether the master answers a heartbeat on a new connection. The exchange is not recorded in any case.
+pub(super) fn answers_heartbeat(run: &CheckRun, limit: Duration) -> bool {
+    let Ok(link) = JsonLink::connect(run.heartbeat_port.get(), run.options.timeout, &TrafficLog::default()) else {
+        return false;
     };
-    has_stopped && schedule::in_time().is_ok()
+    link.send(&master::heartbeat(run));
+    let received =
+        poll_until(limit, || Ok(Some(link.receive(SHORT_DELAY)).filter(|received| *received != ReceivedLine::Silence)));
+    received.is_ok_and(|received| received.is_some_and(|received| received != ReceivedLine::Closed))
 }
 
-/// Whether a question has got no answer at all, not even a wrong one.
-pub(super) fn is_unanswered(finding: &Finding) -> bool {
+/// Whether the program has hung or exited during a case, given the case's final finding and its transcript.
+pub(super) fn has_stopped(run: &CheckRun, case: &CheckCase, outcome: &CaseFinding, steps: &[TranscriptStep]) -> bool {
+    let has_sent = steps.iter().any(|step| step.event == TranscriptEvent::Sent);
+    let is_lost = |key| run.blocked.borrow().as_ref().is_some_and(|cause| cause.key == key);
+    let is_unreachable = || JsonLink::connect(run.options.target, run.options.timeout, &TrafficLog::default()).is_err();
+    let has_stopped = match case.role {
+        CheckedRole::Worker if outcome.key == "no-result" => worker_hangs(run, case, steps),
+        CheckedRole::Worker => is_lost("no-request") && worker_has_stopped(run, case, steps),
+        _ if is_lost("unreachable") => is_unreachable(),
+        _ if !has_sent || run.generation() == CheckedGeneration::G2026_2 => false,
+        _ if run.has_answered_heartbeat.get() => misses_heartbeats(run) || ignores_workers(run, case, outcome),
+        _ => is_unreachable() || ignores_workers(run, case, outcome),
+    };
+    has_stopped && schedule::check_deadline().is_ok()
+}
+
+/// Whether the finding means that a request got no answer at all, as opposed to a wrong one.
+pub(super) fn is_unanswered(finding: &CaseFinding) -> bool {
     ["no-answer", "closed", "unreachable"].contains(&finding.key)
 }
 
-fn misses_heartbeats(run: &Run) -> bool {
-    if beats(run, run.options.timeout) {
+fn misses_heartbeats(run: &CheckRun) -> bool {
+    if answers_heartbeat(run, run.options.timeout) {
         return false;
     }
-    // An idle connection of the checker may be what blocks it.
-    crew::dismiss(run, 1..=crew::GUEST);
-    !beats(run, run.options.timeout)
+    // The master may be blocked by one of the checker's idle connections.
+    worker_pool::disconnect_parked(run, 1..=worker_pool::GUEST);
+    !answers_heartbeat(run, run.options.timeout)
 }
 
-/// Whether a master that has served workers now serves none. Many are silent while their queue is empty, so it takes a
-/// second sign.
-fn ignores_workers(run: &Run, case: &Case, end: &Finding) -> bool {
-    let is_silence = is_unanswered(end) || ["no-task-answer", "no-ack"].contains(&end.key);
-    if !is_silence || !run.served.get() || run.is_silent_when_idle.get() {
+/// Whether a master that used to serve workers has stopped doing so. Many masters are silent when their queue is empty,
+/// so silence alone is not enough evidence.
+fn ignores_workers(run: &CheckRun, case: &CheckCase, outcome: &CaseFinding) -> bool {
+    let is_silence = is_unanswered(outcome) || ["no-task-answer", "no-ack"].contains(&outcome.key);
+    if !is_silence || !run.has_served_worker.get() || run.is_silent_when_idle.get() {
         return false;
     }
-    run.forget_silences();
-    let would_answer = run.has_said_idle.get() && !run.is_lenient()
-        || match peer::sounds_out(run) {
+    run.reset_timeouts();
+    let would_answer = run.has_sent_no_task.get() && !run.is_lenient()
+        || match peer::probe_lending(run) {
             Some(Ok(answer)) => case.id == "S3-CT04" && text(&answer, "reason") == "high_load",
             Some(Err(finding)) => is_unanswered(&finding),
             None => false,
         };
-    run.is_silent_when_idle.set(!would_answer && end.key == "no-task-answer");
-    let is_silent = || Caller::worker(run, 1).and_then(|mut worker| worker.renew()).is_ok() && !Caller::is_served(run);
+    run.is_silent_when_idle.set(!would_answer && outcome.key == "no-task-answer");
+    let is_silent = || {
+        FakeWorker::worker(run, 1).and_then(|mut worker| worker.open_new_link()).is_ok() && !FakeWorker::is_served(run)
+    };
     would_answer && is_silent()
 }
 
-/// Whether a worker that has done tasks keeps its connection, but has said nothing since it got the latest one.
-fn worker_hangs(run: &Run, case: &Case, steps: &[Step]) -> bool {
-    let mut talk = steps.iter().filter(|step| !step.text.is_empty());
-    let last = talk.rfind(|step| kind(&step.text.parse().unwrap_or_default()) != "heartbeat");
-    let is_undisturbed = [Some(case), run.previous()].iter().flatten().all(|it| !schedule::names(LOSE_WORKERS, it));
+/// Whether a worker that has completed tasks is still connected, but has sent nothing since it received its latest
+/// task.
+fn worker_hangs(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]) -> bool {
+    let mut messages = steps.iter().filter(|step| !step.text.is_empty());
+    let last = messages.rfind(|step| kind(&step.text.parse().unwrap_or_default()) != "heartbeat");
+    let is_undisturbed = [Some(case), run.previous()].iter().flatten().all(|it| !schedule::is_listed(LOSE_WORKERS, it));
     is_undisturbed
-        && last.is_some_and(|step| step.event == Event::Sent)
-        && stage(run).is_ok_and(|it| it.has_worked.get())
+        && last.is_some_and(|step| step.event == TranscriptEvent::Sent)
+        && fake_masters(run).is_ok_and(|it| it.has_worked.get())
 }
 
-/// Whether a worker that has asked for nothing in time is gone, and not slow or sent astray by the checker.
-fn worker_has_stopped(run: &Run, case: &Case, steps: &[Step]) -> bool {
-    let Ok(stage) = stage(run) else { return false };
-    let sent = steps.iter().filter(|step| step.event == Event::Sent);
+/// Whether a worker that has not requested work in time has really stopped, rather than being slow or confused by the
+/// checker's messages.
+fn worker_has_stopped(run: &CheckRun, case: &CheckCase, steps: &[TranscriptStep]) -> bool {
+    let Ok(fakes) = fake_masters(run) else { return false };
+    let sent = steps.iter().filter(|step| step.event == TranscriptEvent::Sent);
     let sent: Vec<_> = sent.map(|step| kind(&step.text.parse().unwrap_or_default())).collect();
     let redirects = sent.iter().filter(|kind| **kind == "redirect").count();
     let is_own_fault = match sent.iter().any(|kind| *kind != "heartbeat") {
-        // Only the first form of redirect is that of the worker's own plan.
+        // Only the first form of redirect is in the worker's own specification.
         true => case.id != "S2-CT05" && redirects <= usize::from(!run.is_lenient()),
-        false => run.previous().is_some_and(|previous| !schedule::names(LOSE_WORKERS, previous)),
+        false => run.previous().is_some_and(|previous| !schedule::is_listed(LOSE_WORKERS, previous)),
     };
-    let is_slow = || stage.comes(run, HOME, run.options.wait * 2) != Ok(false);
-    is_own_fault && (stage.asked.get() > 2 || stage.has_worked.get() && !is_slow())
+    let is_slow = || fakes.arrives_at(run, HOME, run.options.wait * 2) != Ok(false);
+    is_own_fault && (fakes.request_count.get() > 2 || fakes.has_worked.get() && !is_slow())
 }

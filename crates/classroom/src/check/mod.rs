@@ -1,26 +1,27 @@
-//! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the
+//! The conformance checker. It acts as the peer of a student's program, runs test cases against it, and explains the
 //! results.
 //!
-//! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Each case also
-//! works alone. A known dialect never fails. Nor does a case whose precondition the
-//! checker cannot create: it is not reached. A program that hangs or ends during a case has failed that case.
+//! A case is a function that talks to the program through a [`CheckRun`] and returns the [`CaseFinding`] that ended it.
+//! Each case also works on its own. Using a known dialect never fails a case. A case whose precondition the checker
+//! cannot create does not fail either: it is reported as not reached. A program that hangs or exits during a case has
+//! failed that case.
 
-mod caller;
+mod borrowing;
 pub mod course;
-mod crew;
 mod detect;
 mod dialect;
-mod doubt;
-mod guest;
+mod fake_masters;
+mod fake_worker;
 mod health;
 mod master;
 mod netcat;
 mod optional;
 mod peer;
 pub mod report;
+mod retry;
 mod schedule;
-mod stage;
 mod worker;
+mod worker_pool;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -34,26 +35,27 @@ use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::socket::{Event, Heard, Link, Log, Server, Step, Way};
+use super::socket::{ChannelKind, JsonLink, JsonListener, ReceivedLine, TrafficLog, TranscriptEvent, TranscriptStep};
 
-/// The tables of cases.
-const TABLES: &[&[Case]] = &[master::CASES, optional::CASES, worker::CASES, course::CASES];
+/// The test case tables of all modules.
+const TABLES: &[&[CheckCase]] = &[master::CASES, optional::CASES, worker::CASES, course::CASES];
 
 /// The titles of the cases and the explanations of the findings.
 const TEXTS: &[&str] = &[include_str!("texts.toml"), include_str!("course/texts.toml")];
 
-const SINCE_SEED: &[Generation] = &[Generation::Seed, Generation::G2025_2, Generation::G2026_1];
-const SINCE_2025_2: &[Generation] = &[Generation::G2025_2, Generation::G2026_1];
-const ONLY_2026_1: &[Generation] = &[Generation::G2026_1];
+const SINCE_SEED: &[CheckedGeneration] =
+    &[CheckedGeneration::Seed, CheckedGeneration::G2025_2, CheckedGeneration::G2026_1];
+const SINCE_2025_2: &[CheckedGeneration] = &[CheckedGeneration::G2025_2, CheckedGeneration::G2026_1];
+const ONLY_2026_1: &[CheckedGeneration] = &[CheckedGeneration::G2026_1];
 
-/// The pause between two writes or attempts. No correct program fails because it is too short.
-const MOMENT: Duration = Duration::from_millis(250);
-/// How long the course lets a program wait for an answer.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between two writes or retries. A correct program passes however short this is.
+const SHORT_DELAY: Duration = Duration::from_millis(250);
+/// The response timeout in the course's specification.
+const SPEC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A generation of the classroom protocol.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-pub enum Generation {
+pub enum CheckedGeneration {
     Auto,
     Seed,
     #[value(name = "2025-2")]
@@ -66,129 +68,135 @@ pub enum Generation {
 
 /// The role of the checked program.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-pub enum Role {
+pub enum CheckedRole {
     Master,
     Worker,
     Peer,
 }
 
-/// The word for a value on the command line.
-pub fn word(value: &impl ValueEnum) -> String {
+/// The command-line spelling of an enum value.
+pub fn cli_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-/// The result of a case. The greatest verdict among its findings counts.
+/// The verdict of a test case, in increasing severity. A case gets the most severe verdict among its findings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub enum CaseVerdict {
     Passed,
     Differs,
     NotApplicable,
     NotReached,
-    /// The case has failed once, and a second run has not confirmed that.
+    /// The case failed once, but a second run did not confirm the failure.
     Undecided,
     Failed,
 }
 
-/// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no
-/// translation.
+/// Something that a case has observed. `key` is stable and selects the explanatory texts. `detail` replaces `{}` in
+/// them, so it must need no translation.
 #[derive(Clone, Debug)]
-pub struct Finding {
-    verdict: Verdict,
+pub struct CaseFinding {
+    verdict: CaseVerdict,
     key: &'static str,
     detail: String,
-    /// When it was made, which tells the line that it is about.
+    /// When the finding was made, which identifies the line that it refers to.
     at: Instant,
 }
 
-impl PartialEq for Finding {
-    fn eq(&self, other: &Finding) -> bool {
+impl PartialEq for CaseFinding {
+    fn eq(&self, other: &CaseFinding) -> bool {
         (self.verdict, self.key, &self.detail) == (other.verdict, other.key, &other.detail)
     }
 }
 
-impl Finding {
-    /// The first of these cases that has shown the same habit, and at least as gravely.
-    fn first_in(&self, earlier: &[Checked]) -> Option<&'static Case> {
-        // These failures have another cause in each case.
-        let is_general = self.verdict == Verdict::Failed && ["no-answer", "closed", "crashed"].contains(&self.key);
-        let is_general = is_general || self.verdict == Verdict::Undecided;
-        // After " = " comes a value, such as an id, that changes from message to message.
-        let same = |other: &Finding| {
+impl CaseFinding {
+    /// The first of the `earlier` cases that has shown the same finding with at least the same severity.
+    fn first_in(&self, earlier: &[CaseResult]) -> Option<&'static CheckCase> {
+        // These generic failures can have a different cause in each case.
+        let is_general = self.verdict == CaseVerdict::Failed && ["no-answer", "closed", "crashed"].contains(&self.key);
+        let is_general = is_general || self.verdict == CaseVerdict::Undecided;
+        // Don't compare details that contain " = ", because they include a value, such as an id, that differs between
+        // messages.
+        let same = |other: &CaseFinding| {
             let about_same = other.detail.contains(" = ") || other.detail == self.detail;
             other.key == self.key && other.verdict >= self.verdict && about_same
         };
         earlier.iter().find(|result| !is_general && result.findings.iter().any(same)).map(|result| result.case)
     }
 
-    fn with(self, detail: impl ToString) -> Finding {
-        Finding { detail: detail.to_string(), ..self }
+    fn with(self, detail: impl ToString) -> CaseFinding {
+        CaseFinding { detail: detail.to_string(), ..self }
     }
 
-    /// The same finding, as the reason why a case could not begin.
-    fn blocks(self) -> Finding {
-        Finding { verdict: Verdict::NotReached, ..self }
+    /// Turns this finding into the reason why a case could not start.
+    fn into_not_reached(self) -> CaseFinding {
+        CaseFinding { verdict: CaseVerdict::NotReached, ..self }
     }
 }
 
-fn failed(key: &'static str) -> Finding {
-    Finding { verdict: Verdict::Failed, key, detail: String::new(), at: Instant::now() }
+fn failed(key: &'static str) -> CaseFinding {
+    CaseFinding { verdict: CaseVerdict::Failed, key, detail: String::new(), at: Instant::now() }
 }
 
-fn differs(key: &'static str) -> Finding {
-    Finding { verdict: Verdict::Differs, ..failed(key) }
+fn differs(key: &'static str) -> CaseFinding {
+    CaseFinding { verdict: CaseVerdict::Differs, ..failed(key) }
 }
 
-fn not_reached(key: &'static str) -> Finding {
-    failed(key).blocks()
+fn not_reached(key: &'static str) -> CaseFinding {
+    failed(key).into_not_reached()
 }
 
-fn not_applicable(key: &'static str) -> Finding {
-    Finding { verdict: Verdict::NotApplicable, ..failed(key) }
+fn not_applicable(key: &'static str) -> CaseFinding {
+    CaseFinding { verdict: CaseVerdict::NotApplicable, ..failed(key) }
 }
 
-type Outcome<T = ()> = Result<T, Finding>;
+type CaseOutcome<T = ()> = Result<T, CaseFinding>;
 
-fn require(holds: bool, otherwise: Finding) -> Outcome {
+fn require(holds: bool, otherwise: CaseFinding) -> CaseOutcome {
     if holds { Ok(()) } else { Err(otherwise) }
 }
 
-/// A row of a table of cases. Id and role together are unique.
-pub struct Case {
+/// A conformance test case, uniquely identified by its id and role.
+pub struct CheckCase {
     pub id: &'static str,
-    pub generations: &'static [Generation],
-    pub role: Role,
-    play: fn(&Run) -> Outcome,
+    pub generations: &'static [CheckedGeneration],
+    pub role: CheckedRole,
+    play: fn(&CheckRun) -> CaseOutcome,
 }
 
-const fn case(id: &'static str, generations: &'static [Generation], role: Role, play: fn(&Run) -> Outcome) -> Case {
-    Case { id, generations, role, play }
+const fn case(
+    id: &'static str,
+    generations: &'static [CheckedGeneration],
+    role: CheckedRole,
+    play: fn(&CheckRun) -> CaseOutcome,
+) -> CheckCase {
+    CheckCase { id, generations, role, play }
 }
 
-impl Case {
+impl CheckCase {
     /// Whether `name` is this case's id or its group, such as `S3`. Letter case and `_` for `-` do not matter.
     pub fn is_named(&self, name: &str) -> bool {
         let plain = |text: &str| text.to_uppercase().replace('_', "-") + "-";
         plain(self.id).starts_with(&plain(name))
     }
 
-    /// Whether the course does not require what this case tests. Its verdict must not affect the exit code.
+    /// Whether this case tests something that the course does not require. Its verdict must not affect the exit code.
     pub fn is_optional(&self) -> bool {
         optional::CASES.iter().any(|case| case.id == self.id)
     }
 }
 
-/// All cases.
-pub fn cases() -> impl Iterator<Item = &'static Case> {
+/// Iterates over all test cases.
+pub fn cases() -> impl Iterator<Item = &'static CheckCase> {
     TABLES.iter().copied().flatten()
 }
 
-/// What to check. `node class check --help` describes the fields.
-pub struct Options {
+/// The options of a check. `node class check --help` describes the fields.
+pub struct CheckOptions {
     pub target: SocketAddr,
     pub worker_port: Option<u16>,
-    pub role: Option<Role>,
-    pub generation: Generation,
+    pub role: Option<CheckedRole>,
+    pub generation: CheckedGeneration,
     pub neighbours: Vec<SocketAddr>,
     pub supervisor: Option<SocketAddr>,
     pub discovery: Option<u16>,
@@ -198,185 +206,193 @@ pub struct Options {
     pub time_limit: Option<Duration>,
 }
 
-impl Options {
-    fn for_workers(&self) -> SocketAddr {
+impl CheckOptions {
+    fn worker_address(&self) -> SocketAddr {
         SocketAddr::new(self.target.ip(), self.worker_port.unwrap_or(self.target.port()))
     }
 }
 
-/// What the cases of one check share.
-pub struct Run {
-    options: Options,
-    log: Log,
-    /// What comes to the supervisor's port, also while other cases run.
-    reports: Log,
-    schedule: schedule::Schedule,
-    doubts: doubt::Doubts,
-    crew: crew::Crew,
-    /// The address of this machine that the program reaches.
+/// The state shared by all cases of one check.
+pub struct CheckRun {
+    options: CheckOptions,
+    log: TrafficLog,
+    /// The traffic at the supervisor's port, which is also recorded while other cases run.
+    reports: TrafficLog,
+    schedule: schedule::CaseSchedule,
+    retry_state: retry::CaseRetryState,
+    pool: worker_pool::FakeWorkerPool,
+    /// The IP address at which the checked program can reach this machine.
     ip: Cell<IpAddr>,
-    /// The running case, and how many ids it has drawn.
-    drawn: Cell<(&'static str, u32)>,
-    style: Cell<dialect::Style>,
-    keys: Cell<dialect::Keys>,
-    /// Where the master hears heartbeats.
+    /// The running case, and how many ids it has generated.
+    uuid_counter: Cell<(&'static str, u32)>,
+    style: Cell<dialect::MessageStyle>,
+    keys: Cell<dialect::KeySet>,
+    /// The address at which the master answers heartbeats.
     heartbeat_port: Cell<SocketAddr>,
     /// Whether the master has ever answered a heartbeat.
-    has_beaten: Cell<bool>,
-    /// Whether the master has ever said NO_TASK.
-    has_said_idle: Cell<bool>,
-    /// Whether the master has ignored a worker and still been alive.
+    has_answered_heartbeat: Cell<bool>,
+    /// Whether the master has ever sent NO_TASK.
+    has_sent_no_task: Cell<bool>,
+    /// Whether the master has left a request for work unanswered while it was still running.
     is_silent_when_idle: Cell<bool>,
-    /// Whether nothing has told 2026/1 from 2025/2, which only loans do.
-    guessed: Cell<bool>,
+    /// Whether the generation is only a guess. Only loan messages distinguish 2026/1 from 2025/2.
+    is_generation_guessed: Cell<bool>,
     /// Whether the master has ever answered a request for work.
-    served: Cell<bool>,
-    /// Since when the master has had no task for any worker.
+    has_served_worker: Cell<bool>,
+    /// When the master's task queue was first found empty. `None` while it has tasks.
     empty_since: Cell<Option<Instant>>,
-    /// Whether the master answers while another connection is open, once that has been tried.
-    serves_many: Cell<Option<bool>>,
-    /// Whether the master answers only heartbeats without a name.
-    wants_no_name: Cell<bool>,
-    /// Whether the master answers only requests for help without `master_address`.
-    wants_no_address: Cell<bool>,
-    /// The key of the finding for a dialect of 2026/2 without cases, if the first line has shown one.
-    small_dialect: Cell<Option<&'static str>>,
-    notes: RefCell<Vec<Finding>>,
-    kept: RefCell<Vec<Rc<dyn Any>>>,
-    /// Why no further case can run.
-    blocked: RefCell<Option<Finding>>,
+    /// Whether the master answers while another connection is open. `None` until that has been tested.
+    is_concurrent: Cell<Option<bool>>,
+    /// Whether the master only answers heartbeats that carry no sender id.
+    needs_anonymous_heartbeat: Cell<bool>,
+    /// Whether the master only answers requests for help that omit `master_address`.
+    rejects_master_address: Cell<bool>,
+    /// If the first line was in a 2026/2 dialect for which there are no cases, the key of the finding that says so.
+    unsupported_dialect: Cell<Option<&'static str>>,
+    notes: RefCell<Vec<CaseFinding>>,
+    fixtures: RefCell<Vec<Rc<dyn Any>>>,
+    /// The finding that prevents all further cases from running, if any.
+    blocked: RefCell<Option<CaseFinding>>,
 }
 
-/// A case that has run.
-pub struct Checked {
-    pub case: &'static Case,
-    pub verdict: Verdict,
-    findings: Vec<Finding>,
-    ended_by: Option<Finding>,
-    steps: Vec<Step>,
-    took: Duration,
+/// The result of running a case.
+pub struct CaseResult {
+    pub case: &'static CheckCase,
+    pub verdict: CaseVerdict,
+    findings: Vec<CaseFinding>,
+    ended_by: Option<CaseFinding>,
+    steps: Vec<TranscriptStep>,
+    duration: Duration,
 }
 
-impl Checked {
+impl CaseResult {
     fn new(
-        case: &'static Case,
-        mut findings: Vec<Finding>,
-        ended_by: Option<Finding>,
-        steps: Vec<Step>,
-        took: Duration,
-    ) -> Checked {
+        case: &'static CheckCase,
+        mut findings: Vec<CaseFinding>,
+        ended_by: Option<CaseFinding>,
+        steps: Vec<TranscriptStep>,
+        duration: Duration,
+    ) -> CaseResult {
         findings.order_by_key(|finding| std::cmp::Reverse(finding.verdict));
-        let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
-        Checked { case, verdict, findings, ended_by, steps, took }
+        let verdict = findings.first().map_or(CaseVerdict::Passed, |finding| finding.verdict);
+        CaseResult { case, verdict, findings, ended_by, steps, duration }
     }
 }
 
-impl Run {
-    /// Contacts the program, and detects its generation if that is `Auto`. The error is why nothing can be checked.
-    pub fn start(options: Options) -> Outcome<Run> {
+impl CheckRun {
+    /// Connects to the program, and detects its protocol generation if that is `Auto`. The error explains why the check
+    /// cannot run.
+    pub fn start(options: CheckOptions) -> CaseOutcome<CheckRun> {
         schedule::start_clock(&options);
-        let mut run = Run {
+        let mut run = CheckRun {
             ip: Cell::new(options.target.ip()),
             heartbeat_port: Cell::new(options.target),
             options,
-            log: Log::default(),
-            reports: Log::default(),
+            log: TrafficLog::default(),
+            reports: TrafficLog::default(),
             schedule: Default::default(),
-            doubts: Default::default(),
-            drawn: Cell::default(),
+            retry_state: Default::default(),
+            uuid_counter: Cell::default(),
             style: Cell::default(),
             keys: Cell::default(),
-            crew: Default::default(),
-            has_beaten: Cell::default(),
-            has_said_idle: Cell::default(),
+            pool: Default::default(),
+            has_answered_heartbeat: Cell::default(),
+            has_sent_no_task: Cell::default(),
             is_silent_when_idle: Cell::default(),
-            guessed: Cell::default(),
-            served: Cell::default(),
+            is_generation_guessed: Cell::default(),
+            has_served_worker: Cell::default(),
             empty_since: Cell::default(),
-            serves_many: Cell::default(),
-            wants_no_name: Cell::default(),
-            wants_no_address: Cell::default(),
-            small_dialect: Cell::default(),
+            is_concurrent: Cell::default(),
+            needs_anonymous_heartbeat: Cell::default(),
+            rejects_master_address: Cell::default(),
+            unsupported_dialect: Cell::default(),
             notes: RefCell::default(),
-            kept: RefCell::default(),
+            fixtures: RefCell::default(),
             blocked: RefCell::default(),
         };
         run.options.generation = detect::generation(&run)?;
         Ok(run)
     }
 
-    /// Never `Auto`. A worker turns out to be of 2025/2 only when it obeys a redirect of that generation.
-    pub fn generation(&self) -> Generation {
-        if self.guessed.get() && self.style.get().is_older() { Generation::G2025_2 } else { self.options.generation }
+    /// The program's generation, never `Auto`. A worker is only recognised as 2025/2 when it obeys a redirect of that
+    /// generation.
+    pub fn generation(&self) -> CheckedGeneration {
+        if self.is_generation_guessed.get() && self.style.get().is_older() {
+            CheckedGeneration::G2025_2
+        } else {
+            self.options.generation
+        }
     }
 
-    /// Whether the program has shown nothing that tells 2026/1 from 2025/2.
+    /// Whether the program's messages so far do not distinguish protocol generation 2026/1 from 2025/2.
     fn is_generation_unknown(&self) -> bool {
-        self.guessed.get() && self.generation() == Generation::G2026_1
+        self.is_generation_guessed.get() && self.generation() == CheckedGeneration::G2026_1
     }
 
     /// Runs one case.
-    pub fn check(&self, case: &'static Case) -> Checked {
+    pub fn check(&self, case: &'static CheckCase) -> CaseResult {
         let blocked = self.blocked.borrow().clone();
-        // A master may ignore a request whose id it has seen in the first run.
-        self.drawn.set((case.id, self.repeat_number() << 16));
+        // Use different ids when a case is repeated, because a master may ignore a request id that it has already seen.
+        self.uuid_counter.set((case.id, self.repeat_number() << 16));
         if blocked.is_none() {
-            guest::invite_before(self, case);
+            borrowing::offer_guest_before(self, case);
         }
         let start = Instant::now();
         let was_blocked = blocked.is_some();
         self.notes.take();
-        // What a worker has said meanwhile is answered in this case.
-        if case.role != Role::Worker {
-            self.crew.remember(&self.log.take());
+        // For a worker, keep the log: the messages that it has sent since the last case are answered in this one.
+        if case.role != CheckedRole::Worker {
+            self.pool.save_loan_steps(&self.log.take());
         }
-        let outcome = match schedule::in_time().err().or(blocked).or_else(|| self.awaited_in_vain(case)) {
+        let outcome = match schedule::check_deadline().err().or(blocked).or_else(|| self.earlier_timeout(case)) {
             _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
-            Some(cause) => Err(cause.blocks()),
+            Some(cause) => Err(cause.into_not_reached()),
             None => {
                 let outcome = (case.play)(self);
-                // A case may have taken the end of its time for a failure.
-                schedule::in_time().inspect_err(|_| drop(self.notes.take())).and(outcome)
+                // A case may have mistaken the check's time limit for a failure of the program.
+                schedule::check_deadline().inspect_err(|_| drop(self.notes.take())).and(outcome)
             }
         };
         let took = start.elapsed();
         let mut steps = self.log.take();
-        self.crew.remember(&steps);
-        let outcome = if was_blocked { outcome } else { outcome.map_err(|end| self.cause_of(case, end, &steps)) };
+        self.pool.save_loan_steps(&steps);
+        let outcome = if was_blocked { outcome } else { outcome.map_err(|end| self.diagnose_crash(case, end, &steps)) };
         let ended_by = outcome.clone().err();
         if !self.is_waiting("S4") {
             steps.extend(self.reports.take());
             steps.order_by_key(|step| step.at);
         }
-        let is_line =
-            |step: &&Step| step.event == Event::Received && matches!(step.channel.way, Way::Dialled | Way::Accepted);
-        // A report to the supervisor ends with its connection.
+        let is_line = |step: &&TranscriptStep| {
+            step.event == TranscriptEvent::Received
+                && matches!(step.channel.way, ChannelKind::Outgoing | ChannelKind::Accepted)
+        };
+        // Supervisor reports (S4) need no newline, because closing the connection terminates them.
         if case.id != "S4" && steps.iter().filter(is_line).any(|step| step.text.ends_with('}')) {
             self.note(differs("no-newline"));
         }
         outcome.unwrap_or_else(|finding| self.note(finding));
-        Checked::new(case, self.notes.take(), ended_by, steps, took)
+        CaseResult::new(case, self.notes.take(), ended_by, steps, took)
     }
 
-    /// `end`, or the failure of a program that has stopped. No further case runs then.
-    fn cause_of(&self, case: &Case, end: Finding, steps: &[Step]) -> Finding {
+    /// Returns `finding`, or a crash finding if the program has stopped. No further cases run after a crash.
+    fn diagnose_crash(&self, case: &CheckCase, finding: CaseFinding, steps: &[TranscriptStep]) -> CaseFinding {
         let is_known = self.blocked.borrow().as_ref().is_some_and(|cause| cause.key == "crashed");
-        if is_known || case.is_optional() || end.verdict < Verdict::NotReached {
-            return end;
+        if is_known || case.is_optional() || finding.verdict < CaseVerdict::NotReached {
+            return finding;
         }
         let notes = self.notes.take();
-        let has_stopped = health::has_stopped(self, case, &end, steps);
+        let has_stopped = health::has_stopped(self, case, &finding, steps);
         self.notes.replace(notes);
         if !has_stopped {
-            return end;
+            return finding;
         }
-        let crash = Finding { at: end.at, ..failed("crashed") };
+        let crash = CaseFinding { at: finding.at, ..failed("crashed") };
         self.blocked.replace(Some(not_reached("crashed")));
         crash
     }
 
-    /// Records a finding, once for each key. The case goes on.
-    fn note(&self, finding: Finding) {
+    /// Records a finding, once for each key, without ending the case.
+    fn note(&self, finding: CaseFinding) {
         let mut notes = self.notes.borrow_mut();
         if !notes.iter().any(|known| known.key == finding.key && known.verdict >= finding.verdict) {
             notes.retain(|known| known.key != finding.key);
@@ -384,95 +400,96 @@ impl Run {
         }
     }
 
-    /// Whether the program may be of 2025/2, which has fewer rules.
+    /// Whether the program may be using protocol generation 2025/2, whose rules are less strict.
     fn is_lenient(&self) -> bool {
-        self.guessed.get() || self.generation() == Generation::G2025_2
+        self.is_generation_guessed.get() || self.generation() == CheckedGeneration::G2025_2
     }
 
-    /// A failure in 2026/1, but a dialect in 2025/2.
-    fn mistake_of_2026(&self, key: &'static str) -> Outcome {
+    /// Reports behaviour that is a failure in 2026/1, but only a dialect difference in 2025/2.
+    fn mistake_of_2026(&self, key: &'static str) -> CaseOutcome {
         require(self.is_lenient(), failed(key)).map(|()| self.note(differs(key)))
     }
 
-    /// A program without loans is still in an early sprint, and does not fail the later ones.
-    fn unless_guessed(&self, finding: Finding) -> Finding {
-        if self.guessed.get() { finding.blocks() } else { finding }
+    /// Downgrades a finding to "not reached" if the generation is only a guess. Such a program has no loans yet, and
+    /// should not fail the cases of later sprints.
+    fn unless_guessed(&self, finding: CaseFinding) -> CaseFinding {
+        if self.is_generation_guessed.get() { finding.into_not_reached() } else { finding }
     }
 
-    /// A listening address as the program must dial it.
+    /// Converts a listening address into one that the program can connect to.
     fn reachable(&self, address: SocketAddr) -> SocketAddr {
         if address.ip().is_unspecified() { (self.ip.get(), address.port()).into() } else { address }
     }
 
-    /// Makes `finding` the reason why all later cases are not reached.
-    fn give_up(&self, finding: Finding) -> Finding {
+    /// Prevents all later cases from running, and records `finding` as the reason.
+    fn block_later_cases(&self, finding: CaseFinding) -> CaseFinding {
         self.blocked.borrow_mut().get_or_insert(finding).clone()
     }
 
-    /// A UUID4 that depends only on the seed, the case and the number of earlier calls in it.
+    /// Generates a deterministic UUIDv4 from the seed, the current case and a per-case counter.
     fn uuid(&self) -> String {
-        let (case, count) = self.drawn.get();
-        self.drawn.set((case, count + 1));
+        let (case, count) = self.uuid_counter.get();
+        self.uuid_counter.set((case, count + 1));
         let hash = Uuid::new_v5(&Uuid::nil(), format!("{} {case} {count}", self.options.seed).as_bytes());
         uuid::Builder::from_random_bytes(hash.into_bytes()).into_uuid().to_string()
     }
 
-    /// The one value of this type that lives from case to case. `make` creates it at the first use.
-    fn keep<T: Any>(&self, make: impl FnOnce() -> Outcome<T>) -> Outcome<Rc<T>> {
-        if let Some(kept) = self.kept.borrow().iter().find_map(|kept| kept.clone().downcast().ok()) {
-            return Ok(kept);
+    /// Returns the single value of this type that is shared between cases. `make` creates it on first use.
+    fn fixture<T: Any>(&self, make: impl FnOnce() -> CaseOutcome<T>) -> CaseOutcome<Rc<T>> {
+        if let Some(fixture) = self.fixtures.borrow().iter().find_map(|fixture| fixture.clone().downcast().ok()) {
+            return Ok(fixture);
         }
         let made = Rc::new(make()?);
-        self.kept.borrow_mut().push(made.clone());
+        self.fixtures.borrow_mut().push(made.clone());
         Ok(made)
     }
 
     /// Connects to the checked master.
-    fn connect(&self) -> Outcome<Link> {
+    fn connect(&self) -> CaseOutcome<JsonLink> {
         self.connect_to(self.options.target)
     }
 
-    /// A client at the port where the master hears heartbeats.
-    fn beating(&self) -> Outcome<caller::Caller<'_>> {
-        Ok(caller::Caller::client(self, self.connect_to(self.heartbeat_port.get())?))
+    /// Connects a client to the port at which the master answers heartbeats.
+    fn heartbeat_client(&self) -> CaseOutcome<fake_worker::FakeWorker<'_>> {
+        Ok(fake_worker::FakeWorker::client(self, self.connect_to(self.heartbeat_port.get())?))
     }
 
-    fn connect_to(&self, target: SocketAddr) -> Outcome<Link> {
-        Link::connect(target, self.options.timeout, &self.log)
-            .map_err(|error| self.give_up(failed("unreachable").with(format!("{target}: {error}"))))
+    fn connect_to(&self, target: SocketAddr) -> CaseOutcome<JsonLink> {
+        JsonLink::connect(target, self.options.timeout, &self.log)
+            .map_err(|error| self.block_later_cases(failed("unreachable").with(format!("{target}: {error}"))))
     }
 
-    /// Listens at `address`, or on a free port that the program can reach. See [`Server::bind`] for `reflex`.
+    /// Listens at `address`, or on a free port that the program can reach. See [`JsonListener::bind`] for `auto_reply`.
     fn listen(
         &self,
         address: Option<SocketAddr>,
-        reflex: impl Fn(&Link, &Value) -> bool + Send + Sync + 'static,
-    ) -> Outcome<Server> {
+        auto_reply: impl Fn(&JsonLink, &Value) -> bool + Send + Sync + 'static,
+    ) -> CaseOutcome<JsonListener> {
         let address = address.unwrap_or((self.ip.get(), 0).into());
         let log = if Some(address) == self.options.supervisor { &self.reports } else { &self.log };
-        Server::bind(address, log, reflex).map_err(|error| cannot_listen(address, &error))
+        JsonListener::bind(address, log, auto_reply).map_err(|error| cannot_listen(address, &error))
     }
 }
 
-fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Finding {
+fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> CaseFinding {
     not_reached("cannot-listen").with(format!("{address}: {error}"))
 }
 
-fn object(heard: Heard) -> Outcome<Value> {
-    match heard {
-        Heard::Object(object) => Ok(object),
-        Heard::Garbage(_) => Err(failed("not-json")),
-        Heard::Silence => Err(failed("no-answer")),
-        Heard::Closed => Err(failed("closed")),
+fn expect_object(received: ReceivedLine) -> CaseOutcome<Value> {
+    match received {
+        ReceivedLine::Object(object) => Ok(object),
+        ReceivedLine::Garbage(_) => Err(failed("not-json")),
+        ReceivedLine::Silence => Err(failed("no-answer")),
+        ReceivedLine::Closed => Err(failed("closed")),
     }
 }
 
-/// Repeats `attempt`, which must wait a little itself, until it finds something or `limit` is over.
-fn within<T>(limit: Duration, mut attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<Option<T>> {
+/// Repeats `attempt`, which must wait a little itself, until it finds something or `limit` has elapsed.
+fn poll_until<T>(limit: Duration, mut attempt: impl FnMut() -> CaseOutcome<Option<T>>) -> CaseOutcome<Option<T>> {
     let start = Instant::now();
     loop {
-        schedule::in_time()?;
-        // One attempt begins after the limit, so that a stall of this process is not blamed on the program.
+        schedule::check_deadline()?;
+        // Always make one last attempt after the deadline, so that a stall in the checker is not blamed on the program.
         let last = start.elapsed() >= limit;
         let found = attempt()?;
         if last || found.is_some() {

@@ -1,18 +1,18 @@
-//! Turns the steps of a case into one shell line that sends the same bytes in the same order, with one netcat per
-//! connection.
+//! Converts a case's transcript into a shell one-liner that replays the same bytes in the same order, with one netcat
+//! per connection.
 //!
-//! A line ends by itself, and works with the netcats of OpenBSD, macOS and nmap and with the traditional one.
+//! The command terminates on its own, and works with the OpenBSD, macOS, nmap and traditional versions of netcat.
 
 use mutirao_sorted::Order;
 
 use super::dialect::kind;
-use crate::socket::{Channel, Event, Step, Way};
+use crate::socket::{ChannelKind, LoggedChannel, TranscriptEvent, TranscriptStep};
 
-/// A longer conversation is cut after this many writes.
+/// A transcript is truncated after this many writes.
 const MAX_WRITES: usize = 16;
 
-/// A `printf` command for exactly this text. It has only printable ASCII, and writes a long run of blanks or `x`
-/// briefly.
+/// Builds a `printf` command that prints exactly `text`. The command uses only printable ASCII, and abbreviates long
+/// runs of spaces or `x`.
 fn printf(text: &str) -> String {
     let mut format = String::new();
     let mut arguments = String::new();
@@ -31,48 +31,58 @@ fn printf(text: &str) -> String {
     format!("printf '{format}'{arguments}")
 }
 
-/// Defines `n`, which waits for the next line and shows it. It answers heartbeats, since they come at any time.
-const NEXT: &str = r#"n() { while read -r l; do printf '%s\n' "$l" | cat -v >&2; case $l in *HEARTBEAT*) echo '{"SERVER_UUID":"CHECKER","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}';; *) return;; esac; done; }"#;
+/// Defines the shell function `n`, which reads and prints the next line. It also answers heartbeats, which can arrive
+/// at any time.
+const READ_LINE_FN: &str = r#"n() { while read -r l; do printf '%s\n' "$l" | cat -v >&2; case $l in *HEARTBEAT*) echo '{"SERVER_UUID":"CHECKER","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}';; *) return;; esac; done; }"#;
 
-/// Plays a listening port for 15 s. It goes by the lines that arrive, because the program decides when it calls.
-fn listener(steps: &[&Step], port: Channel) -> String {
+/// A shell command that listens on a port for 15 s. It is driven by the lines that arrive, because the program decides
+/// when to connect.
+fn listener(steps: &[&TranscriptStep], port: LoggedChannel) -> String {
     let own = steps.iter().filter(|step| step.channel.address == port.address && step.channel.way == port.way);
     let turns = own.take(2 * MAX_WRITES).map(|step| match step.event {
-        Event::Sent => format!("{}; sleep 0.3; ", printf(&step.text)),
+        TranscriptEvent::Sent => format!("{}; sleep 0.3; ", printf(&step.text)),
         _ => "n; ".to_owned(),
     });
     let turns: String = turns.collect();
     let turns = turns.strip_prefix("n; ").unwrap_or(&turns);
-    let (udp, keep) = if port.way == Way::Accepted { ("", "-k ") } else { ("u", "") };
+    let (udp, keep) = if port.way == ChannelKind::Accepted { ("", "-k ") } else { ("u", "") };
     let ip = port.address.ip();
-    // The traditional netcat takes the address in options, which the others refuse, and serves only one connection.
+    // Traditional netcat takes the address through options that other versions reject, and serves only one connection.
     let address =
         format!("$(nc -h 2>&1 | grep -q v1.10 && echo -s {ip} -p || echo {keep}{ip}) {}", port.address.port());
-    format!("({NEXT}; f=$(mktemp -u); mkfifo $f; (n; {turns}n) <$f | nc -l{udp} {address} >$f & {}; rm $f)", stop(15))
+    format!(
+        "({READ_LINE_FN}; f=$(mktemp -u); mkfifo $f; (n; {turns}n) <$f | nc -l{udp} {address} >$f & {}; rm $f)",
+        kill_after(15)
+    )
 }
 
-/// Ends the latest netcat after this many seconds. The netcats disagree on `-w` and `-q`, and macOS has no `timeout`.
-fn stop(seconds: u128) -> String {
+/// A shell snippet that kills the last netcat after `seconds`. Netcat versions disagree on `-w` and `-q`, and macOS has
+/// no `timeout`.
+fn kill_after(seconds: u128) -> String {
     format!("sleep {seconds}; kill $! 2>&-")
 }
 
-/// `None` if nothing was exchanged.
-pub(super) fn line(steps: &[Step]) -> Option<String> {
-    let listens = |step: &&Step| matches!(step.channel.way, Way::Accepted | Way::UdpAnswered);
-    let matters = |step: &&Step| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
-    // A master calls its neighbour in every case. That belongs to the case only if it is more than a request for help.
-    let dials = steps.iter().any(|step| step.event == Event::Sent && !listens(&step));
-    let is_routine =
-        |step: &&Step| dials && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()));
-    let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
-    let mut jobs: Vec<String> = heard.iter().map(|step| listener(&heard, step.channel)).collect();
+/// The shell line that replays these steps. `None` if nothing was exchanged.
+pub(super) fn line(steps: &[TranscriptStep]) -> Option<String> {
+    let listens = |step: &&TranscriptStep| matches!(step.channel.way, ChannelKind::Accepted | ChannelKind::UdpAnswered);
+    let matters = |step: &&TranscriptStep| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
+    // A master contacts its neighbour during every case. That only belongs to the case if it is more than a request for
+    // help.
+    let connects = steps.iter().any(|step| step.event == TranscriptEvent::Sent && !listens(&step));
+    let is_routine = |step: &&TranscriptStep| {
+        connects && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()))
+    };
+    let received: Vec<&TranscriptStep> =
+        steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
+    let mut jobs: Vec<String> = received.iter().map(|step| listener(&received, step.channel)).collect();
     jobs.order();
     jobs.dedup();
     // The writes of each connection, with their times in tenths of a second.
-    let mut talks: Vec<(Channel, Vec<(u128, &str)>)> = Vec::new();
-    let mut writes: Vec<&Step> = steps.iter().filter(|step| step.event == Event::Sent && !listens(step)).collect();
-    // Polling is shortened to its first two rounds and its last.
-    let same = |a: &Step, b: &Step| a.text == b.text && a.channel.address == b.channel.address;
+    let mut connections: Vec<(LoggedChannel, Vec<(u128, &str)>)> = Vec::new();
+    let mut writes: Vec<&TranscriptStep> =
+        steps.iter().filter(|step| step.event == TranscriptEvent::Sent && !listens(step)).collect();
+    // Collapse repeated identical writes, keeping the first two and the last.
+    let same = |a: &TranscriptStep, b: &TranscriptStep| a.text == b.text && a.channel.address == b.channel.address;
     for at in (2..writes.len().saturating_sub(1)).rev() {
         if writes[at - 2..=at + 1].iter().all(|other| same(other, writes[at])) {
             writes.remove(at);
@@ -82,16 +92,16 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
     let mut last = None;
     for step in writes.into_iter().take(MAX_WRITES) {
         clock += last.replace(step.at).map_or(0, |last| ((step.at - last).as_millis() / 100).max(3));
-        match talks.iter_mut().find(|(channel, _)| *channel == step.channel) {
+        match connections.iter_mut().find(|(channel, _)| *channel == step.channel) {
             Some((_, writes)) => writes.push((clock, &step.text)),
-            None => talks.push((step.channel, vec![(clock, &step.text)])),
+            None => connections.push((step.channel, vec![(clock, &step.text)])),
         }
     }
-    if talks.is_empty() && jobs.is_empty() {
+    if connections.is_empty() && jobs.is_empty() {
         return steps.iter().find(listens).map(|step| listener(&[], step.channel));
     }
     let sleep = |tenths| if tenths == 0 { String::new() } else { format!("sleep {}.{}; ", tenths / 10, tenths % 10) };
-    for (channel, writes) in talks {
+    for (channel, writes) in connections {
         let start = writes.first().map_or(0, |write| write.0);
         let mut input = String::new();
         let mut now = start;
@@ -99,13 +109,14 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
             input += &format!("{}{}; ", sleep(at - now), printf(text));
             now = at;
         }
-        let hung_up = steps.iter().any(|step| step.channel == channel && step.event == Event::HungUp);
-        let idle = if hung_up { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
+        let closed_locally =
+            steps.iter().any(|step| step.channel == channel && step.event == TranscriptEvent::ClosedLocally);
+        let idle = if closed_locally { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
         let stay = idle - (now - start) / 10;
-        let flags = if channel.way == Way::UdpAsked { " -u" } else { "" };
+        let flags = if channel.way == ChannelKind::UdpAsked { " -u" } else { "" };
         let ip = channel.address.ip();
         let port = channel.address.port();
-        jobs.push(format!("( {}({input}sleep {stay}) | nc{flags} {ip} {port} & {})", sleep(start), stop(idle)));
+        jobs.push(format!("( {}({input}sleep {stay}) | nc{flags} {ip} {port} & {})", sleep(start), kill_after(idle)));
     }
     Some(match jobs.as_slice() {
         [only] => only.clone(),

@@ -1,16 +1,17 @@
 //! The optional cases: LOAD, REDIRECT and ELECT, which protocol.md defines and the course does not require.
 //!
-//! They run last, because an unknown task may end a fragile program, and none of them ever fails. A program that
-//! ignores or rejects a task gets "not applicable", and an answer that a node could not use "differs".
+//! These cases run last, because an unknown task may crash a fragile program, and none of them ever fails. A program
+//! that ignores or rejects a task gets the verdict "not applicable", and an answer that a node could not use gets
+//! "differs".
 
 use mutirao_wire::Address;
 use serde_json::json;
 
-use super::Role::Peer;
+use super::CheckedRole::Peer;
 use super::dialect::{field, kind, text};
 use super::*;
 
-pub(super) const CASES: &[Case] = &[
+pub(super) const CASES: &[CheckCase] = &[
     case("LOAD", SINCE_SEED, Peer, load),
     case("REDIRECT", SINCE_SEED, Peer, redirect),
     case("ELECT", SINCE_SEED, Peer, elect),
@@ -18,19 +19,20 @@ pub(super) const CASES: &[Case] = &[
 
 const STATES: [&str; 5] = ["LEADER", "FOLLOWER", "CANDIDATE", "LEARNER", "NONE"];
 
-/// Sends the bare task on a new connection, and returns its answer, which must have this `RESPONSE`.
-fn ask(run: &Run, task: &str, response: &str) -> Outcome<Value> {
-    let link = Link::connect(run.heartbeat_port.get(), run.options.timeout, &run.log)
+/// Sends `task` without arguments on a new connection, and returns the answer, whose `RESPONSE` must equal `response`.
+fn ask(run: &CheckRun, task: &str, response: &str) -> CaseOutcome<Value> {
+    let link = JsonLink::connect(run.heartbeat_port.get(), run.options.timeout, &run.log)
         .map_err(|_| not_applicable("optional-stopped"))?;
     link.send(&run.style.get().write(json!({"TASK": task})));
-    let mut heard = link.receive(MOMENT);
-    if heard == Heard::Silence {
-        // Answers come in order, so the answer to this heartbeat ends the wait for a program that ignores the task.
+    let mut received = link.receive(SHORT_DELAY);
+    if received == ReceivedLine::Silence {
+        // Answers arrive in order, so if the program ignores the task, its answer to this heartbeat saves waiting for
+        // the timeout.
         link.send(&master::heartbeat(run));
-        heard = link.receive(run.short_wait().max(run.options.timeout / 3));
+        received = link.receive(run.short_wait().max(run.options.timeout / 3));
     }
     let missing = not_applicable("optional-missing").with(task);
-    let answer = object(heard).map_err(|_| missing.clone())?;
+    let answer = expect_object(received).map_err(|_| missing.clone())?;
     let is_error = text(&answer, "response status") == "error" || !field(&answer, "error erro").is_null();
     let is_about_task = text(&answer, "task").eq_ignore_ascii_case(task)
         || kind(&answer).is_empty() && text(&answer, "response").eq_ignore_ascii_case(response);
@@ -41,11 +43,11 @@ fn ask(run: &Run, task: &str, response: &str) -> Outcome<Value> {
     Ok(answer)
 }
 
-fn unusable(expected: impl ToString) -> Finding {
+fn unusable(expected: impl ToString) -> CaseFinding {
     differs("optional-unusable").with(expected)
 }
 
-fn load(run: &Run) -> Outcome {
+fn load(run: &CheckRun) -> CaseOutcome {
     let answer = ask(run, "LOAD", "OK")?;
     require(!field(&answer, "cpu pending saturated").is_null(), unusable("CPU | PENDING | SATURATED"))?;
     let check = |key: &str, form: &str, is_valid: fn(&Value) -> bool| {
@@ -57,13 +59,13 @@ fn load(run: &Run) -> Outcome {
     check("SATURATED", "true|false", Value::is_boolean)
 }
 
-fn redirect(run: &Run) -> Outcome {
+fn redirect(run: &CheckRun) -> CaseOutcome {
     let answer = ask(run, "REDIRECT", "REDIRECT")?;
     let target: Address = text(&answer, "target").parse().map_err(|_| unusable(r#"TARGET="HOST:PORT""#))?;
-    dialect::usable(run, &target).map_err(|_| differs("own-address").with(target))
+    dialect::require_usable_address(run, &target).map_err(|_| differs("own-address").with(target))
 }
 
-fn elect(run: &Run) -> Outcome {
+fn elect(run: &CheckRun) -> CaseOutcome {
     let state = text(&ask(run, "ELECT", "OK")?, "state").to_uppercase();
     require(STATES.contains(&state.as_str()), unusable(format!("STATE={}", STATES.join("|"))))
 }

@@ -1,5 +1,5 @@
-//! The checker as the neighbour of a master before 2026/2, and the cases in which that master lends. The checker also
-//! plays the workers that move.
+//! The cases in which the master under test lends workers, for protocol generations before 2026/2. The checker acts as
+//! its neighbour and as the workers being lent.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -7,41 +7,45 @@ use std::thread::sleep;
 
 use serde_json::json;
 
-use super::caller::Caller;
-use super::dialect::{Keys, NAME, Style, ack, address, compare, destination, field, kind, routine, text, usable};
+use super::dialect::{
+    KeySet, MessageStyle, NAME, ack, address, answer_routine, destination, field, kind, note_deviations,
+    require_usable_address, text,
+};
+use super::fake_worker::FakeWorker;
 use super::*;
-use crate::socket::{TICK, lock};
+use crate::socket::{POLL_INTERVAL, lock};
 
 const ANSWERS: &[&str] = &["accepted", "rejected"];
-/// The checker's own workers: two to be lent, and one that a master may keep.
-const CREW: u8 = 3;
+/// The number of workers that the checker plays: two to be lent, and one that a master may keep.
+const WORKER_COUNT: u8 = 3;
 
-/// The ports of the checker as a neighbour. They refuse requests for help, and send real workers straight home.
-pub(super) struct Desk {
-    servers: Vec<Server>,
-    /// Whether a case answers requests for help itself.
-    attended: Arc<AtomicBool>,
-    /// When the master last asked for help, or else when the ports were opened.
+/// The listeners with which the checker acts as a neighbour. By default they refuse requests for help, and send real
+/// workers straight back home.
+pub(super) struct NeighbourPorts {
+    servers: Vec<JsonListener>,
+    /// Whether the running case answers requests for help, instead of the automatic refusal.
+    case_answers: Arc<AtomicBool>,
+    /// When the master last asked for help. Initially, when the listeners were opened.
     asked_at: Arc<Mutex<Instant>>,
-    /// Whether a request has come to a case that waited for one, once a case has waited.
+    /// Whether a request for help arrived the last time a case waited for one. `None` until a case has waited.
     pub(super) has_been_asked: Cell<Option<bool>>,
     has_lent: Cell<bool>,
-    /// The workers that the master has promised, until it is told of their return.
+    /// The workers that the master has offered, and whose return it has not yet been notified of.
     promised: RefCell<Vec<String>>,
-    /// The workers that have come home from a loan without a notice.
+    /// The workers that have returned from a loan without the master being notified.
     unannounced: RefCell<Vec<String>>,
 }
 
-pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
-    run.keep(|| {
-        let attended = Arc::new(AtomicBool::new(false));
-        let home = run.options.for_workers();
+pub(super) fn neighbour_ports(run: &CheckRun) -> CaseOutcome<Rc<NeighbourPorts>> {
+    run.fixture(|| {
+        let case_answers = Arc::new(AtomicBool::new(false));
+        let home = run.options.worker_address();
         let id = run.uuid();
-        let left_to_case = attended.clone();
+        let left_to_case = case_answers.clone();
         let registers = Arc::new(AtomicBool::new(false));
         let asked_at = Arc::new(Mutex::new(Instant::now()));
         let latest = asked_at.clone();
-        let reflex = move |link: &Link, message: &Value| {
+        let auto_reply = move |link: &JsonLink, message: &Value| {
             if kind(message) == "help" {
                 *lock(&latest) = Instant::now();
             }
@@ -52,19 +56,19 @@ pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
                     link.send(&ack(message));
                 }
                 "alive" if registers.load(SeqCst) => {
-                    link.send(&Style::Official.release(Keys::OfTeams, id.clone(), home))
+                    link.send(&MessageStyle::Official.release(KeySet::Extended, id.clone(), home))
                 }
-                "alive" => link.send(&Style::Older.release(Keys::OfTeams, id.clone(), home)),
-                _ => routine(link, message),
+                "alive" => link.send(&MessageStyle::Older.release(KeySet::Extended, id.clone(), home)),
+                _ => answer_routine(link, message),
             }
             false
         };
         let given = &run.options.neighbours;
-        let servers = (0..given.len().max(1)).map(|at| run.listen(given.get(at).copied(), reflex.clone()));
-        let servers = servers.collect::<Outcome<_>>()?;
-        Ok(Desk {
+        let servers = (0..given.len().max(1)).map(|at| run.listen(given.get(at).copied(), auto_reply.clone()));
+        let servers = servers.collect::<CaseOutcome<_>>()?;
+        Ok(NeighbourPorts {
             servers,
-            attended,
+            case_answers,
             asked_at,
             has_been_asked: Cell::default(),
             has_lent: Cell::default(),
@@ -74,31 +78,36 @@ pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
     })
 }
 
-impl Desk {
-    pub(super) fn address(&self, run: &Run) -> SocketAddr {
+impl NeighbourPorts {
+    pub(super) fn address(&self, run: &CheckRun) -> SocketAddr {
         run.reachable(self.servers[0].address)
     }
 
-    fn until(&self, limit: Duration, wanted: impl Fn(&Link, &Heard) -> bool) -> Option<(Link, Value)> {
-        let waiting =
-            |server: &Server| (0..2000).map_while(|_| server.next(TICK)).find(|(link, heard)| wanted(link, heard));
-        let (link, heard) = within(limit, || Ok(self.servers.iter().find_map(waiting))).ok()??;
-        Some((link, object(heard).unwrap_or_default()))
+    fn wait_for(
+        &self,
+        limit: Duration,
+        wanted: impl Fn(&JsonLink, &ReceivedLine) -> bool,
+    ) -> Option<(JsonLink, Value)> {
+        let waiting = |server: &JsonListener| {
+            (0..2000).map_while(|_| server.next(POLL_INTERVAL)).find(|(link, received)| wanted(link, received))
+        };
+        let (link, received) = poll_until(limit, || Ok(self.servers.iter().find_map(waiting))).ok()??;
+        Some((link, expect_object(received).unwrap_or_default()))
     }
 
-    /// The next message of this kind that mentions `word`.
-    pub(super) fn next(&self, wanted: &str, word: &str, limit: Duration) -> Option<(Link, Value)> {
+    /// Waits for the next message of kind `wanted` that contains `word`.
+    pub(super) fn next(&self, wanted: &str, word: &str, limit: Duration) -> Option<(JsonLink, Value)> {
         let fits = |message: &Value| kind(message) == wanted && message.to_string().to_lowercase().contains(word);
-        self.until(limit, |_, heard| matches!(heard, Heard::Object(message) if fits(message)))
+        self.wait_for(limit, |_, received| matches!(received, ReceivedLine::Object(message) if fits(message)))
     }
 
     /// Waits for a new request for help, and leaves it unanswered.
-    pub(super) fn request(&self, run: &Run, limit: Duration) -> Outcome<(Link, Value)> {
+    pub(super) fn request(&self, run: &CheckRun, limit: Duration) -> CaseOutcome<(JsonLink, Value)> {
         require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
-        self.until(Duration::ZERO, |_, _| false);
-        self.attended.store(true, SeqCst);
+        self.wait_for(Duration::ZERO, |_, _| false);
+        self.case_answers.store(true, SeqCst);
         let request = self.next("help", "", limit);
-        self.attended.store(false, SeqCst);
+        self.case_answers.store(false, SeqCst);
         if !limit.is_zero() {
             self.has_been_asked.set(Some(request.is_some()));
         }
@@ -106,9 +115,10 @@ impl Desk {
     }
 }
 
-/// The answer to a request for help: the worker with this id and address, or a refusal.
-pub(super) fn offer(request: &Value, worker: Option<(&str, SocketAddr, Keys)>) -> Value {
-    let style = if field(request, "type").is_null() { Style::of(request).older() } else { Style::of(request) };
+/// Builds the answer to a request for help: an offer of `worker`, or a refusal if it is `None`.
+pub(super) fn offer(request: &Value, worker: Option<(&str, SocketAddr, KeySet)>) -> Value {
+    let style =
+        if field(request, "type").is_null() { MessageStyle::of(request).older() } else { MessageStyle::of(request) };
     let id = field(request, "request_id").clone();
     let Some((worker, at, keys)) = worker else {
         let older = json!({"SERVER_UUID": NAME, "RESPONSE": "UNAVAILABLE"});
@@ -120,171 +130,176 @@ pub(super) fn offer(request: &Value, worker: Option<(&str, SocketAddr, Keys)>) -
     style.loan("response_accepted", id, payload, older)
 }
 
-pub(super) fn hysteresis(limits: &Value) -> Outcome {
+pub(super) fn check_hysteresis(limits: &Value) -> CaseOutcome {
     match ["release_task release_threshold", "max_task saturation_threshold"].map(|keys| field(limits, keys).as_f64()) {
         [Some(low), Some(high)] if low >= high => Err(failed("no-hysteresis").with(format!("{low} >= {high}"))),
         _ => Ok(()),
     }
 }
 
-pub(super) fn sends_heartbeats(run: &Run) -> Outcome {
+pub(super) fn sends_heartbeats(run: &CheckRun) -> CaseOutcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
-    require(desk(run)?.next("heartbeat", "", run.options.wait).is_some(), failed("no-heartbeat"))
+    require(neighbour_ports(run)?.next("heartbeat", "", run.options.wait).is_some(), failed("no-heartbeat"))
 }
 
-pub(super) fn silent_neighbour(run: &Run) -> Outcome {
-    let desk = desk(run)?;
-    let (first, request) = desk.request(run, run.options.wait)?;
-    compare(run, &request);
-    hysteresis(&request)?;
+pub(super) fn silent_neighbour(run: &CheckRun) -> CaseOutcome {
+    let neighbour = neighbour_ports(run)?;
+    let (first, request) = neighbour.request(run, run.options.wait)?;
+    note_deviations(run, &request);
+    check_hysteresis(&request)?;
     match address(&request, "master requestor_info target reply payload") {
-        Some(own) => usable(run, &own)?,
+        Some(own) => require_usable_address(run, &own)?,
         None => run.note(differs("no-address")),
     }
-    let alone = desk.servers.len() == 1;
-    // The next request may be the last for a long time, so it is kept for S3-CT06.
+    let alone = neighbour.servers.len() == 1;
+    // The master may not ask again for a long time, so accept its next request on behalf of S3-CT06.
     let wants_loan = run.is_queued("S3-CT06");
-    desk.attended.store(wants_loan, SeqCst);
-    let moved_on = desk.until(run.options.wait + PLAN_TIMEOUT, |link, heard| match heard {
-        Heard::Object(message) => kind(message) == "help" && (alone || link.channel.address != first.channel.address),
+    neighbour.case_answers.store(wants_loan, SeqCst);
+    let moved_on = neighbour.wait_for(run.options.wait + SPEC_TIMEOUT, |link, received| match received {
+        ReceivedLine::Object(message) => {
+            kind(message) == "help" && (alone || link.channel.address != first.channel.address)
+        }
         _ => alone && link.channel == first.channel,
     });
-    desk.attended.store(false, SeqCst);
+    neighbour.case_answers.store(false, SeqCst);
     let next = moved_on.as_ref().filter(|(_, message)| wants_loan && kind(message) == "help");
-    next.map_or(Ok(()), |(link, request)| guest::accept(run, link, request))?;
+    next.map_or(Ok(()), |(link, request)| borrowing::accept(run, link, request))?;
     if next.is_none_or(|(link, _)| link.channel != first.channel) {
         first.close();
     }
-    // With nobody else to ask, a master that has given up may look like one that still waits.
+    // With only one neighbour, a master that has timed out may be indistinguishable from one that is still waiting.
     require(moved_on.is_some() || !alone, not_reached("one-neighbour"))?;
     if moved_on.is_some() { Ok(()) } else { run.mistake_of_2026("waits-for-ever") }
 }
 
-pub(super) fn stays_quiet(run: &Run) -> Outcome {
+pub(super) fn stays_quiet(run: &CheckRun) -> CaseOutcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
-    let desk = desk(run)?;
-    let mut worker = Caller::worker(run, 1)?;
-    worker.drain().map_err(Finding::blocks)?;
-    // A master may need a while to notice that its queue is empty. The quiet during earlier cases counts too.
+    let neighbour = neighbour_ports(run)?;
+    let mut worker = FakeWorker::worker(run, 1)?;
+    worker.drain().map_err(CaseFinding::into_not_reached)?;
+    // A master may take a while to notice that its queue is empty. Time without requests during earlier cases also
+    // counts.
     let empty_since = run.empty_since.get().unwrap_or_else(Instant::now);
-    let quiet = within(run.options.wait, || {
-        sleep(MOMENT);
-        Ok((empty_since.max(*lock(&desk.asked_at)).elapsed() >= run.options.timeout).then_some(()))
+    let quiet = poll_until(run.options.wait, || {
+        sleep(SHORT_DELAY);
+        Ok((empty_since.max(*lock(&neighbour.asked_at)).elapsed() >= run.options.timeout).then_some(()))
     })?;
     require(quiet.is_some() || kind(&worker.work(|_| true)?) != "task", not_reached("never-empty"))?;
     require(quiet.is_some(), failed("asks-when-idle"))
 }
 
 /// Sends a request for help, and returns its id.
-fn request(run: &Run, workers: usize, load: u32, keys: Keys) -> Outcome<(Caller<'_>, String)> {
-    let asker = Caller::client(run, run.connect()?);
+fn request(run: &CheckRun, workers: usize, load: u32, keys: KeySet) -> CaseOutcome<(FakeWorker<'_>, String)> {
+    let requester = FakeWorker::client(run, run.connect()?);
     let id = run.uuid();
-    let help = run.style.get().help(keys, id.clone(), desk(run)?.address(run), workers, load);
-    let is_bare = keys == Keys::OfPlan && run.wants_no_address.get();
-    asker.seat.link.send(&if is_bare { dialect::without_address(help) } else { help });
-    Ok((asker, id))
+    let help = run.style.get().help_request(keys, id.clone(), neighbour_ports(run)?.address(run), workers, load);
+    let is_bare = keys == KeySet::Official && run.rejects_master_address.get();
+    requester.state.link.send(&if is_bare { dialect::without_address(help) } else { help });
+    Ok((requester, id))
 }
 
-fn response<'a>(run: &Run, (mut asker, id): (Caller<'a>, String)) -> Outcome<(Caller<'a>, Value)> {
-    let answer = asker.hear(ANSWERS, run.options.timeout)?;
-    let mut promised = desk(run)?.promised.take();
-    promised.retain(|id| !offered(&answer).contains(id));
-    promised.extend(offered(&answer));
-    promised.truncate(4 * usize::from(CREW));
-    desk(run)?.promised.replace(promised);
+fn response<'a>(run: &CheckRun, (mut requester, id): (FakeWorker<'a>, String)) -> CaseOutcome<(FakeWorker<'a>, Value)> {
+    let answer = requester.receive(ANSWERS, run.options.timeout)?;
+    let mut promised = neighbour_ports(run)?.promised.take();
+    promised.retain(|id| !offered_ids(&answer).contains(id));
+    promised.extend(offered_ids(&answer));
+    promised.truncate(4 * usize::from(WORKER_COUNT));
+    neighbour_ports(run)?.promised.replace(promised);
     require(run.style.get().is_older() || text(&answer, "request_id") == id, failed("wrong-request-id").with(id))?;
-    Ok((asker, answer))
+    Ok((requester, answer))
 }
 
-pub(super) fn refuses(run: &Run) -> Outcome {
+pub(super) fn refuses(run: &CheckRun) -> CaseOutcome {
     let workers = detect::loans(run)?;
     let ask = |keys| response(run, request(run, workers, 150, keys)?).map(|(_, answer)| answer);
     let mut answer = ask(run.keys())?;
-    // A master may refuse a stranger without an address before it looks at its load.
+    // A master may refuse an unknown requester without an address before it considers its load.
     if kind(&answer) == "rejected" && text(&answer, "reason") != "high_load" && keys_to_borrow(run) != run.keys() {
-        answer = ask(Keys::OfTeams)?;
+        answer = ask(KeySet::Extended)?;
     }
     require(kind(&answer) == "rejected", not_reached("not-loaded"))?;
     let reason = text(&answer, "reason");
     require(run.style.get().is_older() || reason == "high_load", not_reached("other-reason").with(reason))
 }
 
-pub(super) fn two_requests(run: &Run) -> Outcome {
+pub(super) fn two_requests(run: &CheckRun) -> CaseOutcome {
     let workers = detect::loans(run)?;
     [request(run, workers, 150, run.keys())?, request(run, workers, 150, run.keys())?]
         .into_iter()
         .try_for_each(|asked| response(run, asked).map(drop))
 }
 
-/// Asks for as few workers as possible and returns the answer, if the master has answered such a request before.
-pub(super) fn sounds_out(run: &Run) -> Option<Outcome<Value>> {
+/// Requests the minimum number of workers, and returns the answer. `None` unless the master is known to support loans.
+pub(super) fn probe_lending(run: &CheckRun) -> Option<CaseOutcome<Value>> {
     let asked = request(run, detect::known_loans(run)?, 150, run.keys.get());
     Some(asked.and_then(|asked| response(run, asked)).map(|(_, answer)| answer))
 }
 
-/// Whether a worker that goes to this port comes to the checker as its owner.
-pub(super) fn is_home(run: &Run, port: u16) -> bool {
-    // Some masters serve workers one port higher.
-    let fits = |server: &Server| port.wrapping_sub(server.address.port()) <= u16::from(run.is_lenient());
-    desk(run).is_ok_and(|desk| desk.servers.iter().any(fits))
+/// Whether this is a port at which the checker acts as a worker's home master.
+pub(super) fn is_home(run: &CheckRun, port: u16) -> bool {
+    // Some masters assume that workers are served on the next higher port.
+    let fits = |server: &JsonListener| port.wrapping_sub(server.address.port()) <= u16::from(run.is_lenient());
+    neighbour_ports(run).is_ok_and(|neighbour| neighbour.servers.iter().any(fits))
 }
 
 /// Tells the master that this worker has been sent home.
-fn notify(run: &Run, id: &str) -> Outcome {
+fn notify_return(run: &CheckRun, id: &str) -> CaseOutcome {
     let payload = run.keys().payload(json!({"worker_id": id}), json!({"worker_uuid": id}));
     let older = json!({"SERVER_UUID": NAME, "TASK": "COMMAND_RELEASE", "WORKERS_UUID": [id]});
     let link = run.connect()?;
     link.send(&run.style.get().loan("notify_worker_returned", run.uuid(), payload, older));
-    link.receive(MOMENT);
-    desk(run)?.promised.borrow_mut().retain(|promised| promised != id);
+    link.receive(SHORT_DELAY);
+    neighbour_ports(run)?.promised.borrow_mut().retain(|promised| promised != id);
     Ok(())
 }
 
-/// Gives back every worker that the master has promised, and of whose return it has not been told.
-pub(super) fn end_loans(run: &Run) -> Outcome {
+/// Notifies the master of the return of every promised worker that is still outstanding.
+pub(super) fn end_loans(run: &CheckRun) -> CaseOutcome {
     if detect::known_loans(run).is_none() {
         return Ok(());
     }
-    desk(run)?.unannounced.take();
-    desk(run)?.promised.take().iter().try_for_each(|id| notify(run, id))
+    neighbour_ports(run)?.unannounced.take();
+    neighbour_ports(run)?.promised.take().iter().try_for_each(|id| notify_return(run, id))
 }
 
 /// The ids of the workers in an answer to a request for help.
-fn offered(answer: &Value) -> Vec<String> {
+fn offered_ids(answer: &Value) -> Vec<String> {
     let details = field(answer, "worker_details workers_uuid workers").as_array().into_iter().flatten();
     let ids = details.filter_map(|one| one.as_str().or(field(one, "id worker_id worker_uuid").as_str()));
     ids.map(str::to_owned).collect()
 }
 
-/// The keys of a request that is meant to move workers. A master that does not know the checker as a neighbour gets its
-/// address in every spelling.
-fn keys_to_borrow(run: &Run) -> Keys {
+/// The key set for a request that should really borrow workers. If the checker is not a configured neighbour, its
+/// address is sent under every known key.
+fn keys_to_borrow(run: &CheckRun) -> KeySet {
     let is_unknown = run.options.neighbours.is_empty() && !run.style.get().is_older();
     let keys = run.keys();
-    if is_unknown { Keys::OfTeams } else { keys }
+    if is_unknown { KeySet::Extended } else { keys }
 }
 
-/// Keeps the crew idle, and asks for workers until the master accepts: it may have a cool-down.
-fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Caller<'a>, Value)> {
+/// Keeps the fake workers idle, and asks for workers until the master accepts, since it may have a cool-down.
+fn borrow<'a>(run: &'a CheckRun, pool: &mut [FakeWorker], count: usize) -> CaseOutcome<(FakeWorker<'a>, Value)> {
     let mut reason = String::new();
     let mut busy = 0;
-    let accepted = run.awaits(run.options.wait / 3, || {
-        for worker in crew.iter_mut() {
-            busy += usize::from(kind(&worker.work(|_| true).map_err(Finding::blocks)?) == "task" && !reason.is_empty());
+    let accepted = run.await_master_action(run.options.wait / 3, || {
+        for worker in pool.iter_mut() {
+            busy += usize::from(
+                kind(&worker.work(|_| true).map_err(CaseFinding::into_not_reached)?) == "task" && !reason.is_empty(),
+            );
             worker.work(|_| false)?;
         }
-        sleep(MOMENT);
-        let (asker, answer) = response(run, request(run, count, 150, keys_to_borrow(run))?)?;
+        sleep(SHORT_DELAY);
+        let (requester, answer) = response(run, request(run, count, 150, keys_to_borrow(run))?)?;
         reason = text(&answer, "reason");
-        Ok((kind(&answer) == "accepted").then_some((asker, answer)))
+        Ok((kind(&answer) == "accepted").then_some((requester, answer)))
     })?;
     match accepted {
         Some(accepted) => Ok(accepted),
         None if busy > 1 => Err(not_reached("never-empty")),
         None if reason != "high_load" && reason != "no_workers_available" => {
-            Err(not_reached(if desk(run)?.has_lent.get() { "refused-again" } else { "refused" }))
+            Err(not_reached(if neighbour_ports(run)?.has_lent.get() { "refused-again" } else { "refused" }))
         }
-        None if desk(run)?.has_lent.get() => Err(failed("still-lent")),
+        None if neighbour_ports(run)?.has_lent.get() => Err(failed("still-lent")),
         None if kind(&response(run, request(run, count, 1, keys_to_borrow(run))?)?.1) == "accepted" => {
             Err(failed("load-of-asker"))
         }
@@ -292,25 +307,27 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
     }
 }
 
-/// Borrows workers and brings them home, with or without a notice. Returns the ids of those that moved.
-fn loan(run: &Run, count: usize, tells: bool) -> Outcome<Vec<String>> {
-    let desk = detect::loans(run).and_then(|_| desk(run))?;
+/// Borrows workers and returns them, notifying the master if `notifies` is set. Returns the ids of the workers that
+/// moved.
+fn loan(run: &CheckRun, count: usize, notifies: bool) -> CaseOutcome<Vec<String>> {
+    let neighbour = detect::loans(run).and_then(|_| neighbour_ports(run))?;
     let style = run.style.get();
-    master::serves_many(run)?;
-    // A master may not lend while it has guests.
-    crew::tend(run)?;
-    crew::dismiss(run, [crew::VISITOR, crew::GUEST]);
-    let mut crew = (1..=CREW).map(|number| Caller::worker(run, number)).collect::<Outcome<Vec<_>>>()?;
-    let is_same_port = run.heartbeat_port.get() == run.options.for_workers();
-    if master::living(run).is_ok() && !style.is_older() && !run.wants_no_name.get() && is_same_port {
+    master::require_concurrency(run)?;
+    // Some masters refuse to lend while they have borrowed workers.
+    worker_pool::serve_parked(run)?;
+    worker_pool::disconnect_parked(run, [worker_pool::UNREGISTERED_GUEST, worker_pool::GUEST]);
+    let mut pool = (1..=WORKER_COUNT).map(|number| FakeWorker::worker(run, number)).collect::<CaseOutcome<Vec<_>>>()?;
+    let is_same_port = run.heartbeat_port.get() == run.options.worker_address();
+    if master::live_connection(run).is_ok() && !style.is_older() && !run.needs_anonymous_heartbeat.get() && is_same_port
+    {
         // Some masters learn of a worker, or of its port, only from its heartbeat.
-        for worker in crew.iter_mut() {
-            let heartbeat = worker.located(json!({"SERVER_UUID": worker.seat.id, "TASK": "HEARTBEAT"}));
+        for worker in pool.iter_mut() {
+            let heartbeat = worker.with_address(json!({"SERVER_UUID": worker.state.id, "TASK": "HEARTBEAT"}));
             drop(worker.ask(heartbeat, &["heartbeat"]));
         }
     }
-    let (mut asker, answer) = borrow(run, &mut crew, count)?;
-    let offered = offered(&answer);
+    let (mut requester, answer) = borrow(run, &mut pool, count)?;
+    let offered = offered_ids(&answer);
     if offered.iter().any(|id| id.eq_ignore_ascii_case(NAME)) {
         run.note(failed("heartbeat-as-worker"));
     }
@@ -318,78 +335,80 @@ fn loan(run: &Run, count: usize, tells: bool) -> Outcome<Vec<String>> {
     let mut away = Vec::new();
     let mut first_move = None;
     let mut asked_at = Instant::now();
-    // An order may have gone into a connection that an earlier case has ended. Each such one is lent only once.
-    let mut dead_links = run.crew.dead_links.get();
-    run.awaits(run.options.timeout + MOMENT * 8, || {
-        sleep(MOMENT);
-        if moved.is_empty() && dead_links > 0 && asked_at.elapsed() > MOMENT * 6 {
+    // A redirect may have been written to a connection that an earlier case closed. Each dead connection is lent only
+    // once.
+    let mut dead_links = run.pool.dead_links.get();
+    run.await_master_action(run.options.timeout + SHORT_DELAY * 8, || {
+        sleep(SHORT_DELAY);
+        if moved.is_empty() && dead_links > 0 && asked_at.elapsed() > SHORT_DELAY * 6 {
             dead_links -= 1;
             let _ = response(run, request(run, count, 150, keys_to_borrow(run))?);
             asked_at = Instant::now();
         }
-        require(asker.hear(&["redirect"], Duration::ZERO).is_err(), failed("redirect-to-master"))?;
-        for mut worker in std::mem::take(&mut crew) {
-            let order = worker.hear(&["redirect"], TICK).or_else(|_| worker.poll_once())?;
-            if kind(&order) == "task" {
-                worker.finish(&order, "OK").map_err(Finding::blocks)?;
+        require(requester.receive(&["redirect"], Duration::ZERO).is_err(), failed("redirect-to-master"))?;
+        for mut worker in std::mem::take(&mut pool) {
+            let command = worker.receive(&["redirect"], POLL_INTERVAL).or_else(|_| worker.poll_once())?;
+            if kind(&command) == "task" {
+                worker.finish(&command, "OK").map_err(CaseFinding::into_not_reached)?;
             }
-            if kind(&order) != "redirect" {
-                crew.push(worker);
+            if kind(&command) != "redirect" {
+                pool.push(worker);
                 continue;
             }
-            match destination(&order) {
-                Some(to) if to.port == desk.address(run).port() => {}
+            match destination(&command) {
+                Some(to) if to.port == neighbour.address(run).port() => {}
                 Some(to) => run.note(differs("guessed-address").with(to)),
                 None => run.note(failed("empty-redirect")),
             }
-            worker.hang_up();
-            moved.push(worker.seat.id.clone());
+            worker.disconnect();
+            moved.push(worker.state.id.clone());
             away.push(worker);
         }
-        let real = desk.next("alive", "", Duration::ZERO);
+        let real = neighbour.next("alive", "", Duration::ZERO);
         moved.extend(real.and_then(|(_, alive)| field(&alive, "worker_uuid").as_str().map(str::to_owned)));
-        // A master may also offer a worker of an earlier case, which never moves.
+        // Don't wait forever for all offered workers: the master may have offered a stale one from an earlier case.
         let is_late = !moved.is_empty() && first_move.get_or_insert_with(Instant::now).elapsed() > run.options.timeout;
         let are_gone = !moved.is_empty() && offered.iter().all(|id| moved.iter().any(|gone| gone == id));
         Ok((are_gone || is_late).then_some(()))
     })?;
-    drop(asker);
-    let stayed = crew.iter().any(|worker| offered.contains(&worker.seat.id)) || offered.is_empty();
+    drop(requester);
+    let stayed = pool.iter().any(|worker| offered.contains(&worker.state.id)) || offered.is_empty();
     require(!moved.is_empty(), if stayed { failed("no-redirect") } else { not_reached("other-workers") })?;
-    let has_said_count = !style.is_older() || run.keys.get() == Keys::OfTeams;
-    if moved.len() < count.min(2) && tells && has_said_count {
+    let has_sent_count = !style.is_older() || run.keys.get() == KeySet::Extended;
+    if moved.len() < count.min(2) && notifies && has_sent_count {
         run.note(differs("fewer-workers"));
     }
-    desk.has_lent.set(true);
-    // One of several workers comes home without a notice for S3-CT08, which saves that case a loan and the pause before
-    // it.
-    let spared = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
-    let announced = if tells { moved.len() - spared } else { 0 };
-    desk.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);
-    moved[..announced].iter().try_for_each(|id| notify(run, id))?;
+    neighbour.has_lent.set(true);
+    // If several workers moved, return one without notifying the master. This saves S3-CT08 a loan and its cool-down.
+    let unannounced_count = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
+    let announced = if notifies { moved.len() - unannounced_count } else { 0 };
+    neighbour.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);
+    moved[..announced].iter().try_for_each(|id| notify_return(run, id))?;
     for mut worker in away {
-        worker.seat.inbox.clear();
+        worker.state.inbox.clear();
         worker.reconnect().and_then(|()| worker.work(|_| false))?;
     }
     Ok(moved)
 }
 
-pub(super) fn lends(run: &Run) -> Outcome {
-    // Only a second run can meet workers that were lent before, which is the matter of S3-CT08.
-    loan(run, 2, true).map(drop).map_err(|end| if end.key == "still-lent" { end.blocks() } else { end })
+pub(super) fn lends(run: &CheckRun) -> CaseOutcome {
+    // Only a second run can encounter workers that are still lent, and that is for S3-CT08 to judge.
+    loan(run, 2, true).map(drop).map_err(|end| if end.key == "still-lent" { end.into_not_reached() } else { end })
 }
 
-/// The workers come home without a notice. One of them must be lent again, at the latest when all have had their turn.
-pub(super) fn dead_borrower(run: &Run) -> Outcome {
-    // After a loan that went wrong, the master may rightly count workers as lent.
+/// Returns workers without notifying the master, as if the borrower had died. The master must lend one of them again,
+/// at the latest after lending each worker once.
+pub(super) fn dead_borrower(run: &CheckRun) -> CaseOutcome {
+    // After a failed loan, the master may be right to still consider workers lent.
     if let Some(cause) = run.failure_of("S3-CT01") {
-        return Err(cause.blocks());
+        return Err(cause.into_not_reached());
     }
-    for _ in 0..=CREW {
-        let returned = desk(run)?.unannounced.borrow().clone();
-        let moved =
-            loan(run, CREW.into(), false).map_err(|end| if end.key == "still-lent" { end } else { end.blocks() })?;
-        // A master may try another spelling for a worker that seems not to have arrived. S3-CT01 judges the usual one.
+    for _ in 0..=WORKER_COUNT {
+        let returned = neighbour_ports(run)?.unannounced.borrow().clone();
+        let moved = loan(run, WORKER_COUNT.into(), false)
+            .map_err(|end| if end.key == "still-lent" { end } else { end.into_not_reached() })?;
+        // A master may retry with different keys if a worker seems not to have arrived. Its normal keys are checked by
+        // S3-CT01.
         run.notes.borrow_mut().retain(|note| note.key != "other-keys");
         if moved.iter().any(|id| returned.contains(id)) {
             return Ok(());

@@ -1,6 +1,6 @@
-//! The results of a check as text, JSON, JUnit or Markdown, in English or Brazilian Portuguese.
+//! Formats the results of a check as text, JSON, JUnit or Markdown, in English or Brazilian Portuguese.
 //!
-//! What the checked program said is escaped for each form. Only JSON has all steps at their full length.
+//! Text from the checked program is escaped for each format. Only JSON has all steps at their full length.
 
 use std::sync::LazyLock;
 
@@ -10,25 +10,25 @@ use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 
 use super::dialect::{kind, text};
-use super::{Case, Checked, Finding, Role, Run, TEXTS, Verdict, netcat, word};
-use crate::socket::{Event, Step, Way};
+use super::{CaseFinding, CaseResult, CaseVerdict, CheckCase, CheckRun, CheckedRole, TEXTS, cli_name, netcat};
+use crate::socket::{ChannelKind, TranscriptEvent, TranscriptStep};
 
-const VERDICTS: [Verdict; 6] = [
-    Verdict::Passed,
-    Verdict::Differs,
-    Verdict::Failed,
-    Verdict::NotReached,
-    Verdict::NotApplicable,
-    Verdict::Undecided,
+const VERDICTS: [CaseVerdict; 6] = [
+    CaseVerdict::Passed,
+    CaseVerdict::Differs,
+    CaseVerdict::Failed,
+    CaseVerdict::NotReached,
+    CaseVerdict::NotApplicable,
+    CaseVerdict::Undecided,
 ];
 const SHOWN_STEPS: usize = 12;
 const SHOWN_CHARACTERS: usize = 400;
-/// The limit for the line that a finding is about, and for a netcat line.
-const LONGEST_LINE: usize = 900;
+/// The maximum length of the line that a finding refers to, and of a netcat command.
+const MAX_LINE_CHARS: usize = 900;
 
 /// The form of a report.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-pub enum Format {
+pub enum CheckReportFormat {
     Text,
     Json,
     Junit,
@@ -43,7 +43,7 @@ pub enum Language {
     Pt,
 }
 
-/// The text at a JSON pointer, in the first file that has it.
+/// Looks up a text by JSON pointer in the embedded text files. The first match wins.
 fn lookup(pointer: &str) -> Option<&'static str> {
     static FILES: LazyLock<Vec<Value>> =
         LazyLock::new(|| TEXTS.iter().map(|text| toml::from_str(text).expect("the embedded texts are TOML")).collect());
@@ -54,8 +54,8 @@ fn name(value: impl serde::Serialize) -> String {
     json!(value).as_str().unwrap_or_default().to_owned()
 }
 
-/// One line without control characters. Of more than `limit` characters it has the start and the end.
-fn brief(text: &str, limit: usize) -> String {
+/// Makes `text` a single line without control characters. If it exceeds `limit` characters, the middle is elided.
+fn abbreviate(text: &str, limit: usize) -> String {
     let all: Vec<char> = text.chars().collect();
     let mut shown = text.to_owned();
     if all.len() > limit {
@@ -66,37 +66,39 @@ fn brief(text: &str, limit: usize) -> String {
     printable(&shown).replace('\n', "\\n")
 }
 
-/// The index of the step that a finding is about: the latest before it that has its detail, or else the latest before
-/// it. Routine steps count only if there is nothing else.
-fn crucial(steps: &[Step], finding: &Finding) -> Option<usize> {
+/// The index of the step that a finding refers to: the last earlier step that contains its detail, or otherwise just
+/// the last earlier step. Routine steps are only used as a last resort.
+fn relevant_step(steps: &[TranscriptStep], finding: &CaseFinding) -> Option<usize> {
     let before = &steps[..steps.partition_point(|step| step.at <= finding.at)];
     let detail = finding.detail.rsplit(" = ").next().unwrap_or_default();
-    let has_detail = |step: &Step| step.event == Event::Received && !detail.is_empty() && step.text.contains(detail);
-    let latest = |is: &dyn Fn(&Step) -> bool| before.iter().rposition(is);
+    let has_detail = |step: &TranscriptStep| {
+        step.event == TranscriptEvent::Received && !detail.is_empty() && step.text.contains(detail)
+    };
+    let latest = |is: &dyn Fn(&TranscriptStep) -> bool| before.iter().rposition(is);
     latest(&has_detail)
         .or(latest(&|step| !step.text.is_empty() && !is_routine(step)))
         .or(latest(&|step| !step.text.is_empty()))
 }
 
-/// Whether the step is part of a call that a program makes by its own clock, whatever the case is about.
-fn is_routine(step: &Step) -> bool {
+/// Whether the step is part of a periodic exchange that the program starts on its own, regardless of the case.
+fn is_routine(step: &TranscriptStep) -> bool {
     let is_call = ["heartbeat", "help", "rejected"].contains(&kind(&parsed(step)));
-    step.channel.way == Way::Accepted && is_call
+    step.channel.way == ChannelKind::Accepted && is_call
 }
 
-fn parsed(step: &Step) -> Value {
+fn parsed(step: &TranscriptStep) -> Value {
     serde_json::from_str(&step.text).unwrap_or_default()
 }
 
-/// The indices of the steps to show. A long conversation keeps the first of each sort of line, and those around
+/// Selects the steps to show. For a long transcript, these are the first message of each kind and the steps around
 /// `marked`.
-fn excerpt(steps: &[Step], marked: Option<usize>) -> Vec<usize> {
+fn excerpt(steps: &[TranscriptStep], marked: Option<usize>) -> Vec<usize> {
     let centre = marked.unwrap_or(steps.len());
-    let sort = |step: &Step| {
+    let sort = |step: &TranscriptStep| {
         let message = parsed(step);
         (step.event, kind(&message), text(&message, "type status"))
     };
-    let is_on_topic = |step: &Step| !step.text.is_empty() && !is_routine(step);
+    let is_on_topic = |step: &TranscriptStep| !step.text.is_empty() && !is_routine(step);
     let on_topic: Vec<usize> = steps.iter().filter(|it| is_on_topic(it)).map(|it| it.channel.connection).collect();
     let mut sorts = Vec::new();
     let mut shown = Vec::new();
@@ -115,11 +117,11 @@ fn excerpt(steps: &[Step], marked: Option<usize>) -> Vec<usize> {
 }
 
 /// The command that runs this case alone.
-fn command(run: &Run, result: &Checked) -> String {
+fn command(run: &CheckRun, result: &CaseResult) -> String {
     let options = &run.options;
     let named = [
-        ("as", (result.case.role == Role::Worker).then(|| word(&Role::Worker))),
-        ("generation", (!run.guessed.get()).then(|| word(&run.generation()))),
+        ("as", (result.case.role == CheckedRole::Worker).then(|| cli_name(&CheckedRole::Worker))),
+        ("generation", (!run.is_generation_guessed.get()).then(|| cli_name(&run.generation()))),
         ("supervisor", options.supervisor.map(|at| at.to_string())),
         ("discovery", options.discovery.map(|port| port.to_string())),
         ("worker-port", options.worker_port.map(|port| port.to_string())),
@@ -129,92 +131,101 @@ fn command(run: &Run, result: &Checked) -> String {
     format!("node class check {} {}{named}", options.target, result.case.id)
 }
 
-/// A netcat line if that is short, or else the command that runs this case alone.
-fn reproduction(run: &Run, result: &Checked) -> String {
-    // The loan that S3-CT06 judges has run through other cases, whose lines it does not have.
-    let is_whole = result.case.id != "S3-CT06" || result.case.role == Role::Worker;
-    let short = netcat::line(&result.steps).filter(|line| is_whole && line.len() <= LONGEST_LINE);
+/// A command that reproduces the case: the netcat one-liner if it is short enough, and otherwise the `node class check`
+/// command.
+fn reproduction(run: &CheckRun, result: &CaseResult) -> String {
+    // The loan checked by S3-CT06 spans other cases, so its transcript is incomplete.
+    let is_whole = result.case.id != "S3-CT06" || result.case.role == CheckedRole::Worker;
+    let short = netcat::line(&result.steps).filter(|line| is_whole && line.len() <= MAX_LINE_CHARS);
     short.unwrap_or_else(|| command(run, result))
 }
 
-fn xml(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;");
     text.replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}")
 }
 
-fn count(results: &[Checked], verdict: Verdict) -> usize {
+fn count(results: &[CaseResult], verdict: CaseVerdict) -> usize {
     results.iter().filter(|result| result.verdict == verdict).count()
 }
 
 impl Language {
-    /// A fixed word or sentence of the report.
-    pub fn say(self, key: &str) -> &'static str {
+    /// Looks up a fixed phrase of the report in this language.
+    pub fn phrase(self, key: &str) -> &'static str {
         lookup(&format!("/words/{key}/{}", self as usize)).unwrap_or_default()
     }
 
-    /// What a case expects.
-    pub fn title(self, case: &Case) -> &'static str {
-        lookup(&format!("/cases/{}/{}/{}", word(&case.role), case.id, self as usize)).unwrap_or_default()
+    /// The title of a case, which states the expected behaviour.
+    pub fn title(self, case: &CheckCase) -> &'static str {
+        lookup(&format!("/cases/{}/{}/{}", cli_name(&case.role), case.id, self as usize)).unwrap_or_default()
     }
 
-    /// What happened, and a hint.
-    pub fn explain(self, finding: &Finding) -> [String; 2] {
+    /// The description of a finding, and a hint for fixing it.
+    pub fn explain(self, finding: &CaseFinding) -> [String; 2] {
         let text = |part| lookup(&format!("/findings/{}/{}/{part}", finding.key, ["en", "pt"][self as usize]));
-        [0, 1].map(|part| text(part).unwrap_or(finding.key).replace("{}", &brief(&finding.detail, SHOWN_CHARACTERS)))
+        [0, 1]
+            .map(|part| text(part).unwrap_or(finding.key).replace("{}", &abbreviate(&finding.detail, SHOWN_CHARACTERS)))
     }
 
-    fn expected(self, case: &Case, finding: &Finding) -> &'static str {
+    fn expected(self, case: &CheckCase, finding: &CaseFinding) -> &'static str {
         lookup(&format!("/findings/{}/expected", finding.key)).unwrap_or(self.title(case))
     }
 
     /// The first line of a report.
-    pub fn heading(self, run: &Run) -> String {
+    pub fn heading(self, run: &CheckRun) -> String {
         let target = run.options.target;
         let seed = run.options.seed;
         if run.is_generation_unknown() {
-            return format!("{} {target} (--seed {seed}). {}", self.say("heading"), self.say("unknown_generation"));
+            return format!(
+                "{} {target} (--seed {seed}). {}",
+                self.phrase("heading"),
+                self.phrase("unknown_generation")
+            );
         }
-        format!("{} {target} (--generation {} --seed {seed})", self.say("heading"), word(&run.generation()))
+        format!("{} {target} (--generation {} --seed {seed})", self.phrase("heading"), cli_name(&run.generation()))
     }
 
     fn row(self, label: &str, text: &str) -> String {
-        format!("    {:<10} {text}\n", self.say(label))
+        format!("    {:<10} {text}\n", self.phrase(label))
     }
 
-    /// One step. The marked one is shown at length, and other long envelopes by their type and payload.
-    fn step(self, step: &Step, is_marked: bool) -> String {
-        let limit = if is_marked { LONGEST_LINE } else { SHOWN_CHARACTERS };
+    /// Formats one step. The marked step is shown at length, and other long envelopes only by their type and payload.
+    fn step(self, step: &TranscriptStep, is_marked: bool) -> String {
+        let limit = if is_marked { MAX_LINE_CHARS } else { SHOWN_CHARACTERS };
         let message = parsed(step);
         let mut line = step.text.clone();
         if line.len() > limit && message["type"].is_string() {
             line = format!(r#"{{"type":{}, ... "payload":{}}}"#, message["type"], message["payload"]);
         }
-        let row = self.row(&name(step.event), format!("#{} {}", step.channel.connection, brief(&line, limit)).trim());
+        let row =
+            self.row(&name(step.event), format!("#{} {}", step.channel.connection, abbreviate(&line, limit)).trim());
         if is_marked { row.replacen("    ", "    > ", 1).replacen("   #", " #", 1) } else { row }
     }
 
-    /// The indented lines below a case, without what `earlier` cases have shown. Unless `verbose`, only a new failure
-    /// shows its conversation.
-    fn details(self, run: &Run, result: &Checked, earlier: &[Checked], verbose: bool) -> String {
-        let steps = numbered(&result.steps);
+    /// Formats the indented details of a case, omitting findings already reported by `earlier` cases. Unless `verbose`
+    /// is set, the transcript is only shown for a new failure.
+    fn details(self, run: &CheckRun, result: &CaseResult, earlier: &[CaseResult], verbose: bool) -> String {
+        let steps = renumber_connections(&result.steps);
         let new: Vec<_> = result.findings.iter().filter(|finding| finding.first_in(earlier).is_none()).collect();
-        let tells_all = verbose || new.iter().any(|finding| finding.verdict == Verdict::Failed);
+        let shows_all = verbose || new.iter().any(|finding| finding.verdict == CaseVerdict::Failed);
         let mut out = String::new();
         for finding in &new {
             let [what, hint] = self.explain(finding);
             out += &format!("    {what} [{}]\n{}", finding.key, self.row("hint", &hint));
-            if matches!(finding.verdict, Verdict::Failed) || verbose {
+            if matches!(finding.verdict, CaseVerdict::Failed) || verbose {
                 out += &self.row("expected", self.expected(result.case, finding));
-            } else if !tells_all && finding.verdict == Verdict::Differs && !finding.detail.is_empty() {
-                let step = crucial(&steps, finding).map(|at| &steps[at]).filter(|step| step.event == Event::Received);
+            } else if !shows_all && finding.verdict == CaseVerdict::Differs && !finding.detail.is_empty() {
+                let step = relevant_step(&steps, finding)
+                    .map(|at| &steps[at])
+                    .filter(|step| step.event == TranscriptEvent::Received);
                 out.extend(step.map(|step| self.step(step, false)));
             }
         }
-        if result.verdict == Verdict::Undecided {
-            out += &self.row("restart", &format!("{} {}", self.say("fresh_start"), command(run, result)));
+        if result.verdict == CaseVerdict::Undecided {
+            out += &self.row("restart", &format!("{} {}", self.phrase("fresh_start"), command(run, result)));
         }
-        if tells_all && !steps.is_empty() {
-            let marked = new.first().and_then(|finding| crucial(&steps, finding));
+        if shows_all && !steps.is_empty() {
+            let marked = new.first().and_then(|finding| relevant_step(&steps, finding));
             let mut next = 0;
             for at in excerpt(&steps, marked).into_iter().chain([steps.len()]) {
                 out.extend((at > next).then(|| format!("    ... (+{})\n", at - next)));
@@ -227,40 +238,42 @@ impl Language {
     }
 
     /// Names the `earlier` case that explains this one's verdict, if there is one.
-    fn reference(self, result: &Checked, earlier: &[Checked]) -> String {
+    fn reference(self, result: &CaseResult, earlier: &[CaseResult]) -> String {
         let first = result.findings.first().and_then(|finding| finding.first_in(earlier));
-        first.map(|case| format!(" ({} {})", self.say("as_in"), case.id)).unwrap_or_default()
+        first.map(|case| format!(" ({} {})", self.phrase("as_in"), case.id)).unwrap_or_default()
     }
 
-    /// One case as text. What `earlier` cases have shown is not explained again.
-    pub fn text(self, run: &Run, result: &Checked, earlier: &[Checked], verbose: bool) -> String {
+    /// Formats one case as text. Findings already reported by `earlier` cases are not explained again.
+    pub fn text(self, run: &CheckRun, result: &CaseResult, earlier: &[CaseResult], verbose: bool) -> String {
         let case = result.case;
-        let verdict = self.say(&name(result.verdict));
+        let verdict = self.phrase(&name(result.verdict));
         let title = self.title(case).to_owned() + &self.reference(result, earlier);
         format!("{:<13} {verdict:<20} {title}\n{}", case.id, self.details(run, result, earlier, verbose))
     }
 
-    /// The whole report. For text only its last line, because the cases are printed as they end.
-    pub fn report(self, format: Format, run: &Run, results: &[Checked], verbose: bool) -> String {
-        let shown = VERDICTS.into_iter().filter(|it| *it != Verdict::Undecided || count(results, *it) > 0);
-        let sums: Vec<_> = shown.map(|it| format!("{}: {}", self.say(&name(it)), count(results, it))).collect();
+    /// Formats the whole report. The text format only yields the summary line, because its cases are printed as they
+    /// finish.
+    pub fn report(self, format: CheckReportFormat, run: &CheckRun, results: &[CaseResult], verbose: bool) -> String {
+        let shown = VERDICTS.into_iter().filter(|it| *it != CaseVerdict::Undecided || count(results, *it) > 0);
+        let sums: Vec<_> = shown.map(|it| format!("{}: {}", self.phrase(&name(it)), count(results, it))).collect();
         let summary = sums.join(", ").to_lowercase();
         match format {
-            Format::Text => format!("\n{summary}\n"),
-            Format::Json => printable(&format!("{:#}\n", self.json(run, results))),
-            Format::Junit => self.junit(run, results),
-            Format::Markdown => {
+            CheckReportFormat::Text => format!("\n{summary}\n"),
+            CheckReportFormat::Json => printable(&format!("{:#}\n", self.json(run, results))),
+            CheckReportFormat::Junit => self.junit(run, results),
+            CheckReportFormat::Markdown => {
                 let mut table =
-                    format!("# {}\n\n{summary}\n\n{}\n|---|---|---|\n", self.heading(run), self.say("columns"));
+                    format!("# {}\n\n{summary}\n\n{}\n|---|---|---|\n", self.heading(run), self.phrase("columns"));
                 let mut sections = String::new();
                 for (at, result) in results.iter().enumerate() {
                     let id = result.case.id;
-                    let verdict = self.say(&name(result.verdict));
+                    let verdict = self.phrase(&name(result.verdict));
                     let earlier = &results[..if verbose { 0 } else { at }];
                     let reference = self.reference(result, earlier);
                     table += &format!("| {id} | {verdict}{reference} | {} |\n", self.title(result.case));
                     if verbose || result.findings.iter().any(|finding| finding.first_in(earlier).is_none()) {
-                        // An indented code block, which no text inside it can end.
+                        // Use an indented code block, because unlike a fenced one it cannot be terminated by its
+                        // content.
                         sections += &format!("\n## {id}: {verdict}\n\n{}", self.details(run, result, earlier, true));
                     }
                 }
@@ -269,59 +282,62 @@ impl Language {
         }
     }
 
-    fn json(self, run: &Run, results: &[Checked]) -> Value {
+    fn json(self, run: &CheckRun, results: &[CaseResult]) -> Value {
         let cases = results.iter().map(|result| {
-            let Checked { case, verdict, findings, steps, .. } = result;
+            let CaseResult { case, verdict, findings, steps, .. } = result;
             let findings = findings.iter().map(|finding| {
                 let [what, hint] = self.explain(finding);
                 let expected = self.expected(case, finding);
                 json!({"key": finding.key, "verdict": finding.verdict, "what": what, "hint": hint, "expected": expected})
             });
-            json!({"id": case.id, "role": word(&case.role), "title": self.title(case), "verdict": verdict,
-                "findings": findings.collect::<Value>(), "steps": numbered(steps), "netcat": netcat::line(steps),
-                "command": command(run, result), "seconds": result.took.as_secs_f64()})
+            json!({"id": case.id, "role": cli_name(&case.role), "title": self.title(case), "verdict": verdict,
+                "findings": findings.collect::<Value>(), "steps": renumber_connections(steps), "netcat": netcat::line(steps),
+                "command": command(run, result), "seconds": result.duration.as_secs_f64()})
         });
         let summary: Value = VERDICTS.iter().map(|verdict| (name(verdict), count(results, *verdict))).collect();
-        json!({"target": run.options.target, "generation": word(&run.generation()), "seed": run.options.seed,
+        json!({"target": run.options.target, "generation": cli_name(&run.generation()), "seed": run.options.seed,
             "generation_is_known": !run.is_generation_unknown(), "summary": summary, "cases": cases.collect::<Value>()})
     }
 
-    fn junit(self, run: &Run, results: &[Checked]) -> String {
+    fn junit(self, run: &CheckRun, results: &[CaseResult]) -> String {
         let tests = results.len();
-        let failures = count(results, Verdict::Failed);
-        let skipped: usize =
-            [Verdict::NotReached, Verdict::NotApplicable, Verdict::Undecided].map(|it| count(results, it)).iter().sum();
+        let failures = count(results, CaseVerdict::Failed);
+        let skipped: usize = [CaseVerdict::NotReached, CaseVerdict::NotApplicable, CaseVerdict::Undecided]
+            .map(|it| count(results, it))
+            .iter()
+            .sum();
         let mut out = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
              <testsuite name=\"{}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n",
-            xml(&self.heading(run))
+            escape_xml(&self.heading(run))
         );
         for result in results {
-            let message = result.findings.first().map(|finding| xml(&self.explain(finding)[0])).unwrap_or_default();
-            let details = xml(&self.text(run, result, &[], true));
+            let message =
+                result.findings.first().map(|finding| escape_xml(&self.explain(finding)[0])).unwrap_or_default();
+            let details = escape_xml(&self.text(run, result, &[], true));
             let body = match result.verdict {
-                Verdict::Failed => format!("<failure message=\"{message}\">{details}</failure>"),
-                Verdict::Passed | Verdict::Differs => format!("<system-out>{details}</system-out>"),
+                CaseVerdict::Failed => format!("<failure message=\"{message}\">{details}</failure>"),
+                CaseVerdict::Passed | CaseVerdict::Differs => format!("<system-out>{details}</system-out>"),
                 _ => format!("<skipped message=\"{message}\"/><system-out>{details}</system-out>"),
             };
-            let role = word(&result.case.role);
+            let role = cli_name(&result.case.role);
             let id = result.case.id;
-            let time = result.took.as_secs_f64();
+            let time = result.duration.as_secs_f64();
             out += &format!("<testcase classname=\"{role}\" name=\"{id}\" time=\"{time:.3}\">{body}</testcase>\n");
         }
         out + "</testsuite>\n"
     }
 }
 
-/// The steps with their connections numbered from 1, and with only the first end of each connection that carried
-/// something.
-fn numbered(steps: &[Step]) -> Vec<Step> {
+/// Renumbers the connections of a transcript from 1. Drops duplicate close events, and those of connections that
+/// carried no data.
+fn renumber_connections(steps: &[TranscriptStep]) -> Vec<TranscriptStep> {
     let mut known = Vec::new();
     let mut ended = Vec::new();
     let mut steps = steps.to_vec();
     steps.retain_mut(|step| {
         let connection = step.channel.connection;
-        if matches!(step.event, Event::Closed | Event::HungUp) {
+        if matches!(step.event, TranscriptEvent::Closed | TranscriptEvent::ClosedLocally) {
             if ended.contains(&connection) || !known.contains(&connection) {
                 return false;
             }
@@ -339,18 +355,18 @@ fn numbered(steps: &[Step]) -> Vec<Step> {
 mod tests {
     use super::super::failed;
     use super::*;
-    use crate::socket::{Channel, Log};
+    use crate::socket::{LoggedChannel, TrafficLog};
 
     #[test]
-    fn a_long_conversation_keeps_the_line_that_matters() {
-        let log = Log::default();
-        let channel = Channel::new(Way::Dialled, ([127, 0, 0, 1], 1).into());
+    fn a_long_transcript_keeps_the_relevant_line() {
+        let log = TrafficLog::default();
+        let channel = LoggedChannel::new(ChannelKind::Outgoing, ([127, 0, 0, 1], 1).into());
         for round in 0..100 {
-            log.add(channel, Event::Sent, r#"{"WORKER":"ALIVE"}"#);
-            log.add(channel, Event::Received, &format!(r#"{{"TASK":"QUERY","USER":"u{round}."}}"#));
+            log.add(channel, TranscriptEvent::Sent, r#"{"WORKER":"ALIVE"}"#);
+            log.add(channel, TranscriptEvent::Received, &format!(r#"{{"TASK":"QUERY","USER":"u{round}."}}"#));
         }
         let steps = log.take();
-        let marked = crucial(&steps, &failed("task-lost").with("u50."));
+        let marked = relevant_step(&steps, &failed("task-lost").with("u50."));
         assert_eq!(marked, Some(101));
         assert_eq!(excerpt(&steps, marked), [0, 1, 100, 101, 102]);
     }

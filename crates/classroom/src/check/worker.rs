@@ -1,86 +1,90 @@
-//! The cases for a worker before 2026/2. Each leaves the worker at home.
+//! The cases for a worker, for protocol generations before 2026/2. Each case leaves the worker connected to its home
+//! master.
 
 use std::thread::sleep;
 
 use serde_json::json;
 
-use super::Role::Worker;
-use super::dialect::{Keys, Style, ack, address, compare, field, kind, text};
-use super::stage::{AWAY, HOME, ONE_MASTER, Stage, stage};
+use super::CheckedRole::Worker;
+use super::dialect::{KeySet, MessageStyle, ack, address, field, kind, note_deviations, text};
+use super::fake_masters::{BORROWER, FakeMasters, HOME, ONE_MASTER, fake_masters};
 use super::*;
 
-/// This many connections or searches within [`WINDOW`] show that the worker does not pause.
-const STORM: u32 = 15;
-/// How long a worker collects replies to a search.
-const WINDOW: Duration = Duration::from_secs(3);
+/// This many connections or discovery requests within [`DISCOVERY_WINDOW`] mean that the worker retries without a
+/// delay.
+const FLOOD_THRESHOLD: u32 = 15;
+/// How long a worker collects replies to a discovery request.
+const DISCOVERY_WINDOW: Duration = Duration::from_secs(3);
 const TASK: &str = "{\"TASK\":\"QUERY\",\"USER\":\"11111111111\"}\n";
 
-pub(super) const CASES: &[Case] = &[
-    case("S1", &[Generation::Seed, Generation::G2026_1], Worker, heartbeats),
+pub(super) const CASES: &[CheckCase] = &[
+    case("S1", &[CheckedGeneration::Seed, CheckedGeneration::G2026_1], Worker, heartbeats),
     case("S2-CT01", SINCE_2025_2, Worker, |run| does_task(run, HOME)),
-    case("S2-CT03", SINCE_2025_2, Worker, |run| goes_on(run, json!({"TASK": "NO_TASK"}), "stops").map(drop)),
-    case("S2-CT04", SINCE_2025_2, Worker, |run| ready(run).and_then(|()| result(run, HOME, TASK, "stops"))),
-    case("R-EXTRA", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace('}', r#","X":["é"]}"#), "unknown-key")),
-    case("S3-CT04", SINCE_2025_2, Worker, |run| lend(run).map(|dial| drop(release(run, dial)))),
+    case("S2-CT03", SINCE_2025_2, Worker, |run| continues_after(run, json!({"TASK": "NO_TASK"}), "stops").map(drop)),
+    case("S2-CT04", SINCE_2025_2, Worker, |run| ready(run).and_then(|()| expect_result(run, HOME, TASK, "stops"))),
+    case("R-EXTRA", SINCE_2025_2, Worker, |run| {
+        does_task_variant(run, &TASK.replace('}', r#","X":["é"]}"#), "unknown-key")
+    }),
+    case("S3-CT04", SINCE_2025_2, Worker, |run| lend(run).map(|at_own_port| drop(release(run, at_own_port)))),
     case("S2-CT02", SINCE_2025_2, Worker, |run| on_loan(run, names_owner)),
-    case("S3-CT05", SINCE_2025_2, Worker, |run| on_loan(run, |run| does_task(run, AWAY))),
+    case("S3-CT05", SINCE_2025_2, Worker, |run| on_loan(run, |run| does_task(run, BORROWER))),
     case("S3-CT06", SINCE_2025_2, Worker, |run| release(run, lent(run)?)),
-    case("R-BUSY", SINCE_2025_2, Worker, busy),
-    case("S21-CT01", ONLY_2026_1, Worker, |run| searching(run).and_then(|()| confirms_choice(run))),
+    case("R-BUSY", SINCE_2025_2, Worker, redirect_while_busy),
+    case("S21-CT01", ONLY_2026_1, Worker, |run| require_discovery(run).and_then(|()| confirms_choice(run))),
     case("S21-CT04", ONLY_2026_1, Worker, |run| elects(run, ONE_MASTER)),
-    case("S21-CT02", ONLY_2026_1, Worker, |run| elects(run, &[SECOND, FIRST, ("MASTER_3", Some(AWAY))])),
+    case("S21-CT02", ONLY_2026_1, Worker, |run| elects(run, &[SECOND, FIRST, ("MASTER_3", Some(BORROWER))])),
     case("S21-CT05", ONLY_2026_1, Worker, |run| elects(run, &[("MASTER_0", None), FIRST])),
     case("S21-CT03", ONLY_2026_1, Worker, |run| elects(run, &[])),
-    // These may end a fragile program, or lose it.
+    // The following cases may crash a fragile worker, or send it away for good.
     case("S3-CT09", ONLY_2026_1, Worker, ignores_unknown),
     case("R-SPLIT", SINCE_2025_2, Worker, split_task),
-    case("R-SILENCE", ONLY_2026_1, Worker, |run| stage(run)?.falls_silent(run)),
+    case("R-SILENCE", ONLY_2026_1, Worker, |run| fake_masters(run)?.check_silent_master(run)),
     case("S2-CT05", SINCE_2025_2, Worker, fails_task),
     case("S3-CT08", SINCE_2025_2, Worker, dead_borrower),
     case("R-RECONNECT", SINCE_2025_2, Worker, reconnects),
 ];
 
 const FIRST: (&str, Option<usize>) = ONE_MASTER[0];
-const SECOND: (&str, Option<usize>) = ("MASTER_2", Some(AWAY));
+const SECOND: (&str, Option<usize>) = ("MASTER_2", Some(BORROWER));
 
-/// Fails if the worker's first line is that of a native worker, and it does not do a classroom task. Some workers speak
-/// both protocols, so `SLOTS` alone proves nothing.
-pub(super) fn rule_out_native(run: &Run) -> Outcome {
-    let stage = stage(run)?;
-    let first = stage.unread.borrow().as_ref().map(|(.., first)| first.clone()).unwrap_or_default();
+/// Fails if the worker introduces itself as a native worker and cannot run a classroom task. Some workers speak both
+/// protocols, so a `SLOTS` field alone is not conclusive.
+pub(super) fn rule_out_native(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    let first = fakes.unread.borrow().as_ref().map(|(.., first)| first.clone()).unwrap_or_default();
     if kind(&first) != "alive" || field(&first, "slots").is_null() {
         return Ok(());
     }
     let mut services = field(&first, "services").as_array().into_iter().flatten();
     let offers_query = services.any(|service| service == "query" || service["NAME"] == "query");
     let limit = if offers_query { run.options.wait } else { run.options.timeout };
-    let Ok(Some((link, result))) = unconfirmed(run, HOME, TASK, limit) else { return Err(failed("native-worker")) };
-    stage.reply(run, &link, ack(&result));
+    let Ok(Some((link, result))) = assign_task(run, HOME, TASK, limit) else { return Err(failed("native-worker")) };
+    fakes.reply(run, &link, ack(&result));
     run.log.take();
     Ok(())
 }
 
-fn heartbeats(run: &Run) -> Outcome {
+fn heartbeats(run: &CheckRun) -> CaseOutcome {
     let missing = match run.generation() {
-        Generation::Seed => failed("no-heartbeat"),
+        CheckedGeneration::Seed => failed("no-heartbeat"),
         _ if run.is_lenient() => not_applicable("heartbeat-optional"),
         _ => differs("no-heartbeat"),
     };
-    let stage = stage(run)?;
-    let heartbeat = within(run.options.wait, || {
-        if !run.has_company() {
-            stage.until(run, HOME, &["heartbeat"], Duration::ZERO)?;
-        } else if stage.heartbeat.borrow().is_none() && stage.comes(run, HOME, Duration::ZERO)? {
-            run.meanwhile()?;
+    let fakes = fake_masters(run)?;
+    let heartbeat = poll_until(run.options.wait, || {
+        if !run.can_yield() {
+            fakes.wait_for(run, HOME, &["heartbeat"], Duration::ZERO)?;
+        } else if fakes.heartbeat.borrow().is_none() && fakes.arrives_at(run, HOME, Duration::ZERO)? {
+            run.yield_now()?;
         }
-        Ok(stage.heartbeat.borrow().clone())
+        Ok(fakes.heartbeat.borrow().clone())
     })?;
-    heartbeat.map(|heartbeat| compare(run, &heartbeat)).ok_or(missing)
+    heartbeat.map(|heartbeat| note_deviations(run, &heartbeat)).ok_or(missing)
 }
 
-/// Gives the worker a task, in which NUL stands for a pause, and waits for the result.
-fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome<Option<(Link, Value)>> {
-    let (link, request) = stage(run)?.turn(run, master)?;
+/// Sends the worker a task and waits for the result. A NUL in `task` inserts a delay between writes.
+fn assign_task(run: &CheckRun, master: usize, task: &str, limit: Duration) -> CaseOutcome<Option<(JsonLink, Value)>> {
+    let (link, request) = fake_masters(run)?.next_work_request(run, master)?;
     if field(&request, "worker_uuid worker_id").is_null() {
         run.note(failed("missing-key").with("WORKER_UUID"));
     }
@@ -89,156 +93,162 @@ fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome
         run.note(differs("empty-owner"));
     }
     link.send_raw(&if run.style.get().is_lower() { task.to_lowercase() } else { task.to_owned() });
-    stage(run)?.until(run, master, &["result"], limit)
+    fake_masters(run)?.wait_for(run, master, &["result"], limit)
 }
 
-fn result(run: &Run, master: usize, task: &str, mistake: &'static str) -> Outcome {
-    let (link, result) = unconfirmed(run, master, task, run.options.wait)?.ok_or(failed(mistake))?;
-    stage(run).map(|stage| stage.reply(run, &link, ack(&result)))
+fn expect_result(run: &CheckRun, master: usize, task: &str, mistake: &'static str) -> CaseOutcome {
+    let (link, result) = assign_task(run, master, task, run.options.wait)?.ok_or(failed(mistake))?;
+    fake_masters(run).map(|fakes| fakes.reply(run, &link, ack(&result)))
 }
 
-fn does_task(run: &Run, master: usize) -> Outcome {
-    let stage = stage(run)?;
-    result(run, master, TASK, "no-result").or_else(|finding| {
-        require(finding.key == "no-result" && !stage.pulls.replace(true), finding.clone())?;
-        stage.pulls.set(stage.comes(run, master, run.options.timeout * 2)?);
-        if stage.pulls.get() { result(run, master, TASK, "no-result") } else { Err(finding) }
+fn does_task(run: &CheckRun, master: usize) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    expect_result(run, master, TASK, "no-result").or_else(|finding| {
+        require(finding.key == "no-result" && !fakes.pulls.replace(true), finding.clone())?;
+        fakes.pulls.set(fakes.arrives_at(run, master, run.options.timeout * 2)?);
+        if fakes.pulls.get() { expect_result(run, master, TASK, "no-result") } else { Err(finding) }
     })
 }
 
-fn ready(run: &Run) -> Outcome {
-    does_task(run, HOME).map_err(Finding::blocks)
+fn ready(run: &CheckRun) -> CaseOutcome {
+    does_task(run, HOME).map_err(CaseFinding::into_not_reached)
 }
 
-fn shaped(run: &Run, task: &str, mistake: &'static str) -> Outcome {
+fn does_task_variant(run: &CheckRun, task: &str, mistake: &'static str) -> CaseOutcome {
     ready(run)?;
     run.log.take();
-    result(run, HOME, task, mistake)
+    expect_result(run, HOME, task, mistake)
 }
 
-fn split_task(run: &Run) -> Outcome {
-    shaped(run, &TASK.replace(',', ",\0"), "split-line")?;
-    // A worker that reports a result for any line need not have understood this one.
+fn split_task(run: &CheckRun) -> CaseOutcome {
+    does_task_variant(run, &TASK.replace(',', ",\0"), "split-line")?;
+    // If the worker reports a result for any input, this result does not prove that it parsed the split line.
     require(run.is_new(&differs("stray-result")), not_reached("stray-result"))
 }
 
 /// Answers a request for work with `message`. Returns whether the worker keeps its connection.
-fn goes_on(run: &Run, message: Value, mistake: &'static str) -> Outcome<bool> {
-    let stage = stage(run)?;
-    let (first, _) = stage.turn(run, HOME)?;
+fn continues_after(run: &CheckRun, message: Value, mistake: &'static str) -> CaseOutcome<bool> {
+    let fakes = fake_masters(run)?;
+    let (first, _) = fakes.next_work_request(run, HOME)?;
     first.send(&run.style.get().write(message));
-    let is_kept = stage.keeps(run, &first)?;
-    let Ok((link, request)) = stage.turn(run, HOME) else { return run.mistake_of_2026(mistake).map(|()| true) };
-    stage.unread.replace(Some((HOME, link, request)));
+    let is_kept = fakes.keeps_connection(run, &first)?;
+    let Ok((link, request)) = fakes.next_work_request(run, HOME) else {
+        return run.mistake_of_2026(mistake).map(|()| true);
+    };
+    fakes.unread.replace(Some((HOME, link, request)));
     Ok(is_kept)
 }
 
-/// As for a master, the end of the connection is only a habit. Some workers end it after every answer.
-fn ignores_unknown(run: &Run) -> Outcome {
-    let is_kept = goes_on(run, master::unknown_type(run), "stops")?;
-    require(is_kept || !goes_on(run, json!({"TASK": "NO_TASK"}), "stops")?, differs("unknown-type"))
+/// Checks that an unknown message type is ignored. As with masters, closing the connection is only a difference. Some
+/// workers close it after every answer.
+fn ignores_unknown(run: &CheckRun) -> CaseOutcome {
+    let is_kept = continues_after(run, master::unknown_type(run), "stops")?;
+    require(is_kept || !continues_after(run, json!({"TASK": "NO_TASK"}), "stops")?, differs("unknown-type"))
 }
 
-fn fails_task(run: &Run) -> Outcome {
-    let result = unconfirmed(run, HOME, "{\"TASK\":\"QUERY\",\"USER\":\"\"}\n", run.options.timeout * 2)?;
+fn fails_task(run: &CheckRun) -> CaseOutcome {
+    let result = assign_task(run, HOME, "{\"TASK\":\"QUERY\",\"USER\":\"\"}\n", run.options.timeout * 2)?;
     let (link, result) = result.ok_or(not_reached("no-failure"))?;
-    stage(run)?.reply(run, &link, ack(&result));
+    fake_masters(run)?.reply(run, &link, ack(&result));
     require(text(&result, "status") == "nok", not_reached("no-failure"))
 }
 
-fn reconnects(run: &Run) -> Outcome {
-    let stage = stage(run)?;
+fn reconnects(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
     let mut count = 0;
-    stage.turn(run, HOME)?.0.close();
-    if !stage.comes(run, HOME, run.options.wait)? {
+    fakes.next_work_request(run, HOME)?.0.close();
+    if !fakes.arrives_at(run, HOME, run.options.wait)? {
         return run.mistake_of_2026("no-reconnect");
     }
-    let storm = within(WINDOW, || {
-        count += stage.until(run, HOME, &["alive"], Duration::ZERO)?.map(|(link, _)| link.close()).map_or(0, |()| 1);
-        Ok((count >= STORM).then_some(()))
+    let storm = poll_until(DISCOVERY_WINDOW, || {
+        count += fakes.wait_for(run, HOME, &["alive"], Duration::ZERO)?.map(|(link, _)| link.close()).map_or(0, |()| 1);
+        Ok((count >= FLOOD_THRESHOLD).then_some(()))
     })?;
     require(storm.is_none(), failed("no-pause"))
 }
 
-/// Whether this request is that of a borrowed worker.
-fn is_as_guest(stage: &Stage, request: &Value) -> bool {
-    kind(request) == "register" || !stage.always_names_master.get() && !text(request, "server_uuid").is_empty()
+/// Whether the worker presents itself as borrowed in this request.
+fn is_borrowed_request(fakes: &FakeMasters, request: &Value) -> bool {
+    kind(request) == "register" || !fakes.always_names_master.get() && !text(request, "server_uuid").is_empty()
 }
 
-/// Gives an order as the answer to a request, or at the worker's own port. Returns whether it comes to the other
-/// master.
-fn moves(run: &Run, from: usize, dial: bool, order: &Value) -> Outcome<bool> {
-    let stage = stage(run)?;
-    let Options { timeout, wait, .. } = run.options;
-    let link = match stage.port.get().filter(|_| dial) {
-        Some(port) => Link::connect(port, timeout, &run.log).ok(),
-        None if dial => None,
-        None => Some(stage.turn(run, from)?.0),
+/// Sends a move command, as the answer to a request or to the worker's own port. Returns whether the worker arrives at
+/// the other master.
+fn obeys_move(run: &CheckRun, from: usize, at_own_port: bool, command: &Value) -> CaseOutcome<bool> {
+    let fakes = fake_masters(run)?;
+    let CheckOptions { timeout, wait, .. } = run.options;
+    let link = match fakes.port.get().filter(|_| at_own_port) {
+        Some(port) => JsonLink::connect(port, timeout, &run.log).ok(),
+        None if at_own_port => None,
+        None => Some(fakes.next_work_request(run, from)?.0),
     };
     let Some(link) = link else { return Ok(false) };
-    let old_channel = stage.requests[from].borrow().as_ref().map(|(link, _)| link.channel);
-    link.send(order);
+    let old_channel = fakes.requests[from].borrow().as_ref().map(|(link, _)| link.channel);
+    link.send(command);
     let start = Instant::now();
     let mut requests = 0;
-    // A worker may sleep before it obeys. Only its next requests show where it is.
-    let has_come = within(if stage.passive.get() { timeout * 2 } else { timeout * 2 + wait }, || {
-        let Some((master, link, message)) = stage.next(run)? else { return Ok(None) };
+    // A worker may sleep before it moves, so wait for its next requests to see where it is.
+    let has_arrived = poll_until(if fakes.passive.get() { timeout * 2 } else { timeout * 2 + wait }, || {
+        let Some((master, link, message)) = fakes.next(run)? else { return Ok(None) };
         let is_request = matches!(kind(&message), "alive" | "register");
-        // An owner may get heartbeats during a loan, but whatever reaches the borrower shows that the worker obeys.
-        if master != from && (is_request || master == AWAY) {
-            stage.unread.replace(Some((master, link, message)));
+        // A lent worker may still send heartbeats to its home master, but any message to the borrower shows that it has
+        // moved.
+        if master != from && (is_request || master == BORROWER) {
+            fakes.unread.replace(Some((master, link, message)));
             return Ok(Some(true));
         }
         if !is_request {
             return Ok(None);
         }
-        if master == HOME && is_as_guest(&stage, &message) {
-            link.send(&run.style.get().release(Keys::OfTeams, run.uuid(), stage.address(run, HOME)));
+        if master == HOME && is_borrowed_request(&fakes, &message) {
+            link.send(&run.style.get().release(KeySet::Extended, run.uuid(), fakes.address(run, HOME)));
             return Err(not_reached(if old_channel == Some(link.channel) { "keeps-connection" } else { "keeps-port" }));
         }
         requests += 1;
         let has_ignored = start.elapsed() >= timeout * 2 || requests > 2 && start.elapsed() >= timeout / 2;
         if has_ignored {
-            stage.unread.replace(Some((master, link, message)));
+            fakes.unread.replace(Some((master, link, message)));
         } else {
-            stage.reply(run, &link, json!({"TASK": "NO_TASK"}));
+            fakes.reply(run, &link, json!({"TASK": "NO_TASK"}));
         }
         Ok(has_ignored.then_some(false))
     })?;
-    Ok(has_come == Some(true))
+    Ok(has_arrived == Some(true))
 }
 
-/// A form of redirect, and whether it goes to the worker's own port.
-type Way = (Style, Keys, bool);
+/// A way of sending a redirect: the message style, the key set, and whether it goes to the worker's own port.
+type RedirectForm = (MessageStyle, KeySet, bool);
 
-/// The forms of redirect, with those of the plan first. Each style has two, since a worker may miss an order.
-fn ways(run: &Run) -> Vec<Way> {
+/// The forms of redirect, with the official ones first. Each style has two, since a worker may miss a command.
+fn redirect_forms(run: &CheckRun) -> Vec<RedirectForm> {
     let own = run.style.get();
     let other = if own.is_older() { own.newer() } else { own.older() };
-    let mut forms = vec![(own, Keys::OfPlan), (own, Keys::OfTeams), (other, Keys::OfPlan), (other, Keys::OfTeams)];
-    if run.guessed.get() {
+    let mut forms =
+        vec![(own, KeySet::Official), (own, KeySet::Extended), (other, KeySet::Official), (other, KeySet::Extended)];
+    if run.is_generation_guessed.get() {
         forms.swap(1, 2);
     }
     if !own.is_lower() {
-        forms.extend([(Style::Upper, Keys::OfPlan), (Style::Upper, Keys::OfTeams)]);
+        forms.extend([(MessageStyle::Upper, KeySet::Official), (MessageStyle::Upper, KeySet::Extended)]);
     }
     forms.into_iter().flat_map(|(style, keys)| [(style, keys, false), (style, keys, true)]).collect()
 }
 
-/// Sends the worker away, in each known way until one works. Returns whether it has to be dialled.
-fn lend(run: &Run) -> Outcome<bool> {
-    let stage = stage(run)?;
-    let known = run.keep(|| Ok(RefCell::new(None::<Outcome<Way>>)))?;
-    let ways = match known.borrow().clone() {
+/// Redirects the worker, trying each known form until one works. Returns whether commands must go to the worker's own
+/// port.
+fn lend(run: &CheckRun) -> CaseOutcome<bool> {
+    let fakes = fake_masters(run)?;
+    let known = run.fixture(|| Ok(RefCell::new(None::<CaseOutcome<RedirectForm>>)))?;
+    let forms = match known.borrow().clone() {
         Some(Err(cause)) if run.repeat_number() == 0 => return Err(cause),
-        // A worker may miss one order.
-        Some(Ok(way)) => vec![way; 2],
-        _ => ways(run),
+        // Try twice, because a worker may miss one command.
+        Some(Ok(form)) => vec![form; 2],
+        _ => redirect_forms(run),
     };
-    stage.open(run, AWAY, None)?;
-    let obeyed = ways.into_iter().find_map(|way @ (style, keys, dial)| {
-        let order = style.redirect(keys, run.uuid(), stage.address(run, AWAY));
-        moves(run, HOME, dial, &order).map(|has_come| has_come.then_some(way)).transpose()
+    fakes.open(run, BORROWER, None)?;
+    let obeyed = forms.into_iter().find_map(|form @ (style, keys, at_own_port)| {
+        let command = style.redirect(keys, run.uuid(), fakes.address(run, BORROWER));
+        obeys_move(run, HOME, at_own_port, &command).map(|has_arrived| has_arrived.then_some(form)).transpose()
     });
     let obeyed = obeyed.unwrap_or_else(|| match *known.borrow() {
         Some(Ok(_)) => Err(not_reached("stays-this-time")),
@@ -247,53 +257,53 @@ fn lend(run: &Run) -> Outcome<bool> {
     if !matches!(*known.borrow(), Some(Ok(_))) {
         known.replace(Some(obeyed.clone()));
     }
-    let (style, keys, dial) = obeyed?;
-    if !run.guessed.get() && style.is_older() != (run.generation() == Generation::G2025_2) {
+    let (style, keys, at_own_port) = obeyed?;
+    if !run.is_generation_guessed.get() && style.is_older() != (run.generation() == CheckedGeneration::G2025_2) {
         run.note(differs("other-message").with(if style.is_older() { "TASK=REDIRECT" } else { "command_redirect" }));
     }
     run.style.set(style);
     run.keys.set(keys);
-    if dial {
+    if at_own_port {
         run.note(differs("dialled"));
     }
-    welcome(run).map(|()| dial)
+    answer_registration(run).map(|()| at_own_port)
 }
 
-/// [`lend`] as a precondition. What is wrong with the registration has a case of its own.
-fn lent(run: &Run) -> Outcome<bool> {
-    let lent = lend(run).map_err(Finding::blocks)?;
+/// [`lend`] as a precondition. Problems with the registration are left to their own case.
+fn lent(run: &CheckRun) -> CaseOutcome<bool> {
+    let lent = lend(run).map_err(CaseFinding::into_not_reached)?;
     run.notes.borrow_mut().clear();
     Ok(lent)
 }
 
-/// Answers the registration of a worker that has come, in the way that the most workers understand.
-fn welcome(run: &Run) -> Outcome {
-    let stage = stage(run)?;
+/// Answers a redirected worker's registration, in the form that most workers accept.
+fn answer_registration(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
     if run.style.get().is_older() {
         return Ok(());
     }
-    let (link, first) = stage.turn(run, AWAY)?;
+    let (link, first) = fakes.next_work_request(run, BORROWER)?;
     let idle = json!({"TASK": "NO_TASK"});
     if kind(&first) != "register" {
-        stage.reply(run, &link, idle);
-        let late = stage.until(run, AWAY, &["register"], run.options.timeout)?;
+        fakes.reply(run, &link, idle);
+        let late = fakes.wait_for(run, BORROWER, &["register"], run.options.timeout)?;
         match late {
             Some((link, register)) => link.send(&ack(&register)),
             None => run.note(if run.is_lenient() { differs("no-register") } else { failed("no-register") }),
         }
         return Ok(());
     }
-    run.guessed.set(false);
-    if address(&first, "original_master").is_some_and(|owner| owner.port != stage.address(run, HOME).port()) {
-        run.note(failed("wrong-way-home").with(stage.address(run, HOME)));
+    run.is_generation_guessed.set(false);
+    if address(&first, "original_master").is_some_and(|owner| owner.port != fakes.address(run, HOME).port()) {
+        run.note(failed("wrong-way-home").with(fakes.address(run, HOME)));
     }
-    if stage.comes(run, AWAY, MOMENT)? {
-        // A worker that registers again has only tired of waiting.
-        if stage.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
+    if fakes.arrives_at(run, BORROWER, SHORT_DELAY)? {
+        // A worker that registers again has merely timed out.
+        if fakes.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
             run.note(differs("asks-before-answer"));
         }
     } else {
-        stage.reply(
+        fakes.reply(
             run,
             &link,
             if field(&first, "worker_address original_master_id").is_null() { idle } else { ack(&first) },
@@ -302,87 +312,91 @@ fn welcome(run: &Run) -> Outcome {
     Ok(())
 }
 
-fn release(run: &Run, dial: bool) -> Outcome {
-    let stage = stage(run)?;
-    let obeys = |keys| moves(run, AWAY, dial, &run.style.get().release(keys, run.uuid(), stage.address(run, HOME)));
-    let home = obeys(run.keys.get()).and_then(|has_come| Ok(has_come || obeys(Keys::OfTeams)?));
-    stage.masters[AWAY].take();
-    if home != Ok(true) && !stage.comes(run, HOME, run.options.wait)? {
-        run.note(run.give_up(failed("ignores-release")));
+fn release(run: &CheckRun, at_own_port: bool) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    let obeys = |keys| {
+        obeys_move(run, BORROWER, at_own_port, &run.style.get().release(keys, run.uuid(), fakes.address(run, HOME)))
+    };
+    let home = obeys(run.keys.get()).and_then(|has_arrived| Ok(has_arrived || obeys(KeySet::Extended)?));
+    fakes.masters[BORROWER].take();
+    if home != Ok(true) && !fakes.arrives_at(run, HOME, run.options.wait)? {
+        run.note(run.block_later_cases(failed("ignores-release")));
     }
     require(home?, failed("ignores-release"))
 }
 
-fn on_loan(run: &Run, play: fn(&Run) -> Outcome) -> Outcome {
-    let dial = lent(run)?;
-    (play(run), release(run, dial)).0
+fn on_loan(run: &CheckRun, play: fn(&CheckRun) -> CaseOutcome) -> CaseOutcome {
+    let at_own_port = lent(run)?;
+    (play(run), release(run, at_own_port)).0
 }
 
-fn names_owner(run: &Run) -> Outcome {
-    let (link, request) = stage(run)?.turn(run, AWAY)?;
-    stage(run)?.reply(run, &link, json!({"TASK": "NO_TASK"}));
+fn names_owner(run: &CheckRun) -> CaseOutcome {
+    let (link, request) = fake_masters(run)?.next_work_request(run, BORROWER)?;
+    fake_masters(run)?.reply(run, &link, json!({"TASK": "NO_TASK"}));
     let named = kind(&request) == "register" || !text(&request, "server_uuid task").is_empty();
     if named { Ok(()) } else { run.mistake_of_2026("no-owner") }
 }
 
-fn busy(run: &Run) -> Outcome {
-    let stage = stage(run)?;
-    let dial = lent(run)?;
-    release(run, dial).map_err(Finding::blocks)?;
-    require(!dial, not_applicable("dialled"))?;
-    stage.open(run, AWAY, None)?;
-    let (link, result) = unconfirmed(run, HOME, TASK, run.options.wait)?.ok_or(not_reached("no-result"))?;
-    link.send(&run.style.get().redirect(run.keys.get(), run.uuid(), stage.address(run, AWAY)));
-    sleep(MOMENT);
-    stage.reply(run, &link, ack(&result));
-    require(stage.comes(run, AWAY, run.options.timeout * 2)?, differs("missed-redirect"))?;
-    welcome(run)?;
+fn redirect_while_busy(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    let at_own_port = lent(run)?;
+    release(run, at_own_port).map_err(CaseFinding::into_not_reached)?;
+    require(!at_own_port, not_applicable("dialled"))?;
+    fakes.open(run, BORROWER, None)?;
+    let (link, result) = assign_task(run, HOME, TASK, run.options.wait)?.ok_or(not_reached("no-result"))?;
+    link.send(&run.style.get().redirect(run.keys.get(), run.uuid(), fakes.address(run, BORROWER)));
+    sleep(SHORT_DELAY);
+    fakes.reply(run, &link, ack(&result));
+    require(fakes.arrives_at(run, BORROWER, run.options.timeout * 2)?, differs("missed-redirect"))?;
+    answer_registration(run)?;
     run.notes.take();
-    release(run, dial)
+    release(run, at_own_port)
 }
 
-fn dead_borrower(run: &Run) -> Outcome {
-    let stage = stage(run)?;
-    lent(run).and_then(|_| stage.turn(run, AWAY)).map_err(Finding::blocks)?;
-    stage.masters[AWAY].take();
-    if stage.comes(run, HOME, run.options.wait + PLAN_TIMEOUT)? {
+fn dead_borrower(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    lent(run).and_then(|_| fakes.next_work_request(run, BORROWER)).map_err(CaseFinding::into_not_reached)?;
+    fakes.masters[BORROWER].take();
+    if fakes.arrives_at(run, HOME, run.options.wait + SPEC_TIMEOUT)? {
         return Ok(());
     }
-    run.mistake_of_2026(run.give_up(failed("stays-away")).key)
+    run.mistake_of_2026(run.block_later_cases(failed("stays-away")).key)
 }
 
-fn searching(run: &Run) -> Outcome {
-    require(stage(run)?.searches.get() > 0, not_reached("needs-discovery"))
+fn require_discovery(run: &CheckRun) -> CaseOutcome {
+    require(fake_masters(run)?.discovery_requests.get() > 0, not_reached("needs-discovery"))
 }
 
-fn confirms_choice(run: &Run) -> Outcome {
-    let stage = stage(run)?;
-    require(stage.comes(run, HOME, run.options.wait)? || heartbeats(run).is_ok(), failed("no-request"))?;
-    require(stage.elected.get(), differs("other-keys").with("TYPE=ELECTION_ACK"))
+fn confirms_choice(run: &CheckRun) -> CaseOutcome {
+    let fakes = fake_masters(run)?;
+    require(fakes.arrives_at(run, HOME, run.options.wait)? || heartbeats(run).is_ok(), failed("no-request"))?;
+    require(fakes.elected.get(), differs("other-keys").with("TYPE=ELECTION_ACK"))
 }
 
-/// The master dies. The next search gets these replies, and must lead to the new home.
-fn elects(run: &Run, replies: &'static [(&str, Option<usize>)]) -> Outcome {
-    let stage = searching(run).and_then(|()| stage(run))?;
-    stage.turn(run, HOME)?;
+/// Kills the home master. The worker's next discovery request gets these replies, and it must choose the new home
+/// master.
+fn elects(run: &CheckRun, replies: &'static [(&str, Option<usize>)]) -> CaseOutcome {
+    let fakes = require_discovery(run).and_then(|()| fake_masters(run))?;
+    fakes.next_work_request(run, HOME)?;
     let searches = || {
-        let before = stage.searches.get();
-        let again =
-            within(run.options.wait, || stage.next(run).map(|_| (stage.searches.get() > before).then_some(())))?;
-        again.ok_or_else(|| run.give_up(failed("no-new-search")))
+        let before = fakes.discovery_requests.get();
+        let again = poll_until(run.options.wait, || {
+            fakes.next(run).map(|_| (fakes.discovery_requests.get() > before).then_some(()))
+        })?;
+        again.ok_or_else(|| run.block_later_cases(failed("no-new-search")))
     };
-    stage.replies.set(replies);
-    stage.open(run, HOME, None).and(stage.open(run, AWAY, None))?;
+    fakes.replies.set(replies);
+    fakes.open(run, HOME, None).and(fakes.open(run, BORROWER, None))?;
     if replies.is_empty() {
-        let before = searches().map(|()| stage.searches.get())?;
-        stage.until(run, HOME, &[], WINDOW)?;
-        (stage.searches.get() > before + 2 * STORM).then(|| run.note(failed("no-pause")));
-        stage.replies.set(ONE_MASTER);
+        let before = searches().map(|()| fakes.discovery_requests.get())?;
+        fakes.wait_for(run, HOME, &[], DISCOVERY_WINDOW)?;
+        (fakes.discovery_requests.get() > before + 2 * FLOOD_THRESHOLD).then(|| run.note(failed("no-pause")));
+        fakes.replies.set(ONE_MASTER);
     }
     searches()?;
-    let choice = within(run.options.wait, || stage.next(run))?;
-    stage.unread.replace(choice.clone());
-    stage.replies.set(ONE_MASTER);
-    stage.masters[AWAY].take();
+    let choice = poll_until(run.options.wait, || fakes.next(run))?;
+    fakes.unread.replace(choice.clone());
+    fakes.replies.set(ONE_MASTER);
+    fakes.masters[BORROWER].take();
     require(choice.is_some_and(|(master, ..)| master == HOME), failed("wrong-choice"))
 }

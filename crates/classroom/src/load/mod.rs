@@ -1,7 +1,9 @@
-//! The load tester: repeats one request, as a line or over HTTP/1.1, and measures the answers.
+//! The load tester. It repeatedly sends one request, over the line protocol or HTTP/1.1, and measures throughput and
+//! latency.
 //!
-//! With a rate, each request has an intended start that no answer can move (an open loop). Its latency counts from
-//! there, so a stall counts for every request that it delays. Without a rate, each answer starts the next request.
+//! With a target rate, the test is open-loop: each request has a fixed scheduled start, and latency is measured from
+//! that time, so a server stall is reflected in every request that it delays. Without a rate, it is closed-loop: each
+//! answer triggers the next request.
 
 mod answer;
 mod generator;
@@ -14,53 +16,53 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded, select};
-use generator::Generator;
-pub use report::Report;
-use report::Tally;
+use generator::LoadGenerator;
+pub use report::LoadTestReport;
+use report::LoadTestStats;
 pub use request::tls_config;
-pub use request::{Request, Url};
+pub use request::{LoadTestRequest, TargetUrl};
 
-/// What to send, and how much of it.
-pub struct Plan {
-    pub request: Request,
+/// The parameters of a load test: the request, its rate and the concurrency.
+pub struct LoadTestPlan {
+    pub request: LoadTestRequest,
     /// Requests per second, above 0. `None` for a closed loop.
     pub rate: Option<f64>,
-    /// At least 1.
+    /// The number of threads, at least 1.
     pub threads: usize,
-    /// Connections of all threads together, at least one for each.
+    /// The total number of connections, at least one per thread.
     pub connections: usize,
     /// Requests in flight on each connection, at least 1.
     pub pipeline: usize,
     pub duration: Duration,
-    /// Time for an answer, and for late requests to start after `duration`.
+    /// The response timeout. Delayed requests may also start up to this long after `duration`.
     pub timeout: Duration,
-    /// Redirects that one request may follow. With 0, a redirect is a good answer.
+    /// The maximum number of redirects to follow per request. If 0, a redirect counts as a success.
     pub redirects: u8,
     pub tls: Arc<rustls::ClientConfig>,
 }
 
-/// What the threads of a run share.
+/// The state shared by all threads of a load test.
 #[derive(Default)]
-struct Shared {
+struct LoadTestShared {
     start: OnceLock<Instant>,
     first_answer: OnceLock<Instant>,
     stop: AtomicBool,
 }
 
-/// Runs the plan to its end, or until `interrupt` receives something.
+/// Runs the load test until it completes or `interrupt` fires.
 ///
 /// # Errors
-/// The target cannot be reached at the start, or the system refuses a thread or an event loop.
-pub fn run(plan: &Plan, interrupt: &Receiver<()>) -> Result<Report, String> {
+/// Fails if the target is unreachable at the start, or a thread or event loop cannot be created.
+pub fn run(plan: &LoadTestPlan, interrupt: &Receiver<()>) -> Result<LoadTestReport, String> {
     let origin = &plan.request.url.origin;
     let address = origin
         .resolve(plan.timeout.max(Duration::from_secs(5)), true)
         .map_err(|error| format!("cannot connect to {origin}: {error}"))?;
-    let shared = &Shared::default();
-    let tally = thread::scope(|scope| {
+    let shared = &LoadTestShared::default();
+    let stats = thread::scope(|scope| {
         let (running, ended) = bounded::<()>(0);
         let spawn = |(index, running)| {
-            let generator = Generator::new(plan, shared, index, address)?;
+            let generator = LoadGenerator::new(plan, shared, index, address)?;
             thread::Builder::new().spawn_scoped(scope, move || {
                 let _running = running;
                 generator.run()
@@ -73,9 +75,9 @@ pub fn run(plan: &Plan, interrupt: &Receiver<()>) -> Result<Report, String> {
             recv(interrupt) -> _ => shared.stop.store(true, Ordering::Relaxed),
             recv(ended) -> _ => {}
         }
-        let mut tallies = threads?.into_iter().map(|thread| thread.join().expect("a generator does not panic"));
-        tallies.try_fold(Tally::default(), |sum, tally| tally.map(|tally| sum.merge(tally)))
+        let mut all_stats = threads?.into_iter().map(|thread| thread.join().expect("a generator does not panic"));
+        all_stats.try_fold(LoadTestStats::default(), |sum, stats| stats.map(|stats| sum.merge(stats)))
     });
-    let tally = tally.map_err(|error| format!("cannot run {} threads: {error}; try fewer --workers", plan.threads))?;
-    Ok(Report::new(plan, shared, tally))
+    let stats = stats.map_err(|error| format!("cannot run {} threads: {error}; try fewer --workers", plan.threads))?;
+    Ok(LoadTestReport::new(plan, shared, stats))
 }

@@ -1,4 +1,5 @@
-//! Counts what happens in a run, and sums it up. Times have three significant digits.
+//! Collects the counters and latencies of a load test, and summarises them in a report. Times have three significant
+//! digits.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,31 +8,31 @@ use hdrhistogram::Histogram;
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Plan, Shared};
+use super::{LoadTestPlan, LoadTestShared};
 
 pub(super) const NO_SOCKET: &str = "generator out of files or ports";
 
-/// A thread that is busy for this share of the time leaves the server waiting.
+/// The busy fraction at which a generator thread is considered the bottleneck.
 const SATURATED: f64 = 0.85;
 
-type Counts = SortedMap<String, u64>;
+type CountsByName = SortedMap<String, u64>;
 
-/// Adds to a count. The server chooses the names, so their number is limited.
-pub(super) fn count(counts: &mut Counts, name: &str, more: u64) {
+/// Adds to a named counter. The names come from the server, so the number of distinct ones is capped.
+pub(super) fn count(counts: &mut CountsByName, name: &str, more: u64) {
     let name = if counts.len() < 100 || counts.contains_key(name) { name } else { "others" };
     *counts.entry(name.to_owned()).or_default() += more;
 }
 
-/// Times in nanoseconds.
-struct Times(Histogram<u64>);
+/// A histogram of latencies in nanoseconds.
+struct LatencyHistogram(Histogram<u64>);
 
-impl Default for Times {
-    fn default() -> Times {
-        Times(Histogram::new(3).expect("three digits are supported"))
+impl Default for LatencyHistogram {
+    fn default() -> LatencyHistogram {
+        LatencyHistogram(Histogram::new(3).expect("three digits are supported"))
     }
 }
 
-impl Times {
+impl LatencyHistogram {
     fn record(&mut self, time: Duration, times: u64) {
         self.0.record_n(time.as_nanos() as u64, times).expect("the histogram grows");
     }
@@ -39,28 +40,29 @@ impl Times {
     fn milliseconds(&self) -> SortedMap<String, f64> {
         let at = |percent| self.0.value_at_percentile(percent) as f64;
         let times = [self.0.mean().round(), at(50.0), at(90.0), at(99.0), at(99.9), at(99.99), at(100.0)];
-        let named = Report::TIMES.into_iter().zip(times).map(|(name, time)| (name.to_owned(), time / 1e6));
+        let named = LoadTestReport::TIMES.into_iter().zip(times).map(|(name, time)| (name.to_owned(), time / 1e6));
         named.filter(|_| !self.0.is_empty()).collect()
     }
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct LoadTestStats {
     pub(super) started: u64,
     pub(super) good: u64,
-    /// Good answers within one duration from the first answer. Neither a constant delay nor a straggler changes this.
+    /// Successful answers within one test duration of the first answer. Unlike the total, this is not skewed by
+    /// constant latency or stragglers.
     pub(super) good_in_window: u64,
     pub(super) resent: u64,
-    pub(super) errors: Counts,
-    pub(super) redirects: Counts,
+    pub(super) errors: CountsByName,
+    pub(super) redirects: CountsByName,
     pub(super) busy: f64,
     pub(super) lacked_slots: bool,
     unsent: u64,
-    service: Times,
-    latency: Times,
+    service: LatencyHistogram,
+    latency: LatencyHistogram,
 }
 
-impl Tally {
+impl LoadTestStats {
     pub(super) fn record(&mut self, service: Duration, latency: Duration) {
         self.service.record(service, 1);
         self.latency.record(latency, 1);
@@ -77,7 +79,7 @@ impl Tally {
         }
     }
 
-    pub(super) fn merge(mut self, other: Tally) -> Tally {
+    pub(super) fn merge(mut self, other: LoadTestStats) -> LoadTestStats {
         self.started += other.started;
         self.good += other.good;
         self.good_in_window += other.good_in_window;
@@ -91,13 +93,13 @@ impl Tally {
         for (name, more) in &other.redirects {
             count(&mut self.redirects, name, *more);
         }
-        Tally { busy: self.busy.max(other.busy), lacked_slots: self.lacked_slots || other.lacked_slots, ..self }
+        LoadTestStats { busy: self.busy.max(other.busy), lacked_slots: self.lacked_slots || other.lacked_slots, ..self }
     }
 }
 
 /// The result of a run. `docs/reference/classroom.md` explains the fields.
 #[derive(Serialize, Deserialize)]
-pub struct Report {
+pub struct LoadTestReport {
     pub target: String,
     pub threads: usize,
     pub connections: usize,
@@ -113,24 +115,24 @@ pub struct Report {
     pub good: u64,
     pub unsent: u64,
     pub resent: u64,
-    pub errors: Counts,
-    pub redirects: Counts,
+    pub errors: CountsByName,
+    pub redirects: CountsByName,
     pub service_ms: SortedMap<String, f64>,
     pub latency_ms: SortedMap<String, f64>,
 }
 
-impl Report {
+impl LoadTestReport {
     /// The keys of `service_ms` and `latency_ms`.
     pub const TIMES: [&str; 7] = ["mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"];
 
-    pub(super) fn new(plan: &Plan, shared: &Shared, tally: Tally) -> Report {
+    pub(super) fn new(plan: &LoadTestPlan, shared: &LoadTestShared, stats: LoadTestStats) -> LoadTestReport {
         let interrupted = shared.stop.load(Ordering::Relaxed);
         let since = shared.first_answer.get().unwrap_or(shared.start.wait());
         let seconds = if interrupted { since.elapsed().min(plan.duration) } else { plan.duration }.as_secs_f64();
-        let achieved_rate = tally.good_in_window as f64 / seconds;
-        let fell_behind = tally.lacked_slots && plan.rate.is_some_and(|rate| achieved_rate < 0.98 * rate);
-        let saturated = tally.busy >= SATURATED && tally.good > 0 && (fell_behind || plan.rate.is_none());
-        Report {
+        let achieved_rate = stats.good_in_window as f64 / seconds;
+        let fell_behind = stats.lacked_slots && plan.rate.is_some_and(|rate| achieved_rate < 0.98 * rate);
+        let saturated = stats.busy >= SATURATED && stats.good > 0 && (fell_behind || plan.rate.is_none());
+        LoadTestReport {
             target: plan.request.url.to_string(),
             threads: plan.threads,
             connections: plan.connections,
@@ -139,17 +141,17 @@ impl Report {
             interrupted,
             requested_rate: plan.rate,
             achieved_rate,
-            generator_busy: tally.busy,
-            generator_limited: saturated || tally.errors.contains_key(NO_SOCKET),
+            generator_busy: stats.busy,
+            generator_limited: saturated || stats.errors.contains_key(NO_SOCKET),
             connections_limited: fell_behind && !saturated,
-            started: tally.started,
-            good: tally.good,
-            unsent: tally.unsent,
-            resent: tally.resent,
-            errors: tally.errors,
-            redirects: tally.redirects,
-            service_ms: tally.service.milliseconds(),
-            latency_ms: tally.latency.milliseconds(),
+            started: stats.started,
+            good: stats.good,
+            unsent: stats.unsent,
+            resent: stats.resent,
+            errors: stats.errors,
+            redirects: stats.redirects,
+            service_ms: stats.service.milliseconds(),
+            latency_ms: stats.latency.milliseconds(),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Where a request goes, its bytes, and what a redirect makes of it. Credentials never leave their origin.
+//! The load tester's request: its target, its encoding, and how redirects change it. Credentials are never sent to
+//! another origin.
 
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::Path;
@@ -12,22 +13,22 @@ use mutirao_wire::text::to_utf8;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::answer::Redirect;
+use super::answer::ReceivedRedirect;
 
 const HEARTBEAT: &[u8] = br#"{"TASK":"HEARTBEAT"}"#;
 
-/// The headers that follow a redirect to another origin. Any other one may hold a credential.
+/// The headers that are kept on a cross-origin redirect. Any other header might contain a credential.
 const PUBLIC_HEADERS: [&str; 5] = ["accept", "accept-encoding", "connection", "content-type", "user-agent"];
 
-/// A server, and how to speak to it.
+/// The address and protocol of a server.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct TargetOrigin {
     pub http: bool,
     pub tls: bool,
     pub(super) address: Address,
 }
 
-impl Origin {
+impl TargetOrigin {
     /// Returns the first address that accepts a connection. If the host has only one, it is tested only if `probe` is
     /// set.
     pub(super) fn resolve(&self, timeout: Duration, probe: bool) -> io::Result<SocketAddr> {
@@ -45,25 +46,26 @@ impl Origin {
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for TargetOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.scheme(), self.address)
     }
 }
 
-/// `HOST:PORT` or `tls://HOST:PORT` for lines, or an HTTP URL. It is shown without its query, which may hold a secret.
+/// The target of a load test: `HOST:PORT` or `tls://HOST:PORT` for the line protocol, or an HTTP URL. `Display` omits
+/// the query, which may contain a secret.
 #[derive(Clone)]
-pub struct Url {
-    pub origin: Origin,
+pub struct TargetUrl {
+    pub origin: TargetOrigin,
     /// The host, with the port if one was written.
     authority: String,
-    /// With the query. Empty for lines.
+    /// The path, including the query. Empty for the line protocol.
     path: String,
 }
 
-impl Url {
-    /// Reads a target. The error says what was expected.
-    pub fn parse(text: &str) -> Result<Url, String> {
+impl TargetUrl {
+    /// Parses a target. The error describes the expected format.
+    pub fn parse(text: &str) -> Result<TargetUrl, String> {
         let (scheme, rest) = text.split('#').next().unwrap_or(text).split_once("://").unwrap_or(("tcp", text));
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let (http, tls, port) = match &*scheme.to_ascii_lowercase() {
@@ -79,18 +81,19 @@ impl Url {
         let port = if authority.contains(':') && !authority.ends_with(']') { "" } else { port };
         let address = Address::typed(&format!("{authority}{port}")).map_err(|error| error.to_string())?;
         let path = if http && !path.starts_with('/') { format!("/{path}") } else { path.to_owned() };
-        Ok(Url { origin: Origin { http, tls, address }, authority: authority.to_owned(), path })
+        Ok(TargetUrl { origin: TargetOrigin { http, tls, address }, authority: authority.to_owned(), path })
     }
 
-    fn file(&self) -> &str {
+    fn path_without_query(&self) -> &str {
         self.path.split('?').next().unwrap_or_default()
     }
 
-    /// Resolves the target of a redirect. `None` if it is invalid, or changes between lines and HTTP.
-    fn join(&self, to: &str) -> Option<Url> {
+    /// Resolves a redirect target against this URL. Returns `None` if it is invalid, or switches between the line
+    /// protocol and HTTP.
+    fn join(&self, to: &str) -> Option<TargetUrl> {
         let scheme = self.origin.scheme();
         let host = &self.authority;
-        let file = self.file();
+        let file = self.path_without_query();
         let text = match to.as_bytes() {
             _ if !self.origin.http => format!("{scheme}{to}"),
             [b'/', b'/', ..] => format!("{scheme}{}", &to[2..]),
@@ -107,28 +110,28 @@ impl Url {
                 format!("{scheme}{host}{directory}/{to}")
             }
         };
-        Url::parse(&text).ok().filter(|url| url.origin.http == self.origin.http)
+        TargetUrl::parse(&text).ok().filter(|url| url.origin.http == self.origin.http)
     }
 }
 
-impl fmt::Display for Url {
+impl fmt::Display for TargetUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.origin, self.file())
+        write!(f, "{}{}", self.origin, self.path_without_query())
     }
 }
 
-/// A request. Only an HTTP body may have line breaks.
+/// The request that the load tester sends. Only an HTTP body may contain line breaks.
 #[derive(Clone)]
-pub struct Request {
-    pub url: Url,
+pub struct LoadTestRequest {
+    pub url: TargetUrl,
     pub method: String,
     pub headers: Vec<(String, String)>,
-    /// The HTTP body, or the line. The default line is a heartbeat.
+    /// The HTTP body, or the message for the line protocol, which defaults to a heartbeat.
     pub body: Option<Vec<u8>>,
     pub token: Option<String>,
 }
 
-impl Request {
+impl LoadTestRequest {
     pub(super) fn encode(&self) -> Vec<u8> {
         if !self.url.origin.http {
             return [self.body.as_deref().unwrap_or(HEARTBEAT), b"\n"].concat();
@@ -148,22 +151,22 @@ impl Request {
         [format!("{} {} HTTP/1.1\r\n{headers}\r\n", self.method, self.url.path).as_bytes(), body].concat()
     }
 
-    /// The line that shows the token at the start of a connection.
+    /// The HELLO message that authenticates a line-protocol connection, if there is a token.
     pub(super) fn hello(&self) -> Option<String> {
         let token = self.token.as_ref().filter(|_| !self.url.origin.http)?;
         Some(format!("{}\n", serde_json::json!({"TASK": "HELLO", "TOKEN": token})))
     }
 
-    /// Whether it changes nothing, so that it may be sent twice.
+    /// Whether the request has no side effects, so that it may be sent twice.
     pub(super) fn is_safe(&self) -> bool {
         self.body.is_none() && matches!(&*self.method, "GET" | "HEAD")
     }
 
     /// The request that follows a redirect. `None` if the redirect is invalid.
-    pub(super) fn redirected(&self, redirect: &Redirect) -> Option<Request> {
-        let mut next = Request { url: self.url.join(&redirect.target)?, ..self.clone() };
-        let leaves = next.url.origin != self.url.origin;
-        if leaves {
+    pub(super) fn redirected(&self, redirect: &ReceivedRedirect) -> Option<LoadTestRequest> {
+        let mut next = LoadTestRequest { url: self.url.join(&redirect.target)?, ..self.clone() };
+        let is_cross_origin = next.url.origin != self.url.origin;
+        if is_cross_origin {
             next.token = None;
             next.headers.retain(|(name, _)| PUBLIC_HEADERS.contains(&&*name.to_ascii_lowercase()));
         }
@@ -175,7 +178,7 @@ impl Request {
         }
         if let Some(line) = self.body.as_ref().filter(|_| !self.url.origin.http) {
             let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;
-            fields.retain(|name, _| !(leaves && name.eq_ignore_ascii_case("TOKEN")));
+            fields.retain(|name, _| !(is_cross_origin && name.eq_ignore_ascii_case("TOKEN")));
             fields.extend(redirect.hops.and_then(|hops| Some(("HOPS".to_owned(), to_raw_value(&hops).ok()?))));
             next.body = serde_json::to_vec(&fields).ok();
         }
@@ -183,7 +186,8 @@ impl Request {
     }
 }
 
-/// Trusts the certificate authorities in a PEM file, or else those of the system. Fails if the file has none.
+/// Builds a TLS configuration that trusts the CAs in a PEM file, or the system's CAs by default. Fails if the file
+/// contains no certificates.
 pub fn tls_config(file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(match file {

@@ -1,8 +1,8 @@
-//! A master or worker to develop against. It sends only the official messages of one generation, prints every line, and
-//! misbehaves on request.
+//! The practice partner: a master or worker that students can develop against. It sends only the official messages of
+//! one protocol generation, prints every line, and can be told to misbehave.
 //!
-//! `classic` plays the generations up to 2026/1. For 2026/2, `relay` puts a real node behind the same kind of
-//! connection.
+//! `classic` implements the generations up to 2026/1. For 2026/2, `relay` runs a real node behind a proxy that prints
+//! and misbehaves in the same way.
 
 mod classic;
 mod relay;
@@ -21,15 +21,15 @@ use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::check::Generation;
+use super::check::CheckedGeneration;
 use super::socket::lock;
 
-/// The course's time limit for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The response timeout in the course's specification.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LINE: u64 = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
-pub enum Rudeness {
+pub enum Misbehaviour {
     Split,
     Join,
     Duplicate,
@@ -37,43 +37,43 @@ pub enum Rudeness {
     Drop,
 }
 
-/// The options of `node class partner`, which describes them.
-pub struct Plan {
-    pub generation: Generation,
-    /// Where a master listens, or the master of a worker.
+/// The options of `node class partner`. See its `--help` for details.
+pub struct PartnerOptions {
+    pub generation: CheckedGeneration,
+    /// The listening address of a master or, for a worker, the address of its master.
     pub home: Address,
     pub name: Option<String>,
     pub peers: Vec<Address>,
     pub tasks: u32,
     pub work: Duration,
     pub slow: Duration,
-    pub rude: Vec<Rudeness>,
+    pub misbehaviours: Vec<Misbehaviour>,
     pub seed: u64,
     pub die_after: u64,
 }
 
-struct Partner {
-    plan: Plan,
+struct PracticePartner {
+    options: PartnerOptions,
     started: Instant,
     sent: AtomicU64,
     end: Sender<io::Result<()>>,
 }
 
-/// Plays a master on `listener`, or else a worker, until `stop` or the planned death. The caller must then end the
-/// process, which closes the connections.
-pub fn run(plan: Plan, listener: Option<TcpListener>, stop: &Receiver<()>) -> io::Result<()> {
+/// Runs as a master on `listener`, or as a worker if there is none, until `stop` fires or `die_after` messages have
+/// been sent. The caller must then exit the process to close the connections.
+pub fn run(options: PartnerOptions, listener: Option<TcpListener>, stop: &Receiver<()>) -> io::Result<()> {
     let (end, ended) = unbounded();
-    let partner = Arc::new(Partner { plan, started: Instant::now(), sent: AtomicU64::new(0), end });
-    let mut children = relay::Children::default();
+    let partner = Arc::new(PracticePartner { options, started: Instant::now(), sent: AtomicU64::new(0), end });
+    let mut children = relay::ChildNodes::default();
     match listener {
-        _ if partner.plan.generation == Generation::G2026_2 => children.start(partner, listener)?,
+        _ if partner.options.generation == CheckedGeneration::G2026_2 => children.start(partner, listener)?,
         Some(listener) => classic::master(partner, listener),
         None => drop(thread::spawn(move || classic::worker(&partner))),
     }
     select! { recv(stop) -> _ => Ok(()), recv(ended) -> end => end.unwrap_or(Ok(())) }
 }
 
-/// Gives each connection a thread.
+/// Accepts connections in the background, and handles each on its own thread.
 fn serve(listener: TcpListener, each: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'static) {
     thread::spawn(move || {
         for stream in listener.incoming() {
@@ -85,51 +85,54 @@ fn serve(listener: TcpListener, each: impl Fn(TcpStream) -> io::Result<()> + Clo
     });
 }
 
-impl Partner {
-    fn print(&self, mark: &str, who: impl std::fmt::Display, text: &str) {
-        let line = printable(&format!("{:7.3} {mark} {who} {}", self.started.elapsed().as_secs_f64(), text.trim_end()));
+impl PracticePartner {
+    fn print(&self, mark: &str, peer: impl std::fmt::Display, text: &str) {
+        let line =
+            printable(&format!("{:7.3} {mark} {peer} {}", self.started.elapsed().as_secs_f64(), text.trim_end()));
         if writeln!(io::stdout(), "{line}").is_err() {
             let _ = self.end.send(Ok(()));
         }
     }
 
-    fn dial(&self, to: &Address) -> io::Result<TcpStream> {
-        let next = |last: io::Result<_>, at| last.or_else(|_| TcpStream::connect_timeout(&at, PATIENCE));
+    fn connect(&self, to: &Address) -> io::Result<TcpStream> {
+        let next = |last: io::Result<_>, at| last.or_else(|_| TcpStream::connect_timeout(&at, ANSWER_TIMEOUT));
         let stream =
             to.to_string().to_socket_addrs().and_then(|all| all.fold(Err(io::ErrorKind::NotFound.into()), next));
         stream.inspect_err(|error| self.print("--", to, &format!("cannot connect: {error}")))
     }
 
-    /// The next line. Fails at the end of the connection, and if the line lacks its newline.
+    /// Reads and prints the next line. Fails at EOF, or if the line is not terminated by a newline.
     fn receive(&self, from: &mut BufReader<TcpStream>) -> io::Result<Vec<u8>> {
-        let who = from.get_ref().peer_addr()?;
+        let peer = from.get_ref().peer_addr()?;
         let mut line = Vec::new();
         let read = from.take(MAX_LINE).read_until(b'\n', &mut line);
         let text = String::from_utf8_lossy(&line);
         match read {
-            _ if line.ends_with(b"\n") => self.print("<-", who, &text),
+            _ if line.ends_with(b"\n") => self.print("<-", peer, &text),
             _ if !line.is_empty() => {
-                self.print("--", who, &format!("ignored, because no newline follows within 64 KiB: {text}"))
+                self.print("--", peer, &format!("ignored, because no newline follows within 64 KiB: {text}"))
             }
-            Err(_) => self.print("--", who, "no answer"),
+            Err(_) => self.print("--", peer, "no answer"),
             Ok(_) => {}
         }
         if line.ends_with(b"\n") { Ok(line) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 
-    /// Sends a message. What happens to the n-th one depends only on the seed.
+    /// Sends a message, possibly misbehaving. The fault applied to the n-th message depends only on the seed.
     fn send(&self, mut to: &TcpStream, mut message: Value) -> io::Result<()> {
-        sleep(self.plan.slow);
-        let who = to.peer_addr()?;
+        sleep(self.options.slow);
+        let peer = to.peer_addr()?;
         let number = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
-        let dice = Uuid::new_v5(&Uuid::from_u64_pair(self.plan.seed, number), b"").into_bytes();
-        let is = |kind, one_in: u8| self.plan.rude.contains(&kind) && dice[kind as usize].is_multiple_of(one_in);
-        if number > self.plan.die_after || (number < self.plan.die_after && is(Rudeness::Drop, 16)) {
-            self.print("--", who, "drops the connection on purpose");
+        let random = Uuid::new_v5(&Uuid::from_u64_pair(self.options.seed, number), b"").into_bytes();
+        let is = |kind, one_in: u8| {
+            self.options.misbehaviours.contains(&kind) && random[kind as usize].is_multiple_of(one_in)
+        };
+        if number > self.options.die_after || (number < self.options.die_after && is(Misbehaviour::Drop, 16)) {
+            self.print("--", peer, "drops the connection on purpose");
             return to.shutdown(Shutdown::Both).and(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let mut text = String::new();
-        if is(Rudeness::Join, 4) {
+        if is(Misbehaviour::Join, 4) {
             let mut odd = if message["version"].is_null() { json!({}) } else { message.clone() };
             odd["type"] = json!("small_talk");
             odd["payload"] = json!({});
@@ -137,30 +140,30 @@ impl Partner {
             odd["message_id"] = json!(Uuid::new_v4());
             text = format!("{odd}\n");
         }
-        if is(Rudeness::Fields, 4) {
+        if is(Misbehaviour::Fields, 4) {
             message["mood"] = json!("mutirão");
         }
-        // Nobody could tell a repeated ALIVE or QUERY from a new one.
+        // Never duplicate ALIVE or QUERY, because the receiver could not distinguish the duplicate from a new message.
         let repeatable =
             message["request_id"].is_string() || message["TASK"] == "HEARTBEAT" || message["STATUS"] == "OK";
-        text += &format!("{message}\n").repeat(1 + usize::from(repeatable && is(Rudeness::Duplicate, 4)));
-        text.lines().for_each(|line| self.print("->", who, line));
+        text += &format!("{message}\n").repeat(1 + usize::from(repeatable && is(Misbehaviour::Duplicate, 4)));
+        text.lines().for_each(|line| self.print("->", peer, line));
         let mut rest = text.as_bytes();
         let _ = to.set_nodelay(true);
-        if is(Rudeness::Split, 4) {
-            rest = &rest[to.write(&rest[..=usize::from(dice[15]) % (rest.len() - 1)]).unwrap_or(0)..];
+        if is(Misbehaviour::Split, 4) {
+            rest = &rest[to.write(&rest[..=usize::from(random[15]) % (rest.len() - 1)]).unwrap_or(0)..];
             sleep(Duration::from_millis(50));
         }
         let written = to.write_all(rest);
-        if number == self.plan.die_after {
-            self.print("--", who, "dies on purpose");
+        if number == self.options.die_after {
+            self.print("--", peer, "dies on purpose");
             let _ = self.end.send(Ok(()));
         }
         written
     }
 }
 
-/// The address in `{"ip" or "host", "port"}` or `"HOST:PORT"`.
+/// Parses an address given as `{"ip" or "host", "port"}` or `"HOST:PORT"`.
 fn address(value: &Value) -> Option<Address> {
     match value["ip"].as_str().or(value["host"].as_str()) {
         Some(host) if host.contains(':') => format!("[{host}]:{}", value["port"]).parse().ok(),

@@ -1,7 +1,8 @@
-//! The partner of 2026/2: a real node in a child process, all of whose connections pass through this one.
+//! The practice partner for protocol generation 2026/2. It runs a real node in a child process, and relays all of that
+//! node's connections.
 //!
-//! The node knows each other master only by a loopback port of this process. Addresses in messages are translated both
-//! ways.
+//! The node reaches every other master through a loopback port of this process. Addresses inside messages are
+//! translated in both directions.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -12,19 +13,19 @@ use std::{env, fs, thread};
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 
-use super::{Partner, address, serve};
+use super::{PracticePartner, address, serve};
 use crate::check::course::catalogue::{GROUP, manifest};
 
-/// Each takes a port and a thread.
+/// The maximum number of relayed masters. Each takes a port and a thread.
 const MAX_MASTERS: usize = 64;
 const ENVELOPE: [&str; 8] =
     ["version", "type", "message_id", "request_id", "timestamp_ms", "source", "destination", "payload"];
 
-/// Processes that end when this is dropped.
+/// Child processes that are killed on drop.
 #[derive(Default)]
-pub(super) struct Children(Vec<Child>);
+pub(super) struct ChildNodes(Vec<Child>);
 
-impl Drop for Children {
+impl Drop for ChildNodes {
     fn drop(&mut self) {
         for child in &mut self.0 {
             drop((child.kill(), child.wait()));
@@ -32,25 +33,26 @@ impl Drop for Children {
     }
 }
 
-impl Children {
+impl ChildNodes {
     fn spawn(&mut self, words: &str) -> io::Result<impl Iterator<Item = String> + use<>> {
         let mut command = Command::new(env::current_exe()?);
         command.env_clear().envs(env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("NODE_")));
         let mut child = command.args(words.split(' ')).env("NODE_LOG_LEVEL", "error").stdout(Stdio::piped()).spawn()?;
         let log = child.stdout.take().expect("standard output is piped");
-        // After kill -9 nothing is dropped, but the input of this shell ends.
-        let guard = format!("read line; kill -9 {} 2>/dev/null", child.id());
-        self.0.extend(Command::new("sh").args(["-c", &guard]).stdin(Stdio::piped()).spawn());
+        // Destructors do not run after kill -9, so a shell kills the child when its standard input closes.
+        let watchdog = format!("read line; kill -9 {} 2>/dev/null", child.id());
+        self.0.extend(Command::new("sh").args(["-c", &watchdog]).stdin(Stdio::piped()).spawn());
         self.0.push(child);
         Ok(BufReader::new(log).lines().map_while(Result::ok))
     }
 
-    pub(super) fn start(&mut self, partner: Arc<Partner>, listener: Option<TcpListener>) -> io::Result<()> {
-        let plan = &partner.plan;
-        let home = &partner.plan.home;
+    pub(super) fn start(&mut self, partner: Arc<PracticePartner>, listener: Option<TcpListener>) -> io::Result<()> {
+        let options = &partner.options;
+        let home = &partner.options.home;
         let own = listener.iter().map(|_| (home.clone(), home.clone())).collect();
-        let relay = Relay { partner: partner.clone(), names: Arc::new(Mutex::new(own)) };
-        let inner = |outer| relay.inner(outer).ok_or_else(|| io::Error::other("cannot open a port on loopback"));
+        let relay = PartnerRelay { partner: partner.clone(), addresses: Arc::new(Mutex::new(own)) };
+        let inner =
+            |outer| relay.loopback_address(outer).ok_or_else(|| io::Error::other("cannot open a port on loopback"));
         let log = if let Some(listener) = listener {
             let file = format!("{GROUP}.json");
             let written = fs::write(&file, format!("{:#}\n", manifest(std::slice::from_ref(home), None)));
@@ -59,22 +61,22 @@ impl Children {
             let mut words =
                 format!("--ephemeral --port 0 --host 127.0.0.1 --advertise {home} --name {GROUP}_master_01");
             words += &format!(" --manifest {file} --collector none --capacity 10 --release 4 --cpu-threshold 0");
-            for peer in &plan.peers {
+            for peer in &options.peers {
                 words += &format!(" --peer {},dialect=2026-2", inner(peer)?);
             }
             let mut log = self.spawn(&words)?;
             let port = log.find_map(|line| line.split_once("Listening on 127.0.0.1:")?.1.parse::<u16>().ok());
             let port = port.ok_or_else(|| io::Error::other("the node did not start"))?;
-            if plan.tasks > 0 {
-                let log = self.spawn(&format!("generate 127.0.0.1:{port} --every 0 --tasks {}", plan.tasks))?;
+            if options.tasks > 0 {
+                let log = self.spawn(&format!("generate 127.0.0.1:{port} --every 0 --tasks {}", options.tasks))?;
                 thread::spawn(|| log.count());
             }
-            serve(listener, move |outside| relay.join(&TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, outside));
+            serve(listener, move |outside| relay.forward(&TcpStream::connect((Ipv4Addr::LOCALHOST, port))?, outside));
             log
         } else {
-            let name = plan.name.as_ref().map_or(String::new(), |name| format!(" --name={name}"));
+            let name = options.name.as_ref().map_or(String::new(), |name| format!(" --name={name}"));
             let master = inner(home)?;
-            let work = plan.work.as_millis();
+            let work = options.work.as_millis();
             self.spawn(&format!("worker --ephemeral --slots 1 --work {work}ms --master {master},dialect=2026-2{name}"))?
         };
         thread::spawn(move || (log.count(), partner.end.send(Err(io::Error::other("the node has ended")))));
@@ -83,41 +85,42 @@ impl Children {
 }
 
 #[derive(Clone)]
-struct Relay {
-    partner: Arc<Partner>,
-    /// The real address of each master, and the one that the node knows.
-    names: Arc<Mutex<Vec<(Address, Address)>>>,
+struct PartnerRelay {
+    partner: Arc<PracticePartner>,
+    /// The real address of each master, paired with the address that the child node uses for it.
+    addresses: Arc<Mutex<Vec<(Address, Address)>>>,
 }
 
-impl Relay {
-    fn inner(&self, outer: &Address) -> Option<Address> {
-        let mut names = self.names.lock().ok()?;
+impl PartnerRelay {
+    fn loopback_address(&self, outer: &Address) -> Option<Address> {
+        let mut names = self.addresses.lock().ok()?;
         if names.len() < MAX_MASTERS && names.iter().all(|it| it.0 != *outer) {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
             let relay = self.clone();
             let to = outer.clone();
             names.push((outer.clone(), Address::of(listener.local_addr().ok()?)));
-            serve(listener, move |node| relay.join(&node, relay.partner.dial(&to)?));
+            serve(listener, move |node| relay.forward(&node, relay.partner.connect(&to)?));
         }
         names.iter().find(|it| it.0 == *outer).map(|it| it.1.clone())
     }
 
-    /// Passes lines both ways until the connection ends.
-    fn join(&self, mut node: &TcpStream, outside: TcpStream) -> io::Result<()> {
+    /// Forwards lines in both directions until the connection closes.
+    fn forward(&self, mut node: &TcpStream, outside: TcpStream) -> io::Result<()> {
         let answers = BufReader::new(node);
         let mut requests = BufReader::new(outside.try_clone()?);
-        let outer = |inner: &Address| self.names.lock().ok()?.iter().find(|it| it.1 == *inner).map(|it| it.0.clone());
+        let outer =
+            |inner: &Address| self.addresses.lock().ok()?.iter().find(|it| it.1 == *inner).map(|it| it.0.clone());
         thread::scope(|scope| {
             scope.spawn(move || {
                 while let Ok(line) = self.partner.receive(&mut requests) {
                     let mut message: Value = serde_json::from_slice(&line).unwrap_or_default();
-                    // The node trusts loopback, so its own commands must not reach it from here.
+                    // The node trusts loopback connections, so forward only course envelopes and never native commands.
                     if message["source"].is_object() && message["version"].is_string() {
                         message
                             .as_object_mut()
                             .into_iter()
                             .for_each(|it| it.retain(|key, _| ENVELOPE.contains(&&**key)));
-                        translate(&mut message, &|outer| self.inner(outer));
+                        translate(&mut message, &|outer| self.loopback_address(outer));
                         let _ = node.write_all(format!("{message}\n").as_bytes());
                     } else {
                         self.partner.print("--", "ignored:", "no JSON object with version and source");

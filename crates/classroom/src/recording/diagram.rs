@@ -1,54 +1,56 @@
-//! Sequence diagrams of a recording. Each form escapes the text of the recorded programs.
+//! Renders a recording as a sequence diagram in text, Mermaid or SVG. Recorded text is escaped for each format.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 
-use super::{Event, Record, clipped, kind, parties};
+use super::{TrafficEvent, TrafficRecord, clipped, endpoints, kind};
 
-/// Further programs share one lane.
+/// The maximum number of lanes in a diagram. Any further programs share one more.
 const MAX_LANES: usize = 16;
-/// The longest exchange that is recognised as repeated, in arrows.
+/// The maximum length, in messages, of an exchange that is detected as repeating.
 const MAX_PERIOD: usize = 12;
 
-/// Lanes, and the rows that cross them.
+/// A sequence diagram: one vertical lane per participant, and rows of messages and notes.
 #[derive(Default)]
-pub struct Diagram {
+pub struct SequenceDiagram {
     lanes: Vec<String>,
-    rows: Vec<Row>,
+    rows: Vec<DiagramRow>,
 }
 
-struct Row {
+struct DiagramRow {
     t: f64,
-    /// From lane to lane; `None` for a note.
+    /// The arrow's source and destination lanes, or `None` for a note.
     arrow: Option<[usize; 2]>,
     label: String,
 }
 
-impl Diagram {
-    /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of
-    /// connections.
-    pub fn of(records: &[Record], all: bool) -> Option<Diagram> {
-        let mut diagram = Diagram::default();
-        let parties = parties(records);
+impl SequenceDiagram {
+    /// Builds the diagram, or returns `None` if there is nothing to show. With `all`, repeats are not collapsed and
+    /// connection closes are included.
+    pub fn of(records: &[TrafficRecord], all: bool) -> Option<SequenceDiagram> {
+        let mut diagram = SequenceDiagram::default();
+        let endpoints_by_conn = endpoints(records);
         let mut closed = SortedSet::new();
-        for Record { t, event } in records {
+        for TrafficRecord { t, event } in records {
             let (names, label) = match event {
-                Event::Data(data) if data.raw.trim().is_empty() => continue,
-                Event::Data(data) => (Some(data.dir.order(parties[&data.conn])), kind(&data.raw)),
-                Event::Udp { from, to, raw } => (Some([&**from, to]), format!("UDP {}", kind(raw))),
-                Event::Close { conn, by } if all && parties.contains_key(conn) && closed.insert(conn) => {
-                    let [client, server] = parties[conn];
+                TrafficEvent::Data(data) if data.raw.trim().is_empty() => continue,
+                TrafficEvent::Data(data) => (Some(data.dir.order(endpoints_by_conn[&data.conn])), kind(&data.raw)),
+                TrafficEvent::Udp { from, to, raw } => (Some([&**from, to]), format!("UDP {}", kind(raw))),
+                TrafficEvent::Close { conn, by }
+                    if all && endpoints_by_conn.contains_key(conn) && closed.insert(conn) =>
+                {
+                    let [client, server] = endpoints_by_conn[conn];
                     (Some(if by == server { [server, client] } else { [client, server] }), "(closes)".to_owned())
                 }
-                Event::Refused { from, to, .. } => (Some([&**from, "(nobody)"]), format!("(calls {to})")),
-                Event::Killed { label } => (None, format!("{label} is killed")),
-                Event::Note { text } => (None, text.clone()),
-                Event::Close { .. } | Event::Proc { .. } => continue,
+                TrafficEvent::Refused { from, to, .. } => (Some([&**from, "(nobody)"]), format!("(calls {to})")),
+                TrafficEvent::Killed { label } => (None, format!("{label} is killed")),
+                TrafficEvent::Note { text } => (None, text.clone()),
+                TrafficEvent::Close { .. } | TrafficEvent::Proc { .. } => continue,
             };
             let arrow = names.map(|names| names.map(|name| diagram.lane(name)));
-            diagram.rows.push(Row { t: *t, arrow, label: clipped(&label, 100) });
+            diagram.rows.push(DiagramRow { t: *t, arrow, label: clipped(&label, 100) });
         }
         if !all {
-            diagram.fold();
+            diagram.collapse_repeats();
         }
         (!diagram.lanes.is_empty()).then_some(diagram)
     }
@@ -62,10 +64,10 @@ impl Diagram {
         })
     }
 
-    /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not
-    /// other programs.
-    fn fold(&mut self) {
-        let mut pairs = SortedMap::<_, Vec<&mut Row>>::new();
+    /// Collapses each repeated exchange between two programs into its first round plus a count. A note ends a
+    /// repetition, but traffic between other programs does not.
+    fn collapse_repeats(&mut self) {
+        let mut pairs = SortedMap::<_, Vec<&mut DiagramRow>>::new();
         let mut section = 0;
         for row in &mut self.rows {
             match row.arrow {
@@ -91,7 +93,7 @@ impl Diagram {
         self.rows.retain(|row| !row.label.is_empty());
     }
 
-    /// The column of each lane and of the right edge, in characters, with room for all names and labels.
+    /// The character column of each lane and of the right edge, spaced so that all names and labels fit.
     fn columns(&self) -> Vec<usize> {
         let mut columns = vec![0];
         for (lane, name) in self.lanes.iter().enumerate() {
@@ -104,7 +106,7 @@ impl Diagram {
         columns
     }
 
-    /// For a terminal.
+    /// Renders the diagram as text for a terminal.
     pub fn text(&self) -> String {
         let columns = self.columns();
         let draw = |margin: &str, pieces: Vec<(usize, String)>| {
@@ -118,7 +120,7 @@ impl Diagram {
             format!("{margin:>9}  {}\n", String::from_iter(line).trim_end())
         };
         let mut text = draw("seconds", columns.iter().copied().zip(self.lanes.clone()).collect());
-        for Row { t, arrow, label } in &self.rows {
+        for DiagramRow { t, arrow, label } in &self.rows {
             let label = format!(" {label} ");
             let piece = match arrow.map(|lanes| lanes.map(|lane| columns[lane])) {
                 Some([from, to]) if from < to => (from + 1, format!("{label:-^0$}>", to - from - 2)),
@@ -130,13 +132,13 @@ impl Diagram {
         text
     }
 
-    /// For a block of `mermaid` in Markdown.
+    /// Renders the diagram for a `mermaid` block in Markdown.
     pub fn mermaid(&self) -> String {
         let mut text = "sequenceDiagram\n".to_owned();
         for (lane, name) in self.lanes.iter().enumerate() {
             text += &format!("    participant p{lane} as {}\n", escaped(name, "#"));
         }
-        for Row { arrow, label, .. } in &self.rows {
+        for DiagramRow { arrow, label, .. } in &self.rows {
             let note = format!("Note over p0,p{}", self.lanes.len() - 1);
             let head = arrow.map_or(note, |[from, to]| format!("p{from}->>p{to}"));
             text += &format!("    {head}: {}\n", escaped(label, "#"));
@@ -144,7 +146,7 @@ impl Diagram {
         text
     }
 
-    /// A picture that needs no other file.
+    /// Renders the diagram as a self-contained SVG.
     pub fn svg(&self) -> String {
         let xs: Vec<usize> = self.columns().iter().map(|column| 100 + 8 * column).collect();
         let width = self.rows.iter().map(|row| 110 + 8 * row.label.chars().count()).fold(xs[xs.len() - 1], usize::max);
@@ -160,7 +162,7 @@ impl Diagram {
         for (name, x) in self.lanes.iter().zip(&xs) {
             svg += &format!("<path d='M{x} 32V{height}' stroke='#bbb'/>{}", text(x - 8, 24, "name", name));
         }
-        for (Row { t, arrow, label }, y) in self.rows.iter().zip((60..).step_by(26)) {
+        for (DiagramRow { t, arrow, label }, y) in self.rows.iter().zip((60..).step_by(26)) {
             svg += &text(84, y + 4, "time", &format!("{t:.3}"));
             let Some([from, to]) = arrow.map(|lanes| lanes.map(|lane| xs[lane])) else {
                 svg += &text(104, y + 4, "note", label);
@@ -175,8 +177,8 @@ impl Diagram {
     }
 }
 
-/// Writes ASCII punctuation as numeric entities, which begin with `prefix`. Drops the two characters that XML forbids
-/// even so.
+/// Escapes ASCII punctuation as numeric entities starting with `prefix`. Drops U+FFFE and U+FFFF, which XML forbids
+/// even when escaped.
 fn escaped(text: &str, prefix: &str) -> String {
     let escape = |c: char| match c.is_ascii_punctuation() && !"_-.,()".contains(c) {
         true => format!("{prefix}{};", u32::from(c)),

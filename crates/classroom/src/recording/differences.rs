@@ -1,34 +1,35 @@
-//! Compares live lines with recorded ones, and learns which live id stands for which recorded id.
+//! Compares the messages of a replay with the recorded ones, and maps recorded ids to the live program's ids.
 
 use mutirao_sorted::SortedMap;
 use serde_json::Value;
 
-use super::{clipped, is_secret, kind, parse, shown};
+use super::{clipped, display_line, is_secret, kind, parse};
 
-/// Ids that must come back unchanged. For the others, a program may have a name of its own.
+/// The ids that a program must echo unchanged. For other ids, it may use its own values.
 const ECHOED: [&str; 4] = ["request_id", "task_id", "attempt_id", "loan_id"];
 
-/// How a live line departs from the recording.
-pub(super) enum Finding {
-    /// The other side would behave differently.
+/// A way in which a live message differs from the recording.
+pub(super) enum ReplayFinding {
+    /// A difference that would change the receiver's behaviour.
     Difference(String),
-    /// Another value or a further key, which may be harmless.
+    /// A different value or an extra key, which may be harmless.
     Note(String),
 }
 
-/// The live id for each recorded one.
+/// Maps recorded ids to the ids used by the live program.
 #[derive(Default)]
-pub(super) struct Ids(SortedMap<String, Value>);
+pub(super) struct IdMapping(SortedMap<String, Value>);
 
-/// The entry of an id in [`Ids`]. Short ids such as 1 are equal by chance, so they count only under their own key.
-fn entry(key: &str, value: &Value) -> Option<String> {
+/// The [`IdMapping`] key for a field, if it is an id. Short ids such as 1 can collide, so they are scoped by field
+/// name.
+fn mapping_key(key: &str, value: &Value) -> Option<String> {
     let is_id = matches!(key.rsplit('_').next(), Some("id" | "uuid" | "label" | "sequence"));
     let scope = if value.as_str().is_some_and(|id| id.len() >= 32) { "" } else { key };
     (is_id && (value.is_string() || value.is_number())).then(|| format!("{scope}={value}"))
 }
 
-impl Ids {
-    /// The line with live ids; `None` if it can be sent as it was recorded.
+impl IdMapping {
+    /// Replaces the recorded ids in a line with live ones. Returns `None` if nothing changes.
     pub(super) fn translate(&mut self, raw: &str) -> Option<String> {
         let recorded = parse(raw)?;
         let mut live = recorded.clone();
@@ -37,7 +38,7 @@ impl Ids {
     }
 
     fn replace(&mut self, key: &str, value: &mut Value) {
-        match (entry(key, value), value) {
+        match (mapping_key(key, value), value) {
             (Some(id), value) => *value = self.0.entry(id).or_insert_with(|| value.clone()).clone(),
             (_, Value::Object(all)) => all.iter_mut().for_each(|(key, value)| self.replace(&key.to_lowercase(), value)),
             (_, Value::Array(all)) => all.iter_mut().for_each(|value| self.replace(key, value)),
@@ -45,51 +46,51 @@ impl Ids {
         }
     }
 
-    pub(super) fn compare(&mut self, recorded: &str, live: &str) -> Vec<Finding> {
+    pub(super) fn compare(&mut self, recorded: &str, live: &str) -> Vec<ReplayFinding> {
         let mut found = Vec::new();
         match (parse(recorded), parse(live)) {
             (Some(old), Some(new)) if kind(recorded) == kind(live) => self.walk("", &old, &new, &mut found),
             _ if recorded == live => {}
-            _ => found.push(Finding::Difference(format!("expected {}", shown(recorded)))),
+            _ => found.push(ReplayFinding::Difference(format!("expected {}", display_line(recorded)))),
         }
         if recorded.ends_with('\n') && !live.ends_with('\n') {
-            found.push(Finding::Difference("the newline is missing".to_owned()));
+            found.push(ReplayFinding::Difference("the newline is missing".to_owned()));
         }
         found
     }
 
-    fn walk(&mut self, path: &str, old: &Value, new: &Value, found: &mut Vec<Finding>) {
+    fn walk(&mut self, path: &str, old: &Value, new: &Value, found: &mut Vec<ReplayFinding>) {
         let key = path.rsplit('.').next().unwrap_or_default().to_lowercase();
         let versus = |old: &Value| match format!("{path} is {new}, expected {old}") {
             text if is_secret(&text) => format!("{path} has another value"),
             text => clipped(&text, 300),
         };
-        match (old, new, entry(&key, old)) {
+        match (old, new, mapping_key(&key, old)) {
             (Value::Object(old), Value::Object(new), _) => {
                 for (key, old) in old {
                     match new.get(key) {
                         Some(new) => self.walk(&format!("{path}.{key}"), old, new, found),
-                        None => found.push(Finding::Difference(format!("{path}.{key} is missing"))),
+                        None => found.push(ReplayFinding::Difference(format!("{path}.{key} is missing"))),
                     }
                 }
                 let added = new.keys().filter(|key| !old.contains_key(*key));
-                found.extend(added.map(|key| Finding::Note(format!("{path}.{key} is new"))));
+                found.extend(added.map(|key| ReplayFinding::Note(format!("{path}.{key} is new"))));
             }
             (Value::Array(old), Value::Array(new), _) if old.len() == new.len() => {
                 old.iter().zip(new).for_each(|(old, new)| self.walk(path, old, new, found));
             }
             _ if std::mem::discriminant(old) != std::mem::discriminant(new) => {
-                found.push(Finding::Difference(versus(old)))
+                found.push(ReplayFinding::Difference(versus(old)))
             }
             (_, _, Some(id)) => match self.0.get(&id) {
                 Some(known) if known != new && ECHOED.contains(&&*key) => {
-                    found.push(Finding::Difference(versus(known)))
+                    found.push(ReplayFinding::Difference(versus(known)))
                 }
                 _ => drop(self.0.insert(id, new.clone())),
             },
             _ if old == new || key.starts_with("timestamp") => {}
-            (Value::Bool(_), ..) => found.push(Finding::Difference(versus(old))),
-            _ => found.push(Finding::Note(versus(old))),
+            (Value::Bool(_), ..) => found.push(ReplayFinding::Difference(versus(old))),
+            _ => found.push(ReplayFinding::Note(versus(old))),
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Conversations as NDJSON, one [`Record`] a line: a relay that records them, diagrams, and the replay of one side.
+//! Recordings of network traffic as NDJSON, with one [`TrafficRecord`] per line: a recording relay, sequence diagrams,
+//! and the replay of one side.
 //!
-//! The `data` records of one direction of a connection, joined in order, are exactly the bytes that were sent.
+//! Concatenating the `data` records for one direction of a connection yields exactly the bytes that were sent.
 
 pub mod diagram;
 mod differences;
@@ -19,21 +20,21 @@ use mutirao_wire::{Address, quote};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A line is cut after about this many bytes, which bounds the memory of a connection.
+/// Lines are split after about this many bytes, to bound the memory used per connection.
 const MAX_LINE: usize = 1 << 20;
 
 /// An event and its time in seconds.
 #[derive(Deserialize, Serialize)]
-pub struct Record {
+pub struct TrafficRecord {
     t: f64,
     #[serde(flatten)]
-    event: Event,
+    event: TrafficEvent,
 }
 
 #[derive(Deserialize, Serialize)]
 #[serde(tag = "ev", rename_all = "lowercase")]
-enum Event {
-    Data(Data),
+enum TrafficEvent {
+    Data(RecordedData),
     Udp { from: String, to: String, raw: String },
     Close { conn: u64, by: String },
     Refused { conn: u64, from: String, to: String },
@@ -43,18 +44,18 @@ enum Event {
 }
 
 #[derive(Clone, Copy, Deserialize, PartialEq, Serialize)]
-enum Direction {
+enum TrafficDirection {
     #[serde(rename = "c>s")]
     ToServer,
     #[serde(rename = "s>c")]
     ToClient,
 }
 
-/// A line, or a part of one.
+/// A recorded line, or part of one.
 #[derive(Deserialize, Serialize)]
-struct Data {
+struct RecordedData {
     conn: u64,
-    dir: Direction,
+    dir: TrafficDirection,
     from: String,
     to: String,
     src: Option<String>,
@@ -63,40 +64,42 @@ struct Data {
     /// The exact bytes, if they are not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
-    /// For other tools. Only `raw` counts when a recording is read.
+    /// The parsed line, for other tools. Only `raw` is used when a recording is read.
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     json: Option<Value>,
 }
 
-impl Data {
+impl RecordedData {
     fn bytes(&self) -> Vec<u8> {
         let exact = self.base64.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
         exact.unwrap_or_else(|| self.raw.clone().into_bytes())
     }
 }
 
-impl Direction {
-    /// Turns client and server into sender and receiver, and back.
+impl TrafficDirection {
+    /// Maps `[client, server]` to `[sender, receiver]`, or vice versa.
     fn order<T>(self, [first, second]: [T; 2]) -> [T; 2] {
-        if self == Direction::ToServer { [first, second] } else { [second, first] }
+        if self == TrafficDirection::ToServer { [first, second] } else { [second, first] }
     }
 }
 
-impl Record {
-    /// One line for a terminal, for the events that the relay records.
+impl TrafficRecord {
+    /// Formats a relay event as one line for the terminal.
     pub fn line(&self) -> String {
         let text = match &self.event {
-            Event::Data(Data { conn, from, to, raw, .. }) => format!("#{conn} {from} -> {to}  {}", shown(raw)),
-            Event::Close { conn, by } => format!("#{conn} closed by {by}"),
-            Event::Refused { conn, to, .. } => format!("#{conn} no connection to {to}"),
+            TrafficEvent::Data(RecordedData { conn, from, to, raw, .. }) => {
+                format!("#{conn} {from} -> {to}  {}", display_line(raw))
+            }
+            TrafficEvent::Close { conn, by } => format!("#{conn} closed by {by}"),
+            TrafficEvent::Refused { conn, to, .. } => format!("#{conn} no connection to {to}"),
             _ => String::new(),
         };
         format!("{:8.3}  {}", self.t, clipped(&text, 1200))
     }
 }
 
-/// Reads a recording. The error names the first line that is no record.
-pub fn read(path: &Path) -> Result<Vec<Record>, String> {
+/// Reads a recording. The error identifies the first invalid line.
+pub fn read(path: &Path) -> Result<Vec<TrafficRecord>, String> {
     let text = std::fs::read(path).map_err(|error| error.to_string()).and_then(decode);
     let text = text.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     let mut records = Vec::new();
@@ -111,10 +114,11 @@ pub fn read(path: &Path) -> Result<Vec<Record>, String> {
     Ok(records)
 }
 
-/// The client and the server of each connection with data. The last names count, since a client may give its own late.
-fn parties(records: &[Record]) -> SortedMap<u64, [&str; 2]> {
+/// The client and server names of each connection that carried data. The last record wins, because a client may
+/// identify itself late.
+fn endpoints(records: &[TrafficRecord]) -> SortedMap<u64, [&str; 2]> {
     let named = records.iter().filter_map(|record| match &record.event {
-        Event::Data(data) => Some((data.conn, data.dir.order([&*data.from, &*data.to]))),
+        TrafficEvent::Data(data) => Some((data.conn, data.dir.order([&*data.from, &*data.to]))),
         _ => None,
     });
     named.collect()
@@ -124,7 +128,7 @@ fn parse(raw: &str) -> Option<Value> {
     serde_json::from_str(raw).ok()
 }
 
-/// What a line is, such as `HEARTBEAT ALIVE` or `request_help`.
+/// The type of a line, such as `HEARTBEAT ALIVE` or `request_help`.
 fn kind(raw: &str) -> String {
     let Some(Value::Object(fields)) = parse(raw) else { return "(no JSON object)".to_owned() };
     let word = |name: &str| fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?.1.as_str();
@@ -137,8 +141,8 @@ fn is_secret(text: &str) -> bool {
     ["token", "secret", "password", "authorization", "cookie"].iter().any(|word| text.contains(word))
 }
 
-/// A line as people may see it.
-fn shown(raw: &str) -> String {
+/// Formats a line for display, hiding it if it may contain credentials.
+fn display_line(raw: &str) -> String {
     match raw.strip_suffix('\n') {
         _ if is_secret(raw) => format!("{} (hidden: it may hold credentials)", kind(raw)),
         Some(line) => clipped(line, 1000),
@@ -146,10 +150,10 @@ fn shown(raw: &str) -> String {
     }
 }
 
-/// The first `most` characters as one line, with control characters escaped.
-fn clipped(text: &str, most: usize) -> String {
+/// Truncates `text` to `max_chars` characters on one line, escaping control characters.
+fn clipped(text: &str, max_chars: usize) -> String {
     let text = printable(text).replace('\n', "\\n");
-    quote(&text, most) + if text.chars().nth(most).is_some() { "..." } else { "" }
+    quote(&text, max_chars) + if text.chars().nth(max_chars).is_some() { "..." } else { "" }
 }
 
 fn connect(to: &Address, timeout: Duration) -> io::Result<TcpStream> {
@@ -161,7 +165,7 @@ fn connect(to: &Address, timeout: Duration) -> io::Result<TcpStream> {
     result
 }
 
-/// Whether a read has only found nothing yet.
-fn is_pause(error: &io::Error) -> bool {
+/// Whether a read error only means that no data has arrived yet.
+fn is_would_block(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! Plays one side of the connections between two recorded programs, in the recorded order, against a live program.
+//! Replays one side of a recorded exchange against a live program, in the recorded order.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use std::io::{BufReader, Read, Write};
@@ -8,43 +8,50 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Receiver;
 use mutirao_wire::Address;
 
-use super::differences::{Finding, Ids};
-use super::{Direction, Event, MAX_LINE, Record, clipped, connect, is_pause, kind, parse, parties, shown};
+use super::differences::{IdMapping, ReplayFinding};
+use super::{
+    MAX_LINE, TrafficDirection, TrafficEvent, TrafficRecord, clipped, connect, display_line, endpoints, is_would_block,
+    kind, parse,
+};
 
-/// How long to wait for lines beyond the recorded ones.
+/// How long to wait for unexpected lines after the recording ends.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// The side to play.
-pub enum Side {
+/// Which side of the recording is replayed.
+pub enum ReplaySide {
     /// Connects to this server.
     Client(Address),
-    /// Takes these connections, and waits for the first without a limit.
+    /// Uses the accepted connections from this channel, waiting indefinitely for the first.
     Server(Receiver<TcpStream>),
 }
 
-/// How to play.
-pub struct Replay {
-    pub side: Side,
-    /// How much longer than in the recording the live program may take; above zero.
+/// The options of a replay.
+pub struct ReplayOptions {
+    pub side: ReplaySide,
+    /// How much slower than the recording the live program may be. Must be greater than zero.
     pub timeout: Duration,
     /// Whether to keep the recorded pauses.
-    pub pace: bool,
-    /// Whether notes count as differences.
+    pub keeps_timing: bool,
+    /// Whether possibly harmless deviations, normally printed as notes, count as differences.
     pub strict: bool,
 }
 
-/// A line, or without bytes the end of one direction.
-pub struct Step {
+/// A recorded line or, if `bytes` is empty, the end of one direction.
+pub struct ReplayStep {
     t: f64,
     conn: u64,
-    dir: Direction,
+    dir: TrafficDirection,
     bytes: Vec<u8>,
 }
 
-/// The first client and server that fit `names`, and their steps on the connections `only`, or all. The error lists the
-/// choices.
-pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Result<(String, Vec<Step>), String> {
-    let mut parties = parties(records);
+/// Selects the first client and server matching `names`, and returns a title and their steps. A non-empty `only`
+/// restricts the connections. The error lists the available pairs.
+pub fn script(
+    records: &[TrafficRecord],
+    names: [Option<&str>; 2],
+    only: &[u64],
+) -> Result<(String, Vec<ReplayStep>), String> {
+    let mut parties = endpoints(records);
     let title = |pair: &[&str; 2]| clipped(&pair.join(" -> "), 90);
     let choices: BTreeSet<String> = parties.values().map(title).collect();
     parties.retain(|conn, _| only.is_empty() || only.contains(conn));
@@ -52,13 +59,13 @@ pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Res
         parties.values().find(|pair| pair.iter().zip(names).all(|(is, name)| name.is_none_or(|name| name == *is)));
     let pair =
         pair.ok_or_else(|| format!("no such connection; the recording has these clients and servers: {choices:?}"))?;
-    let mut steps = Vec::<Step>::new();
+    let mut steps = Vec::<ReplayStep>::new();
     let mut last = BTreeMap::new();
-    for Record { t, event } in records {
+    for TrafficRecord { t, event } in records {
         let (conn, dir, bytes) = match event {
-            Event::Data(data) => (data.conn, data.dir, data.bytes()),
-            Event::Close { conn, by } if by == pair[1] => (*conn, Direction::ToClient, Vec::new()),
-            Event::Close { conn, .. } => (*conn, Direction::ToServer, Vec::new()),
+            TrafficEvent::Data(data) => (data.conn, data.dir, data.bytes()),
+            TrafficEvent::Close { conn, by } if by == pair[1] => (*conn, TrafficDirection::ToClient, Vec::new()),
+            TrafficEvent::Close { conn, .. } => (*conn, TrafficDirection::ToServer, Vec::new()),
             _ => continue,
         };
         match last.get(&conn).map(|index: &usize| &mut steps[*index]) {
@@ -68,24 +75,24 @@ pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Res
             }
             _ => {
                 last.insert(conn, steps.len());
-                steps.push(Step { t: *t, conn, dir, bytes });
+                steps.push(ReplayStep { t: *t, conn, dir, bytes });
             }
         }
     }
     Ok((title(pair), steps))
 }
 
-impl Replay {
-    /// Plays the steps, tells each to `say`, and counts the differences. Fails where the conversation cannot go on.
-    pub fn play(&self, steps: &[Step], mut say: impl FnMut(&str)) -> Result<usize, String> {
+impl ReplayOptions {
+    /// Plays the steps, passes each to `print`, and counts the differences. Fails if the conversation cannot continue.
+    pub fn play(&self, steps: &[ReplayStep], mut print: impl FnMut(&str)) -> Result<usize, String> {
         let mut links = BTreeMap::new();
-        let mut ids = Ids::default();
+        let mut ids = IdMapping::default();
         let mut differences = 0;
         let ends: BTreeMap<u64, usize> = steps.iter().map(|step| step.conn).zip(0..).collect();
-        for (index, Step { t, conn, dir, bytes }) in steps.iter().enumerate() {
+        for (index, ReplayStep { t, conn, dir, bytes }) in steps.iter().enumerate() {
             let pause = Duration::from_secs_f64((t - steps[index.saturating_sub(1)].t).clamp(0.0, 60.0));
-            let ours = (*dir == Direction::ToServer) == matches!(self.side, Side::Client(_));
-            if ours && self.pace {
+            let ours = (*dir == TrafficDirection::ToServer) == matches!(self.side, ReplaySide::Client(_));
+            if ours && self.keeps_timing {
                 std::thread::sleep(pause);
             }
             let failed =
@@ -100,25 +107,27 @@ impl Replay {
                 let _ = link.get_ref().shutdown(Shutdown::Write);
             } else if ours {
                 let changed = ids.translate(&raw);
-                say(&format!("#{conn} > {}", shown(changed.as_deref().unwrap_or(&raw))));
+                print(&format!("#{conn} > {}", display_line(changed.as_deref().unwrap_or(&raw))));
                 let sent = link.get_ref().write_all(changed.as_ref().map_or(bytes, |line| line.as_bytes()));
                 sent.map_err(|error| failed(format!("cannot send: {error}")))?;
             } else if !bytes.is_empty() {
                 let live = next_line(link, &raw, self.timeout + pause);
-                let live = live.map_err(|why| failed(format!("{why}; expected {}", shown(&raw))))?;
-                say(&format!("#{conn} < {}", shown(&live)));
+                let live = live.map_err(|why| failed(format!("{why}; expected {}", display_line(&raw))))?;
+                print(&format!("#{conn} < {}", display_line(&live)));
                 found = ids.compare(&raw, &live);
             }
             if ends[conn] == index {
                 let more = next_line(link, "\n", LINGER);
-                found.extend(more.map(|line| Finding::Note(format!("after the recorded end: {}", shown(&line)))));
+                found.extend(
+                    more.map(|line| ReplayFinding::Note(format!("after the recorded end: {}", display_line(&line)))),
+                );
                 links.remove(conn);
             }
             for finding in found {
-                let counts = self.strict || matches!(finding, Finding::Difference(_));
-                let (Finding::Difference(text) | Finding::Note(text)) = finding;
+                let counts = self.strict || matches!(finding, ReplayFinding::Difference(_));
+                let (ReplayFinding::Difference(text) | ReplayFinding::Note(text)) = finding;
                 differences += usize::from(counts);
-                say(&format!("    {}: {}", if counts { "DIFFERS" } else { "note" }, clipped(&text, 1200)));
+                print(&format!("    {}: {}", if counts { "DIFFERS" } else { "note" }, clipped(&text, 1200)));
             }
         }
         Ok(differences)
@@ -127,18 +136,20 @@ impl Replay {
     fn open(&self, first: bool, pause: Duration) -> Result<BufReader<TcpStream>, String> {
         let wait = if first { Duration::MAX } else { self.timeout + pause };
         let stream = match &self.side {
-            Side::Client(to) => {
+            ReplaySide::Client(to) => {
                 connect(to, self.timeout).map_err(|error| format!("cannot connect to {to}: {error}"))?
             }
-            Side::Server(callers) => callers.recv_timeout(wait).map_err(|_| "the client did not connect again")?,
+            ReplaySide::Server(callers) => {
+                callers.recv_timeout(wait).map_err(|_| "the client did not connect again")?
+            }
         };
         let set = stream.set_read_timeout(Some(LINGER)).and(stream.set_write_timeout(Some(self.timeout)));
         set.and(stream.set_nodelay(true)).map(|()| BufReader::new(stream)).map_err(|error| error.to_string())
     }
 }
 
-/// The next line, or what has come of it in time. Heartbeats follow the program's own clock, so unexpected ones are
-/// skipped.
+/// Reads the next line, or as much of it as arrives in time. Unexpected heartbeats are skipped, because their timing is
+/// up to the program.
 fn next_line(link: &mut BufReader<TcpStream>, recorded: &str, within: Duration) -> Result<String, String> {
     let started = Instant::now();
     let mut line = Vec::new();
@@ -151,7 +162,7 @@ fn next_line(link: &mut BufReader<TcpStream>, recorded: &str, within: Duration) 
             Ok(1) if byte == *b"\n" && skips && kind(&text(&line)).eq_ignore_ascii_case("heartbeat") => line.clear(),
             Ok(1) => line.extend(byte),
             Err(_) if !recorded.ends_with('\n') && parse(&text(&line)).is_some() => break,
-            Err(error) if is_pause(&error) => {}
+            Err(error) if is_would_block(&error) => {}
             _ => {
                 why = "the program closed the connection".to_owned();
                 break;

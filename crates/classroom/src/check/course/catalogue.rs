@@ -1,4 +1,5 @@
-//! The messages of `sd_2026_2_v1` as a table, their strict validation, and the identity of the checker.
+//! The message schemas of protocol `sd_2026_2_v1`, their strict validation, and the node identities that the checker
+//! uses.
 
 use std::time::UNIX_EPOCH;
 
@@ -6,15 +7,16 @@ use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::{Builder, Uuid, Variant};
 
-use crate::check::{Finding, Outcome, differs, failed, require};
+use crate::check::{CaseFinding, CaseOutcome, differs, failed, require};
 
 pub(crate) const GROUP: &str = "grupo_98";
 pub(super) const VERSION: &str = "sd_2026_2_v1";
 pub(super) const IDENTITY: &str = "group_label node_id node_label node_role";
 
-/// Each row is a name and its keys. `key=rule` names another row or a rule of [`check`], and a bare key is a whole
-/// number. `+ROW` includes a row, and `!` forbids further keys. Before a rule, `?` allows null and `*` means a list.
-const SHAPES: &str = "\
+/// The message schemas, one per line: a name followed by its keys. In `key=rule`, the rule is another schema or one
+/// built into [`check`]; a bare key is an integer. `+ROW` includes another schema, and `!` forbids extra keys. A rule
+/// prefixed with `?` allows null, and with `*` means a list.
+const SCHEMAS: &str = "\
 ENVELOPE type=text message_id=id request_id=id timestamp_ms source=NODE destination=NODE payload=ANY
 ANY
 NODE group_label=text node_id=id node_label=text node_role=master|worker|client|collector
@@ -61,16 +63,16 @@ performance_report uptime_seconds tasks_pending tasks_running tasks_completed ta
     workers_active_here workers_busy workers_idle workers_reserved workers_lent workers_received workers_unavailable \
     thresholds=LIMITS loans=*LISTED neighbors=*NEIGHBOUR";
 
-fn row(name: &str) -> Option<Vec<(&'static str, &'static str)>> {
-    let words = SHAPES.lines().map(|line| line.split(' ')).find(|words| words.clone().next() == Some(name))?;
+fn schema_fields(name: &str) -> Option<Vec<(&'static str, &'static str)>> {
+    let words = SCHEMAS.lines().map(|line| line.split(' ')).find(|words| words.clone().next() == Some(name))?;
     let key = |word: &'static str| vec![word.split_once('=').unwrap_or((word, "whole"))];
-    Some(words.skip(1).flat_map(|word| word.strip_prefix('+').and_then(row).unwrap_or(key(word))).collect())
+    Some(words.skip(1).flat_map(|word| word.strip_prefix('+').and_then(schema_fields).unwrap_or(key(word))).collect())
 }
 
-fn check(value: &Value, rule: &str, path: &str) -> Outcome {
+fn check(value: &Value, rule: &str, path: &str) -> CaseOutcome {
     let wrong = |key| failed(key).with(format!("{path} = {value}"));
     let is_random = |id: Uuid| id.get_version_num() == 4 && id.get_variant() == Variant::RFC4122;
-    match (rule, value, row(rule)) {
+    match (rule, value, schema_fields(rule)) {
         (_, Value::Null, _) if rule.starts_with('?') => Ok(()),
         _ if rule.starts_with('?') => check(value, &rule[1..], path),
         (_, Value::Array(all), _) if rule.starts_with('*') => all.iter().try_for_each(|it| check(it, &rule[1..], path)),
@@ -84,7 +86,7 @@ fn check(value: &Value, rule: &str, path: &str) -> Outcome {
             extra.map_or(Ok(()), |key| Err(failed("ct-extra-key").with(format!("{path}.{key}"))))
         }
         ("id", ..) => require(text(value).len() == 36 && text(value).parse().is_ok_and(is_random), wrong("ct-uuid")),
-        // One team's rules allow it there.
+        // One team's specification allows a null epoch in heartbeats.
         ("whole", Value::Null, _) if path == "heartbeat.assignment_epoch" => {
             Err(differs("ct-null-epoch").with(format!("{path} = null")))
         }
@@ -96,8 +98,8 @@ fn check(value: &Value, rule: &str, path: &str) -> Outcome {
     }
 }
 
-/// Everything that is wrong with one message, whatever came before it.
-pub(super) fn validate(message: &Value) -> Vec<Finding> {
+/// Validates one message on its own, and returns all findings.
+pub(super) fn validate(message: &Value) -> Vec<CaseFinding> {
     let kind = text(&message["type"]);
     let source = &message["source"];
     let payload = &message["payload"];
@@ -112,8 +114,9 @@ pub(super) fn validate(message: &Value) -> Vec<Finding> {
     let fits = fits && (role != "worker" || label.contains("_master_"));
     let mut all = vec![
         check(message, "ENVELOPE", kind),
-        row(kind).ok_or(differs("ct-own-type").with(kind)).and_then(|_| check(payload, kind, kind)),
-        // A team's own tools never talk to another team.
+        schema_fields(kind).ok_or(differs("ct-own-type").with(kind)).and_then(|_| check(payload, kind, kind)),
+        // Any label is allowed in these messages, because they come from a team's own tools and never reach another
+        // team.
         require(fits || ["task_submit", "metrics_request"].contains(&kind), failed("ct-label").with(label)),
         require(kind != "notify_worker_returned" || role == "master", failed("ct-worker-notifies")),
     ];
@@ -135,13 +138,13 @@ pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Small enough to add to; 0 for anything but a whole number.
+/// Reads an integer, capped so that adding to it cannot overflow. Returns 0 for any other value.
 pub(super) fn number(value: &Value) -> u64 {
     value.as_u64().unwrap_or(0).min(1 << 53)
 }
 
-/// The object `more`, with the space-separated `keys` of `from` added.
-pub(super) fn pick(from: &Value, keys: &str, mut more: Value) -> Value {
+/// Copies the space-separated `keys` of `from` into the object `more`, and returns it.
+pub(super) fn copy_keys(from: &Value, keys: &str, mut more: Value) -> Value {
     keys.split(' ').for_each(|key| more[key] = from[key].clone());
     more
 }
@@ -150,33 +153,34 @@ pub(super) fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
-/// The ids ignore the seed: a program answers a known request id from its cache, so a second check would test nothing.
+/// Builds an envelope. Its ids do not depend on the seed: a program answers a known request id from its cache, so a
+/// second check would test nothing.
 pub(super) fn envelope(kind: &str, from: &Value, to: &Value, payload: Value) -> Value {
     json!({"version": VERSION, "type": kind, "message_id": Uuid::new_v4(), "request_id": Uuid::new_v4(),
-        "timestamp_ms": now_ms(), "source": pick(from, IDENTITY, json!({})), "destination": pick(to, IDENTITY, json!({})),
+        "timestamp_ms": now_ms(), "source": copy_keys(from, IDENTITY, json!({})), "destination": copy_keys(to, IDENTITY, json!({})),
         "payload": payload})
 }
 
 pub(super) fn reply(to: &Value, kind: &str, payload: Value) -> Value {
-    pick(to, "request_id", envelope(kind, &to["destination"], &to["source"], payload))
+    copy_keys(to, "request_id", envelope(kind, &to["destination"], &to["source"], payload))
 }
 
-/// The id follows from the label, so that every check is the same node to a program.
+/// Builds a node identity. The id is derived from the label, so that a program sees the same node in every check.
 pub(super) fn node(group: &str, label: String, role: &str) -> Value {
     let id = Builder::from_random_bytes(Uuid::new_v5(&Uuid::nil(), label.as_bytes()).into_bytes()).into_uuid();
     json!({"group_label": group, "node_id": id, "node_label": label, "node_role": role})
 }
 
-pub(super) fn located(node: &Value, at: &Address) -> Value {
-    pick(node, IDENTITY, json!({"host": at.host.to_string(), "port": at.port}))
+pub(super) fn with_address(node: &Value, at: &Address) -> Value {
+    copy_keys(node, IDENTITY, json!({"host": at.host.to_string(), "port": at.port}))
 }
 
-/// The checker's masters, counted from 0.
-pub(super) fn own_master(index: usize) -> Value {
+/// The identity of the checker's fake master with this zero-based index.
+pub(super) fn checker_master(index: usize) -> Value {
     node(GROUP, format!("{GROUP}_master_{:02}", index + 1), "master")
 }
 
-/// The workers that the checker plays, counted from 0.
+/// The identity of a fake worker of `master`, by zero-based index.
 pub(super) fn worker_of(master: &Value, index: usize) -> Value {
     node(text(&master["group_label"]), format!("{}_worker_{}", text(&master["node_label"]), 91 + index), "worker")
 }
@@ -186,11 +190,12 @@ fn collector() -> Value {
         "node_label": "grupo_00_collector_01", "node_role": "collector"})
 }
 
-/// The manifest of the checker and the partner, with a master at each address.
+/// Builds the node manifest of the checker or the practice partner, with one master per address.
 pub fn manifest(masters: &[Address], reports: Option<Address>) -> Value {
-    let mut nodes: Vec<_> = masters.iter().enumerate().map(|(index, at)| located(&own_master(index), at)).collect();
-    nodes.extend(nodes.first().map(|home| pick(&worker_of(home, 0), IDENTITY, json!({"home_master": home}))));
-    let mut collector = located(&collector(), &reports.unwrap_or(Address::of(([127, 0, 0, 1], 9100).into())));
+    let mut nodes: Vec<_> =
+        masters.iter().enumerate().map(|(index, at)| with_address(&checker_master(index), at)).collect();
+    nodes.extend(nodes.first().map(|home| copy_keys(&worker_of(home, 0), IDENTITY, json!({"home_master": home}))));
+    let mut collector = with_address(&collector(), &reports.unwrap_or(Address::of(([127, 0, 0, 1], 9100).into())));
     nodes.iter_mut().chain([&mut collector]).for_each(|node| node["version"] = json!(VERSION));
     json!({"version": VERSION, "group_label": GROUP, "nodes": nodes, "telemetry_destination": collector})
 }

@@ -1,4 +1,5 @@
-//! The checker as the neighbours and the collector of a master that lends and borrows.
+//! The 2026/2 loan cases. The checker acts as the neighbours of the master under test, and as the collector of its
+//! reports.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -11,307 +12,330 @@ use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::MOMENT;
+use super::SHORT_DELAY;
 use super::catalogue::{
-    IDENTITY, envelope, located, now_ms, number, own_master, pick, reply, text, validate, worker_of,
+    IDENTITY, checker_master, copy_keys, envelope, now_ms, number, reply, text, validate, with_address, worker_of,
 };
-use super::master::{dial, drain, enrol, enrol_number, known, register, submit};
-use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, is_refusal, payload, reason, same};
-use crate::check::{Outcome, PLAN_TIMEOUT, Run, differs, failed, not_applicable, not_reached, require, within};
-use crate::socket::{Channel, Event, Heard, Server, lock};
+use super::connection::{
+    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, is_refusal, payload, reason,
+    require_equal,
+};
+use super::master::{checked_master, connect, drain, register, register_free_worker, register_worker, submit};
+use crate::check::{
+    CaseOutcome, CheckRun, SPEC_TIMEOUT, differs, failed, not_applicable, not_reached, poll_until, require,
+};
+use crate::socket::{JsonListener, LoggedChannel, ReceivedLine, TranscriptEvent, lock};
 
-/// A little more than a lender refuses an asker after its last request.
+/// Slightly longer than the time for which a lender refuses a requester after its last request.
 const COOL_DOWN: Duration = Duration::from_millis(5500);
-/// A little more than three samples of the queue.
-const SAMPLES: Duration = Duration::from_millis(3500);
-/// How many reports are kept for the cases that wait.
+/// Slightly longer than a master takes to sample its queue three times.
+const SAMPLING_TIME: Duration = Duration::from_millis(3500);
+/// The maximum number of performance reports buffered for waiting cases.
 const MAX_REPORTS: usize = 1000;
 
 pub(super) fn new_loan(worker: &Value, home: &Value, target: &Value, epoch: u64) -> Value {
     let label = format!("{}_loan_{:06}", text(&home["node_label"]), epoch.div_ceil(2) % 1_000_000);
-    json!({"loan_id": Uuid::new_v4(), "loan_label": label, "worker": pick(worker, IDENTITY, json!({})),
+    json!({"loan_id": Uuid::new_v4(), "loan_label": label, "worker": copy_keys(worker, IDENTITY, json!({})),
         "home_master": home, "target_master": target, "assignment_epoch": epoch})
 }
 
 pub(super) fn release(loan: &Value) -> Value {
-    let order = pick(loan, PLACE, json!({"reason": "load_normalized"}));
-    envelope("command_release", &loan["target_master"], &loan["worker"], order)
+    let command = copy_keys(loan, ASSIGNMENT_KEYS, json!({"reason": "load_normalized"}));
+    envelope("command_release", &loan["target_master"], &loan["worker"], command)
 }
 
 /// The payload of `notify_worker_returned`.
-fn notice(loan: &Value) -> Value {
+fn return_notice(loan: &Value) -> Value {
     let epoch = number(&loan["assignment_epoch"]) + 1;
-    pick(loan, "loan_id loan_label worker", json!({"assignment_epoch": epoch, "loan_state": "closed"}))
+    copy_keys(loan, "loan_id loan_label worker", json!({"assignment_epoch": epoch, "loan_state": "closed"}))
 }
 
 #[derive(Default)]
-struct Mood {
-    /// The next request for help is left to the case.
-    is_asked: bool,
+struct FakeNeighbourState {
+    /// Whether the next request for help is passed to the running case instead of being answered automatically.
+    defers_request: bool,
     is_dead: bool,
-    /// When the latest request for help came.
+    /// When the latest request for help arrived.
     asked_at: Option<Instant>,
-    /// The payload of `loan_status` for its latest loan.
+    /// The `loan_status` payload for this neighbour's latest loan.
     status: Value,
 }
 
-/// A master that the checker plays. It answers in the background, between the cases too.
-struct Neighbour {
+/// A fake neighbouring master. It answers in the background, even between cases.
+struct FakeNeighbour {
     me: Value,
-    server: Server,
-    mood: Arc<Mutex<Mood>>,
-    /// When it last asked the checked master for help.
-    has_asked: Cell<Option<Instant>>,
+    server: JsonListener,
+    behaviour: Arc<Mutex<FakeNeighbourState>>,
+    /// When this neighbour last asked the checked master for help.
+    last_request: Cell<Option<Instant>>,
 }
 
-impl Neighbour {
-    fn open(run: &Run, index: usize) -> Outcome<Neighbour> {
-        let shared = Arc::new(Mutex::new(Mood::default()));
-        let mood = shared.clone();
+impl FakeNeighbour {
+    fn open(run: &CheckRun, index: usize) -> CaseOutcome<FakeNeighbour> {
+        let shared = Arc::new(Mutex::new(FakeNeighbourState::default()));
+        let behaviour = shared.clone();
         let ip = run.connect()?.local().ip();
         let server = run.listen(run.options.neighbours.get(index).copied(), move |link, got| {
-            let mut mood = lock(&shared);
+            let mut behaviour = lock(&shared);
             let mut got = got.clone();
-            let is_known = got["payload"]["loan_id"] == mood.status["loan_id"];
-            got["destination"] = own_master(index);
+            let is_known = got["payload"]["loan_id"] == behaviour.status["loan_id"];
+            got["destination"] = checker_master(index);
             if got["type"] == "request_help" {
-                mood.asked_at = Some(Instant::now());
+                behaviour.asked_at = Some(Instant::now());
             }
             match text(&got["type"]) {
-                "request_help" if std::mem::take(&mut mood.is_asked) => return false,
-                _ if mood.is_dead => link.close(),
-                "get_loan_status" if is_known => link.send(&reply(&got, "loan_status", mood.status.clone())),
-                "confirm_loan" if is_known && mood.status["loan_state"] == "committed" => {
-                    link.send(&reply(&got, "loan_committed", pick(&mood.status, "loan loan_state", json!({}))));
+                "request_help" if std::mem::take(&mut behaviour.defers_request) => return false,
+                _ if behaviour.is_dead => link.close(),
+                "get_loan_status" if is_known => link.send(&reply(&got, "loan_status", behaviour.status.clone())),
+                "confirm_loan" if is_known && behaviour.status["loan_state"] == "committed" => {
+                    link.send(&reply(
+                        &got,
+                        "loan_committed",
+                        copy_keys(&behaviour.status, "loan loan_state", json!({})),
+                    ));
                 }
-                _ => answer_plainly(link, &got),
+                _ => answer_by_default(link, &got),
             }
             got["version"].is_null() || got["type"] == "request_help" || text(&got["type"]).starts_with("task_")
         })?;
         let ip = Some(server.address.ip()).filter(|it| !it.is_unspecified()).unwrap_or(ip);
-        Ok(Neighbour {
-            me: located(&own_master(index), &Address::of((ip, server.address.port()).into())),
+        Ok(FakeNeighbour {
+            me: with_address(&checker_master(index), &Address::of((ip, server.address.port()).into())),
             server,
-            mood,
-            has_asked: Cell::default(),
+            behaviour,
+            last_request: Cell::default(),
         })
     }
 
-    /// Both neighbours, if the master accepts the first.
-    fn both(run: &Run) -> Outcome<Rc<[Neighbour; 2]>> {
-        let both = run.keep(|| Ok([Neighbour::open(run, 0)?, Neighbour::open(run, 1)?]))?;
+    /// Returns the two fake neighbours. Fails if the master under test does not accept the first.
+    fn both(run: &CheckRun) -> CaseOutcome<Rc<[FakeNeighbour; 2]>> {
+        let both = run.fixture(|| Ok([FakeNeighbour::open(run, 0)?, FakeNeighbour::open(run, 1)?]))?;
         both[0].introduce(run).map(|()| both)
     }
 
-    fn introduce(&self, run: &Run) -> Outcome {
+    fn introduce(&self, run: &CheckRun) -> CaseOutcome {
         let got = self.ask(run, "get_loan_status", json!({"loan_id": Uuid::new_v4()}))?;
         require(!reason(&got).contains("identity_conflict"), not_reached("ct-stranger").with(&self.me["node_label"]))?;
-        same(&payload(&got, "loan_status")?, &json!({"loan_state": "unknown"}), "loan_state")
+        require_equal(&payload(&got, "loan_status")?, &json!({"loan_state": "unknown"}), "loan_state")
     }
 
-    fn ask(&self, run: &Run, kind: &str, payload: Value) -> Outcome<Value> {
-        dial(run, &self.me)?.ask(kind, payload)
+    fn ask(&self, run: &CheckRun, kind: &str, payload: Value) -> CaseOutcome<Value> {
+        connect(run, &self.me)?.ask(kind, payload)
     }
 
-    fn hear(&self, run: &Run, kinds: &str, loan: &Value) -> Outcome<Call> {
+    fn receive(&self, run: &CheckRun, kinds: &str, loan: &Value) -> CaseOutcome<IncomingMessage> {
         let is_about = |payload: &Value| payload.get("loan").unwrap_or(payload)["loan_id"] == loan["loan_id"];
-        let is_it = |got: &Value| kinds.split('/').any(|kind| got["type"] == kind) && is_about(&got["payload"]);
-        arrival(run, &self.server, run.patience(), is_it)?.ok_or(failed("ct-not-sent").with(kinds))
+        let is_wanted = |got: &Value| kinds.split('/').any(|kind| got["type"] == kind) && is_about(&got["payload"]);
+        await_message(run, &self.server, run.wait_limit(), is_wanted)?.ok_or(failed("ct-not-sent").with(kinds))
     }
 
     /// Fills the master's queue, and waits until it asks for help.
-    fn saturate(&self, run: &Run) -> Outcome<Call> {
-        lock(&self.mood).is_asked = true;
-        // A slow master may ask before it has taken all tasks, and does not wait long for the answer.
-        let call = submit(run, 40, || lock(&self.mood).is_asked).map(|_| self.hear(run, "request_help", &Value::Null));
-        lock(&self.mood).is_asked = false;
-        call?.map_err(|_| not_reached("ct-never-asks"))
+    fn saturate(&self, run: &CheckRun) -> CaseOutcome<IncomingMessage> {
+        lock(&self.behaviour).defers_request = true;
+        // Stop submitting once the request arrives: a slow master may ask before it has accepted all tasks, and its
+        // request soon times out.
+        let incoming = submit(run, 40, || lock(&self.behaviour).defers_request)
+            .map(|_| self.receive(run, "request_help", &Value::Null));
+        lock(&self.behaviour).defers_request = false;
+        incoming?.map_err(|_| not_reached("ct-never-asks"))
     }
 
-    /// Asks for help, under the address of `me`.
-    fn ask_for_help(&self, run: &Run, me: &Value, load: u64) -> Outcome<Value> {
-        self.has_asked.set(Some(Instant::now()));
+    /// Sends a request for help, with `me` as the requester's identity and address.
+    fn ask_for_help(&self, run: &CheckRun, me: &Value, load: u64) -> CaseOutcome<Value> {
+        self.last_request.set(Some(Instant::now()));
         self.ask(run, "request_help", json!({"requester_master": me, "workers_needed": 1, "tasks_pending": load}))
     }
 
-    /// Cancels the loan, if it is one.
-    fn cancel(&self, run: &Run, loan: &Value) {
+    /// Cancels `loan`, if it has a loan id.
+    fn cancel(&self, run: &CheckRun, loan: &Value) {
         loan.get("loan_id").map(|id| self.ask(run, "cancel_loan", json!({"loan_id": id})));
     }
 }
 
-/// Keeps the queue empty and the workers alive.
-fn idle(workers: &[Talk], time: Duration) -> Outcome {
-    within(time, || drain(workers).map(|_| sleep(MOMENT)).map(|()| None::<()>)).map(drop)
+/// Keeps the master's queue empty and the workers alive for `time`.
+fn idle(workers: &[EnvelopeConn], time: Duration) -> CaseOutcome {
+    poll_until(time, || drain(workers).map(|_| sleep(SHORT_DELAY)).map(|()| None::<()>)).map(drop)
 }
 
-/// Lets other cases run as long as they `may_begin`. They leave this worker alone.
-fn make_way(run: &Run, worker: &Value, may_begin: impl Fn() -> bool) -> Outcome {
-    let known = known(run)?;
-    known.held.borrow_mut().push(worker["node_id"].clone());
+/// Lets other cases run for as long as `may_begin` returns true. They do not use this worker.
+fn yield_to_other_cases(run: &CheckRun, worker: &Value, may_begin: impl Fn() -> bool) -> CaseOutcome {
+    let known = checked_master(run)?;
+    known.reserved_workers.borrow_mut().push(worker["node_id"].clone());
     let mut outcome = Ok(());
-    while outcome.is_ok() && run.has_company() && may_begin() {
-        outcome = run.meanwhile();
+    while outcome.is_ok() && run.can_yield() && may_begin() {
+        outcome = run.yield_now();
     }
-    known.held.borrow_mut().pop();
+    known.reserved_workers.borrow_mut().pop();
     outcome
 }
 
-/// An offer of the checked master, to which the checker has added two idle workers.
-pub(super) struct Lending<'a> {
-    run: &'a Run,
-    askers: Rc<[Neighbour; 2]>,
-    /// The index of the asker that has got the offer.
-    turn: usize,
-    workers: [Talk<'a>; 2],
+/// The state of a lending case: the checker has registered two idle workers with the master, and has received a loan
+/// offer from it.
+pub(super) struct LendingCase<'a> {
+    run: &'a CheckRun,
+    requesters: Rc<[FakeNeighbour; 2]>,
+    /// The index of the requester that received the offer.
+    requester_index: usize,
+    workers: [EnvelopeConn<'a>; 2],
     loan: Value,
     expires: Instant,
 }
 
-impl<'a> Lending<'a> {
-    pub(super) fn play(run: &'a Run, case: fn(&mut Self) -> Outcome) -> Outcome {
-        let askers = Neighbour::both(run)?;
-        let known = known(run)?;
+impl<'a> LendingCase<'a> {
+    pub(super) fn play(run: &'a CheckRun, case: fn(&mut Self) -> CaseOutcome) -> CaseOutcome {
+        let requesters = FakeNeighbour::both(run)?;
+        let known = checked_master(run)?;
         known.refusal.borrow().clone().map_or(Ok(()), Err)?;
-        let workers = [enrol(run, 0)?, enrol(run, 1)?];
-        let mut lending = Lending { run, askers, turn: 0, workers, loan: Value::Null, expires: Instant::now() };
+        let workers = [register_free_worker(run, 0)?, register_free_worker(run, 1)?];
+        let mut lending =
+            LendingCase { run, requesters, requester_index: 0, workers, loan: Value::Null, expires: Instant::now() };
         let offer = lending.offer().inspect_err(|finding| {
             if ["ct-no-offer", "ct-askers-load"].contains(&finding.key) && !run.is_shared() {
                 known.refusal.replace(Some(finding.clone()));
             }
         });
         let outcome = offer.and_then(|()| case(&mut lending));
-        lending.asker().cancel(run, &lending.loan);
+        lending.requester().cancel(run, &lending.loan);
         outcome
     }
 
-    fn asker(&self) -> &Neighbour {
-        &self.askers[self.turn]
+    fn requester(&self) -> &FakeNeighbour {
+        &self.requesters[self.requester_index]
     }
 
-    /// Gets an offer. The neighbours take turns, because a lender refuses each for a while after its last request.
-    fn offer(&mut self) -> Outcome {
-        let askers = self.askers.clone();
-        let is_due = self.run.options.neighbours.len() > 1 && askers[1].has_asked < askers[0].has_asked;
-        self.turn = usize::from(is_due && askers[1].introduce(self.run).is_ok());
-        let me = &askers[self.turn].me;
+    /// Obtains a loan offer. The two neighbours alternate, because a lender refuses a requester for a while after its
+    /// last request.
+    fn offer(&mut self) -> CaseOutcome {
+        let requesters = self.requesters.clone();
+        let is_due = self.run.options.neighbours.len() > 1 && requesters[1].last_request < requesters[0].last_request;
+        self.requester_index = usize::from(is_due && requesters[1].introduce(self.run).is_ok());
+        let me = &requesters[self.requester_index].me;
         let mut why = String::new();
-        for (round, rest) in [Duration::ZERO, MOMENT, COOL_DOWN, COOL_DOWN].into_iter().enumerate() {
+        for (round, rest) in [Duration::ZERO, SHORT_DELAY, COOL_DOWN, COOL_DOWN].into_iter().enumerate() {
             idle(&self.workers, rest)?;
-            let is_modest = round == 3 && why == "high_load";
-            let got = self.asker().ask_for_help(self.run, me, if is_modest { 1 } else { 20 })?;
+            let reports_low_load = round == 3 && why == "high_load";
+            let got = self.requester().ask_for_help(self.run, me, if reports_low_load { 1 } else { 20 })?;
             why = reason(&got);
             require(
                 !why.contains("identity_conflict"),
-                not_reached("ct-spelling").with(pick(me, "host port", json!({}))),
+                not_reached("ct-spelling").with(copy_keys(me, "host port", json!({}))),
             )?;
             if got["type"] != "response_rejected" {
                 let offer = payload(&got, "response_accepted")?;
                 self.loan = offer["loan"].clone();
                 let reserved = Duration::from_millis(number(&offer["reservation_timeout_ms"]).min(60_000));
                 self.expires = Instant::now() + reserved;
-                require(!is_modest, failed("ct-askers-load"))?;
+                require(!reports_low_load, failed("ct-askers-load"))?;
                 require(self.loan["target_master"]["node_id"] == me["node_id"], failed("ct-target"))?;
-                same(&self.loan["target_master"], me, "host port")?;
-                announced(self.run, &self.loan["home_master"], &got)?;
-                self.fetch_offered()?;
-                return self.lent().map_or(Ok(()), |it| same(&self.loan, &notice(&it.place), "assignment_epoch"));
+                require_equal(&self.loan["target_master"], me, "host port")?;
+                check_announced_address(self.run, &self.loan["home_master"], &got)?;
+                self.connect_offered_worker()?;
+                return self.offered_worker().map_or(Ok(()), |it| {
+                    require_equal(&self.loan, &return_notice(&it.assignment), "assignment_epoch")
+                });
             }
         }
         let is_stuck = !self.loan.is_null() && why.contains("workers");
         Err(if is_stuck { failed("ct-not-free") } else { not_reached("ct-no-offer") }.with(why))
     }
 
-    /// Connects the offered worker, if it is one of an earlier case that the master has not forgotten.
-    fn fetch_offered(&mut self) -> Outcome {
-        let known = known(self.run)?;
+    /// Reconnects the offered worker if it is a fake worker that the master remembers from an earlier case.
+    fn connect_offered_worker(&mut self) -> CaseOutcome {
+        let known = checked_master(self.run)?;
         let worker = &self.loan["worker"];
-        require(!known.held.borrow().contains(&worker["node_id"]), failed("ct-offered-twice"))?;
-        if let Some(number) = known.number_of(worker).filter(|_| self.lent().is_none()) {
-            self.workers[1] = enrol_number(self.run, number)?;
+        require(!known.reserved_workers.borrow().contains(&worker["node_id"]), failed("ct-offered-twice"))?;
+        if let Some(number) = known.number_of(worker).filter(|_| self.offered_worker().is_none()) {
+            self.workers[1] = register_worker(self.run, number)?;
         }
         Ok(())
     }
 
-    /// The offered worker, unless it is one of the master's real ones.
-    fn lent(&self) -> Option<&Talk<'a>> {
+    /// The connection of the offered worker. `None` if the master has offered one of its real workers.
+    fn offered_worker(&self) -> Option<&EnvelopeConn<'a>> {
         self.workers.iter().find(|it| it.me["node_id"] == self.loan["worker"]["node_id"])
     }
 
     fn confirmation(&self) -> Value {
-        envelope("confirm_loan", &self.asker().me, &self.workers[0].other, pick(&self.loan, PLACE, json!({})))
+        envelope(
+            "confirm_loan",
+            &self.requester().me,
+            &self.workers[0].peer,
+            copy_keys(&self.loan, ASSIGNMENT_KEYS, json!({})),
+        )
     }
 
-    fn send(&self, request: &Value) -> Outcome<Value> {
-        dial(self.run, &self.asker().me)?.exchange(request)
+    fn send(&self, request: &Value) -> CaseOutcome<Value> {
+        connect(self.run, &self.requester().me)?.exchange(request)
     }
 
-    fn confirm(&self, request: &Value) -> Outcome {
-        same(&payload(&self.send(request)?, "loan_committed")?, &json!({"loan": self.loan}), "loan")
+    fn confirm(&self, request: &Value) -> CaseOutcome {
+        require_equal(&payload(&self.send(request)?, "loan_committed")?, &json!({"loan": self.loan}), "loan")
     }
 
-    fn is(&self, state: &str) -> Outcome {
-        let got = self.asker().ask(self.run, "get_loan_status", pick(&self.loan, "loan_id", json!({})))?;
-        same(&payload(&got, "loan_status")?, &json!({"loan_state": state}), "loan_state")
+    fn expect_state(&self, state: &str) -> CaseOutcome {
+        let got = self.requester().ask(self.run, "get_loan_status", copy_keys(&self.loan, "loan_id", json!({})))?;
+        require_equal(&payload(&got, "loan_status")?, &json!({"loan_state": state}), "loan_state")
     }
 
-    /// The rest of a committed loan. `away` runs while the worker is gone, which then registers at home `returns`
-    /// times.
-    fn travel(&self, returns: usize, away: impl FnOnce() -> Outcome) -> Outcome {
+    /// Plays a committed loan to its end. `away` runs while the worker is lent. The worker then registers at home
+    /// `returns` times.
+    fn complete_loan(&self, returns: usize, away: impl FnOnce() -> CaseOutcome) -> CaseOutcome {
         let run = self.run;
         let loan = &self.loan;
         let mut home = Vec::new();
         let absence;
-        if let Some(worker) = self.lent() {
-            // Some masters give the order only when the worker calls.
-            worker.link.send(&worker.message("task_request", worker.place.clone()));
-            same(&worker.hear("command_redirect")?["payload"], &json!({"loan": loan}), "loan")?;
+        if let Some(worker) = self.offered_worker() {
+            // Some masters only send the redirect when the worker asks for work.
+            worker.link.send(&worker.message("task_request", worker.assignment.clone()));
+            require_equal(&worker.receive("command_redirect")?["payload"], &json!({"loan": loan}), "loan")?;
             worker.link.close();
             absence = away();
             for _ in 0..returns {
-                let (talk, got) = register(run, &worker.me, loan)?;
-                same(&payload(&got, "registration_ack")?, &notice(loan), "assignment_epoch")?;
-                home.push(talk);
+                let (conn, got) = register(run, &worker.me, loan)?;
+                require_equal(&payload(&got, "registration_ack")?, &return_notice(loan), "assignment_epoch")?;
+                home.push(conn);
             }
         } else {
-            let (link, _) = self.asker().hear(run, "register_temporary_worker", loan)?;
+            let (link, _) = self.requester().receive(run, "register_temporary_worker", loan)?;
             absence = away();
             link.send(&release(loan));
         }
-        let told = self.asker().hear(run, "notify_worker_returned", loan).map_err(|_| failed("ct-no-notice"))?;
-        same(&told.1["payload"], &notice(loan), "loan_label worker assignment_epoch")
-            .and(self.is("closed"))
+        let notified =
+            self.requester().receive(run, "notify_worker_returned", loan).map_err(|_| failed("ct-no-notice"))?;
+        require_equal(&notified.1["payload"], &return_notice(loan), "loan_label worker assignment_epoch")
+            .and(self.expect_state("closed"))
             .and(absence)
     }
 
-    pub(super) fn whole(&mut self) -> Outcome {
-        self.whole_with(|| Ok(()))
+    pub(super) fn full_loan(&mut self) -> CaseOutcome {
+        self.full_loan_with(|| Ok(()))
     }
 
-    /// A whole loan, with the wrong and the repeated confirmation of CT_12. `away` runs while the worker is gone.
-    fn whole_with(&self, away: impl FnOnce() -> Outcome) -> Outcome {
-        let is_twisted = self.run.also("CT_12-LEND");
-        let is_plain = self.run.also("CT_08-LEND");
+    /// Runs a complete loan, including the stale and duplicate confirmations of CT_12 if that case is covered. `away`
+    /// runs while the worker is lent.
+    fn full_loan_with(&self, away: impl FnOnce() -> CaseOutcome) -> CaseOutcome {
+        let tests_bad_confirmations = self.run.covers("CT_12-LEND");
+        let is_plain = self.run.covers("CT_08-LEND");
         let right = self.confirmation();
-        if is_twisted {
+        if tests_bad_confirmations {
             let mut stale = self.confirmation();
             stale["payload"]["assignment_epoch"] = json!(number(&self.loan["assignment_epoch"]).saturating_sub(1));
             require(is_refusal(&self.send(&stale)?), failed("ct-old-epoch"))?;
         }
         self.confirm(&right)?;
-        self.travel(1, || {
-            self.is("committed")?;
-            if is_twisted {
+        self.complete_loan(1, || {
+            self.expect_state("committed")?;
+            if tests_bad_confirmations {
                 self.confirm(&right)?;
             }
             away()
         })?;
-        settle_all(self.run, [(is_plain, "CT_08-LEND"), (is_twisted, "CT_12-LEND")]);
+        pass_covered_cases(self.run, [(is_plain, "CT_08-LEND"), (tests_bad_confirmations, "CT_12-LEND")]);
         Ok(())
     }
 
-    pub(super) fn two_askers(&mut self) -> Outcome {
-        let second = &self.askers[1 - self.turn];
+    pub(super) fn two_requesters(&mut self) -> CaseOutcome {
+        let second = &self.requesters[1 - self.requester_index];
         second.introduce(self.run)?;
         let got = second.ask_for_help(self.run, &second.me, 20)?;
         second.cancel(self.run, &got["payload"]["loan"]);
@@ -319,250 +343,266 @@ impl<'a> Lending<'a> {
         require(got["payload"]["loan"]["worker"] != self.loan["worker"], failed("ct-offered-twice"))
     }
 
-    pub(super) fn expiry(&mut self) -> Outcome {
+    pub(super) fn expiry(&mut self) -> CaseOutcome {
         let run = self.run;
         let start = Instant::now();
         let reserved = self.workers.iter().position(|it| it.me["node_id"] == self.loan["worker"]["node_id"]);
-        if let Some(at) = reserved.filter(|_| run.has_company()) {
-            let other = known(run)?.number_of(&self.workers[1 - at].me).unwrap_or_default();
+        if let Some(at) = reserved.filter(|_| run.can_yield()) {
+            let other = checked_master(run)?.number_of(&self.workers[1 - at].me).unwrap_or_default();
             self.workers[1 - at].link.close();
-            // Once the offer has expired, a case that lends might be offered the same worker.
-            let may_begin = || Instant::now() + 4 * MOMENT < self.expires || !run.is_queued("CT_13");
-            self.workers[at].unattended(|| make_way(run, &self.loan["worker"], may_begin))?;
-            // The next offer needs a pause, which a case that borrows can fill.
+            // Once the offer has expired, another lending case might be offered the same worker.
+            let may_begin = || Instant::now() + 4 * SHORT_DELAY < self.expires || !run.is_queued("CT_13");
+            self.workers[at].keep_alive_during(|| yield_to_other_cases(run, &self.loan["worker"], may_begin))?;
+            // The lender needs a cool-down before its next offer, so run a borrowing case in the meantime.
             run.prefer("CT_14-BORROW CT_11-BORROW");
-            self.workers[1 - at] = enrol_number(run, other)?;
+            self.workers[1 - at] = register_worker(run, other)?;
         }
-        idle(&self.workers, (self.expires + 6 * MOMENT).saturating_duration_since(Instant::now()))?;
+        idle(&self.workers, (self.expires + 6 * SHORT_DELAY).saturating_duration_since(Instant::now()))?;
         let heartbeat = self.workers[reserved.unwrap_or(0)].wait(Duration::ZERO, |got| got["type"] == "heartbeat")?;
-        known(run)?.listened.replace((start.elapsed(), heartbeat));
-        let order = self.lent().map_or(Ok(None), |it| it.wait(MOMENT, |got| got["type"] == "command_redirect"))?;
+        checked_master(run)?.listened.replace((start.elapsed(), heartbeat));
+        let command = self
+            .offered_worker()
+            .map_or(Ok(None), |it| it.wait(SHORT_DELAY, |got| got["type"] == "command_redirect"))?;
         let has_expired = reason(&self.send(&self.confirmation())?).contains("reservation_expired");
-        require(has_expired && order.is_none(), failed("ct-no-expiry"))?;
-        self.is("expired")?;
+        require(has_expired && command.is_none(), failed("ct-no-expiry"))?;
+        self.expect_state("expired")?;
         self.offer()?;
-        if run.also("CT_09") {
-            run.settle("CT_09", self.two_askers());
+        if run.covers("CT_09") {
+            run.finish_covered("CT_09", self.two_requesters());
         }
         Ok(())
     }
 
-    fn confirm_unheard(&self) -> Outcome {
+    fn confirm_ignoring_answer(&self) -> CaseOutcome {
         self.run.connect()?.send(&self.confirmation());
-        sleep(MOMENT);
-        self.is("committed").or_else(|_| self.confirm(&self.confirmation()))
+        sleep(SHORT_DELAY);
+        self.expect_state("committed").or_else(|_| self.confirm(&self.confirmation()))
     }
 
-    pub(super) fn lost_answer(&mut self) -> Outcome {
-        self.confirm_unheard()?;
-        self.travel(1, || self.is("committed"))
+    pub(super) fn lost_answer(&mut self) -> CaseOutcome {
+        self.confirm_ignoring_answer()?;
+        self.complete_loan(1, || self.expect_state("committed"))
     }
 
-    pub(super) fn repeated_return(&mut self) -> Outcome {
-        self.lent().ok_or(not_reached("ct-not-alone"))?;
-        let is_unheard = self.run.also("CT_11-LEND");
-        if is_unheard { self.confirm_unheard() } else { self.confirm(&self.confirmation()) }?;
-        lock(&self.asker().mood).is_dead = true;
-        let outcome = self.travel(2, || if is_unheard { self.is("committed") } else { Ok(()) });
-        lock(&self.asker().mood).is_dead = false;
+    pub(super) fn repeated_return(&mut self) -> CaseOutcome {
+        self.offered_worker().ok_or(not_reached("ct-not-alone"))?;
+        let loses_answer = self.run.covers("CT_11-LEND");
+        if loses_answer { self.confirm_ignoring_answer() } else { self.confirm(&self.confirmation()) }?;
+        lock(&self.requester().behaviour).is_dead = true;
+        let outcome = self.complete_loan(2, || if loses_answer { self.expect_state("committed") } else { Ok(()) });
+        lock(&self.requester().behaviour).is_dead = false;
         outcome?;
-        settle_all(self.run, [(is_unheard, "CT_11-LEND")]);
-        self.workers = [enrol(self.run, 0)?, enrol(self.run, 1)?];
+        pass_covered_cases(self.run, [(loses_answer, "CT_11-LEND")]);
+        self.workers = [register_free_worker(self.run, 0)?, register_free_worker(self.run, 1)?];
         self.offer()
     }
 
-    pub(super) fn reported(&mut self) -> Outcome {
-        self.whole_with(|| {
-            if self.lent().is_some() && self.run.has_company() {
+    pub(super) fn reported(&mut self) -> CaseOutcome {
+        self.full_loan_with(|| {
+            if self.offered_worker().is_some() && self.run.can_yield() {
                 for worker in &self.workers {
                     worker.link.close();
                 }
-                make_way(self.run, &self.loan["worker"], || true)?;
+                yield_to_other_cases(self.run, &self.loan["worker"], || true)?;
             }
-            // With a borrowed worker in the same report, nobody could tell whether the two counts are mixed up.
+            // Wait for a report with only this loan. If it also had a borrowed worker, swapped lent and borrowed counts
+            // would go unnoticed.
             let has_one_loan = |report: &Value| loans(report).filter(|it| it["loan_state"] != "offered").count() == 1;
-            let fits = |it: &Value| lists(it, &self.loan, "committed") && (has_one_loan(it) || !self.run.is_shared());
+            let fits =
+                |it: &Value| lists_loan(it, &self.loan, "committed") && (has_one_loan(it) || !self.run.is_shared());
             require(number(&report(self.run, &[], fits)?["workers_lent"]) > 0, failed("ct-counts"))
         })
     }
 }
 
-/// Lets those cases pass that were played along.
-fn settle_all(run: &Run, cases: impl IntoIterator<Item = (bool, &'static str)>) {
-    cases.into_iter().filter(|(is_played, _)| *is_played).for_each(|(_, id)| run.settle(id, Ok(())));
+/// Marks as passed the cases that were covered along with the current one.
+fn pass_covered_cases(run: &CheckRun, cases: impl IntoIterator<Item = (bool, &'static str)>) {
+    cases.into_iter().filter(|(is_played, _)| *is_played).for_each(|(_, id)| run.finish_covered(id, Ok(())));
 }
 
-pub(super) fn spelling(run: &Run) -> Outcome {
-    let asker = &Neighbour::both(run)?[0];
-    require(asker.me["host"] == "127.0.0.1", not_applicable("ct-one-spelling"))?;
+pub(super) fn host_spelling(run: &CheckRun) -> CaseOutcome {
+    let requester = &FakeNeighbour::both(run)?[0];
+    require(requester.me["host"] == "127.0.0.1", not_applicable("ct-one-spelling"))?;
     let ask = |host: &str| {
-        let got = asker.ask_for_help(run, &pick(&json!({"host": host}), "host", asker.me.clone()), 20)?;
-        asker.cancel(run, &got["payload"]["loan"]);
+        let got = requester.ask_for_help(run, &copy_keys(&json!({"host": host}), "host", requester.me.clone()), 20)?;
+        requester.cancel(run, &got["payload"]["loan"]);
         Ok(got)
     };
     let usual = ask("127.0.0.1")?;
     require(!reason(&usual).contains("identity_conflict"), not_reached("ct-spelling").with("127.0.0.1"))?;
     if is_refusal(&usual) {
-        payload(&usual, "response_accepted").map_err(|finding| finding.blocks())?;
+        payload(&usual, "response_accepted").map_err(|finding| finding.into_not_reached())?;
     }
     require(!is_refusal(&ask("localhost")?), differs("ct-spelling").with("localhost"))
 }
 
-/// Checks how the sender of `message` describes itself.
-fn announced(run: &Run, master: &Value, message: &Value) -> Outcome {
+/// Checks that the announced `master` has a usable address, and matches the sender of `message`.
+fn check_announced_address(run: &CheckRun, master: &Value, message: &Value) -> CaseOutcome {
     let host = text(&master["host"]);
     let is_local = (host == "localhost" || host.starts_with("127.")) && !run.options.target.ip().is_loopback();
     require(!is_local && !["", "0.0.0.0", "::"].contains(&host), failed("ct-own-address").with(host))?;
-    same(master, &message["source"], IDENTITY)
+    require_equal(master, &message["source"], IDENTITY)
 }
 
-/// Keeps the queue empty for three samples, because a master may ask only once for each saturation.
-fn calm(run: &Run) -> Outcome<Rc<[Neighbour; 2]>> {
-    let both = Neighbour::both(run)?;
+/// Keeps the queue empty for three load samples, because a master may ask for help only once each time it becomes
+/// saturated.
+fn wait_until_unsaturated(run: &CheckRun) -> CaseOutcome<Rc<[FakeNeighbour; 2]>> {
+    let both = FakeNeighbour::both(run)?;
     require(!run.options.neighbours.is_empty(), not_reached("ct-stranger").with(&both[0].me["node_label"]))?;
-    drain(&[enrol(run, 0)?])?;
-    // A case that runs alone does not trust that the master was calm before it.
-    let emptied = known(run)?.emptied.get().or_else(|| (!run.is_shared()).then(Instant::now));
-    let rest = || emptied.map_or(Duration::ZERO, |at| SAMPLES.saturating_sub(at.elapsed()));
-    while !rest().is_zero() && run.has_company() {
-        run.meanwhile()?;
+    drain(&[register_free_worker(run, 0)?])?;
+    // A case that runs alone cannot assume that the master was unsaturated beforehand.
+    let emptied = checked_master(run)?.emptied_at.get().or_else(|| (!run.is_shared()).then(Instant::now));
+    let rest = || emptied.map_or(Duration::ZERO, |at| SAMPLING_TIME.saturating_sub(at.elapsed()));
+    while !rest().is_zero() && run.can_yield() {
+        run.yield_now()?;
     }
     if !rest().is_zero() {
-        idle(&[enrol(run, 0)?], rest())?;
+        idle(&[register_free_worker(run, 0)?], rest())?;
     }
     Ok(both)
 }
 
-/// Lets a calm master ask the first neighbour for help. The time until it does so settles CT_07.
-fn first_request(run: &Run) -> Outcome<Call> {
-    let is_timed = run.also("CT_07");
-    let both = calm(run)?;
+/// Saturates an idle master so that it asks the first neighbour for help. The time until it asks decides CT_07.
+fn first_request(run: &CheckRun) -> CaseOutcome<IncomingMessage> {
+    let is_timed = run.covers("CT_07");
+    let both = wait_until_unsaturated(run)?;
     let start = Instant::now();
-    let call = both[0].saturate(run)?;
+    let incoming = both[0].saturate(run)?;
     let took = start.elapsed();
     if is_timed {
-        run.settle("CT_07", require(took > SAMPLES / 2, differs("ct-hasty").with(took.as_millis())));
+        run.finish_covered("CT_07", require(took > SAMPLING_TIME / 2, differs("ct-hasty").with(took.as_millis())));
     }
-    Ok(call)
+    Ok(incoming)
 }
 
-pub(super) fn thresholds(run: &Run) -> Outcome {
+pub(super) fn thresholds(run: &CheckRun) -> CaseOutcome {
     let (link, request) = first_request(run)?;
-    answer_plainly(&link, &request);
-    drain(&[enrol(run, 0)?]).map(drop)
+    answer_by_default(&link, &request);
+    drain(&[register_free_worker(run, 0)?]).map(drop)
 }
 
-/// The first neighbour dies. The refusal comes from the second, if the master asks it too, and else from the first.
-pub(super) fn recovery(run: &Run) -> Outcome {
-    let both = Neighbour::both(run)?;
+/// Checks that the master can still borrow after its first neighbour has died and a request has been refused. The
+/// second neighbour refuses if it is asked; otherwise the first does.
+pub(super) fn recovery(run: &CheckRun) -> CaseOutcome {
+    let both = FakeNeighbour::both(run)?;
     let start = Some(Instant::now());
     let (link, _) = first_request(run)?;
-    lock(&both[0].mood).is_dead = true;
+    lock(&both[0].behaviour).is_dead = true;
     link.close();
-    sleep(MOMENT);
-    let works_on = enrol(run, 0).and_then(|worker| idle(&[worker], 3 * MOMENT));
-    lock(&both[0].mood).is_dead = false;
-    works_on?;
-    if lock(&both[1].mood).asked_at < start {
-        let (link, request) = calm(run)?[0].saturate(run)?;
-        answer_plainly(&link, &request);
+    sleep(SHORT_DELAY);
+    let still_serves = register_free_worker(run, 0).and_then(|worker| idle(&[worker], 3 * SHORT_DELAY));
+    lock(&both[0].behaviour).is_dead = false;
+    still_serves?;
+    if lock(&both[1].behaviour).asked_at < start {
+        let (link, request) = wait_until_unsaturated(run)?[0].saturate(run)?;
+        answer_by_default(&link, &request);
     }
-    borrow(run, Twist::None)
+    borrow(run, BorrowVariant::None)
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Twist {
+pub(super) enum BorrowVariant {
     None,
     LostAnswer,
     Reported,
 }
 
-/// One loan to the checked master. A plain one can have the early worker of CT_12, and a reported one the lost answer
-/// of CT_11.
-pub(super) fn borrow(run: &Run, twist: Twist) -> Outcome {
-    let is_plain = twist == Twist::None && run.also("CT_08-BORROW");
-    let is_early = twist == Twist::None && run.also("CT_12-BORROW");
-    let is_unheard = twist != Twist::None && run.also("CT_11-BORROW");
-    let is_reported = twist == Twist::Reported;
-    let lender = &calm(run)?[0];
+/// Lends one worker to the checked master. A plain loan can also cover CT_12 (a worker that arrives early), and a
+/// reported loan CT_11 (a lost answer).
+pub(super) fn borrow(run: &CheckRun, variant: BorrowVariant) -> CaseOutcome {
+    let is_plain = variant == BorrowVariant::None && run.covers("CT_08-BORROW");
+    let is_early = variant == BorrowVariant::None && run.covers("CT_12-BORROW");
+    let loses_answer = variant != BorrowVariant::None && run.covers("CT_11-BORROW");
+    let is_reported = variant == BorrowVariant::Reported;
+    let lender = &wait_until_unsaturated(run)?[0];
     let before = (is_reported && !run.is_shared()).then(|| next_report(run)).transpose()?;
     let (link, request) = lender.saturate(run)?;
-    let asker = &request["payload"]["requester_master"];
-    // Only a guest that is new to the master can raise its count of workers.
+    let requester = &request["payload"]["requester_master"];
+    // Use a worker that the master has not seen before, because a known one could not increase its worker count.
     let worker = worker_of(&lender.me, usize::from(is_reported) + usize::from(before.is_some()));
-    announced(run, asker, &request)?;
-    // The master may remember this worker from an earlier check, so the epoch grows with the clock.
-    let loan = new_loan(&worker, &lender.me, asker, now_ms() / 1000 % 1_000_000_000 * 2 + 1);
-    let set = |state| lock(&lender.mood).status = pick(&loan, "loan_id", json!({"loan": loan, "loan_state": state}));
-    let arrive = |guest: &Talk| guest.ask("register_temporary_worker", json!({"loan": loan}));
-    let answer = |request: &Value, kind, body| pick(request, "request_id", envelope(kind, &lender.me, asker, body));
-    let waited = lock(&lender.mood).asked_at.map(|at| at.elapsed()).unwrap_or_default();
-    require(waited < PLAN_TIMEOUT / 2, not_reached("machine-busy").with("request_help"))?;
+    check_announced_address(run, requester, &request)?;
+    // The master may remember this worker from an earlier check, so derive an increasing epoch from the clock.
+    let loan = new_loan(&worker, &lender.me, requester, now_ms() / 1000 % 1_000_000_000 * 2 + 1);
+    let set = |state| {
+        lock(&lender.behaviour).status = copy_keys(&loan, "loan_id", json!({"loan": loan, "loan_state": state}))
+    };
+    let arrive = |guest: &EnvelopeConn| guest.ask("register_temporary_worker", json!({"loan": loan}));
+    let answer =
+        |request: &Value, kind, body| copy_keys(request, "request_id", envelope(kind, &lender.me, requester, body));
+    let waited = lock(&lender.behaviour).asked_at.map(|at| at.elapsed()).unwrap_or_default();
+    require(waited < SPEC_TIMEOUT / 2, not_reached("machine-busy").with("request_help"))?;
     set("offered");
     link.send(&answer(&request, "response_accepted", json!({"loan": loan, "reservation_timeout_ms": 15000})));
-    let (link, confirmation) = lender.hear(run, "confirm_loan", &loan)?;
-    same(&confirmation["payload"], &loan, PLACE)?;
-    let is_taken_early = is_early && arrive(&dial(run, &worker)?).is_ok_and(|got| !is_refusal(&got));
+    let (link, confirmation) = lender.receive(run, "confirm_loan", &loan)?;
+    require_equal(&confirmation["payload"], &loan, ASSIGNMENT_KEYS)?;
+    let is_taken_early = is_early && arrive(&connect(run, &worker)?).is_ok_and(|got| !is_refusal(&got));
     if is_taken_early {
-        run.settle("CT_12-BORROW", Err(failed("ct-early-worker")));
+        run.finish_covered("CT_12-BORROW", Err(failed("ct-early-worker")));
     }
     set("committed");
-    if is_unheard {
+    if loses_answer {
         link.close();
-        lender.hear(run, "get_loan_status/confirm_loan", &loan)?;
+        lender.receive(run, "get_loan_status/confirm_loan", &loan)?;
     } else {
         link.send(&answer(&confirmation, "loan_committed", json!({"loan": loan, "loan_state": "committed"})));
     }
-    sleep(MOMENT);
-    let mut guest = dial(run, &worker)?;
-    guest.place = loan.clone();
-    let outcome = arrive(&guest).and_then(|welcome| stay(&guest, &welcome, is_reported, before));
+    sleep(SHORT_DELAY);
+    let mut guest = connect(run, &worker)?;
+    guest.assignment = loan.clone();
+    let outcome = arrive(&guest).and_then(|welcome| run_borrowed_worker(&guest, &welcome, is_reported, before));
     guest.link.close();
     set("closed");
-    let told = lender.ask(run, "notify_worker_returned", notice(&loan));
-    outcome.and_then(|()| same(&payload(&told?, "return_ack")?, &loan, "loan_id"))?;
+    let notified = lender.ask(run, "notify_worker_returned", return_notice(&loan));
+    outcome.and_then(|()| require_equal(&payload(&notified?, "return_ack")?, &loan, "loan_id"))?;
     let is_refused_early = is_early && !is_taken_early;
-    settle_all(run, [(is_plain, "CT_08-BORROW"), (is_unheard, "CT_11-BORROW"), (is_refused_early, "CT_12-BORROW")]);
+    pass_covered_cases(
+        run,
+        [(is_plain, "CT_08-BORROW"), (loses_answer, "CT_11-BORROW"), (is_refused_early, "CT_12-BORROW")],
+    );
     Ok(())
 }
 
-/// A borrowed worker, from the answer to its registration until its release. `before` is a report from before the loan.
-fn stay(guest: &Talk, welcome: &Value, is_reported: bool, before: Option<Value>) -> Outcome {
+/// Plays a borrowed worker from the answer to its registration until its release. `before` is a report from before the
+/// loan.
+fn run_borrowed_worker(guest: &EnvelopeConn, welcome: &Value, is_reported: bool, before: Option<Value>) -> CaseOutcome {
     let run = guest.run;
-    let loan = &guest.place;
+    let loan = &guest.assignment;
     let mut done = 0;
     let refusal = failed("ct-guest-refused").with(reason(welcome));
-    // The guest of a reported loan is not in the checker's manifest.
-    require(!is_refusal(welcome), if is_reported { refusal.blocks() } else { refusal })?;
-    same(&payload(welcome, "registration_ack")?, loan, "assignment_epoch")?;
+    // The worker used in the report case is not in the checker's manifest, so refusing it is not a failure.
+    require(!is_refusal(welcome), if is_reported { refusal.into_not_reached() } else { refusal })?;
+    require_equal(&payload(welcome, "registration_ack")?, loan, "assignment_epoch")?;
     if is_reported {
-        let during = report(run, from_ref(guest), |it| lists(it, loan, "active")).map_err(|it| it.blocks())?;
+        let during =
+            report(run, from_ref(guest), |it| lists_loan(it, loan, "active")).map_err(|it| it.into_not_reached())?;
         let count = |name: &str| number(&during[format!("workers_{name}")]);
-        // Without an earlier report, it is enough that the other counts add up to the owned workers.
+        // Without an earlier report to compare with, only check that the worker counts add up.
         let all: u64 = ["active_here", "reserved", "lent", "unavailable"].into_iter().map(count).sum();
         let adds_up = count("owned") + count("received") == all;
         let is_right = before.map_or(adds_up, |before| count("owned") <= number(&before["workers_owned"]));
         require(count("received") > 0 && is_right, failed("ct-counts"))?;
     }
-    let order = within(run.patience(), || {
-        // A request that crosses the release may be refused.
+    let command = poll_until(run.wait_limit(), || {
+        // A task request that races with the release may be refused.
         let worked = drain(from_ref(guest)).map(|ids| done += ids.len());
-        guest.wait(MOMENT, |got| got["type"] == "command_release")?.map_or(worked.map(|()| None), |it| Ok(Some(it)))
+        guest
+            .wait(SHORT_DELAY, |got| got["type"] == "command_release")?
+            .map_or(worked.map(|()| None), |it| Ok(Some(it)))
     });
-    same(&order?.ok_or(failed("ct-no-release"))?["payload"], loan, PLACE)?;
-    // The release shows that the master is calm.
-    known(run)?.emptied.set(None);
+    require_equal(&command?.ok_or(failed("ct-no-release"))?["payload"], loan, ASSIGNMENT_KEYS)?;
+    // The release shows that the master is no longer saturated.
+    checked_master(run)?.emptied_at.set(None);
     require(done > 0, not_reached("ct-not-alone"))
 }
 
-pub(super) struct Collector {
-    server: Server,
-    /// The reports so far, since several cases may wait for the same one.
-    reports: RefCell<Vec<(Channel, Value)>>,
+pub(super) struct ReportCollector {
+    server: JsonListener,
+    /// The reports received so far. They are buffered because several cases may need the same one.
+    reports: RefCell<Vec<(LoggedChannel, Value)>>,
 }
 
-impl Collector {
-    fn keep(&self, channel: Channel, report: Value) {
+impl ReportCollector {
+    fn keep(&self, channel: LoggedChannel, report: Value) {
         let mut reports = self.reports.borrow_mut();
         if reports.len() == MAX_REPORTS {
             reports.remove(0);
@@ -570,45 +610,45 @@ impl Collector {
         reports.push((channel, report));
     }
 
-    /// Keeps the reports that have come while no case was listening.
+    /// Buffers the reports that arrived while no case was listening.
     fn catch_up(&self) {
-        for (link, heard) in std::iter::from_fn(|| self.server.next(Duration::ZERO)).take(10_000) {
-            match heard {
-                Heard::Object(got) if got["type"] == "performance_report" => self.keep(link.channel, got),
+        for (link, received) in std::iter::from_fn(|| self.server.next(Duration::ZERO)).take(10_000) {
+            match received {
+                ReceivedLine::Object(got) if got["type"] == "performance_report" => self.keep(link.channel, got),
                 _ => {}
             }
         }
     }
 }
 
-pub(super) fn collector(run: &Run) -> Outcome<Rc<Collector>> {
+pub(super) fn collector(run: &CheckRun) -> CaseOutcome<Rc<ReportCollector>> {
     let at = run.options.supervisor.ok_or(not_reached("ct-no-report"))?;
-    run.keep(|| Ok(Collector { server: run.listen(Some(at), |_, _| false)?, reports: RefCell::default() }))
+    run.fixture(|| Ok(ReportCollector { server: run.listen(Some(at), |_, _| false)?, reports: RefCell::default() }))
 }
 
-/// The payload of a report that the master has yet to send.
-fn next_report(run: &Run) -> Outcome<Value> {
+/// Discards the buffered reports, waits for a new one, and returns its payload.
+fn next_report(run: &CheckRun) -> CaseOutcome<Value> {
     let collector = collector(run)?;
     collector.catch_up();
     collector.reports.take();
     report(run, &[], |_| true)
 }
 
-/// The payload of a report that `fits`, which may have come earlier. Keeps the workers alive while it waits.
-pub(super) fn report(run: &Run, workers: &[Talk], fits: impl Fn(&Value) -> bool) -> Outcome<Value> {
+/// Returns the payload of a buffered or new report that satisfies `fits`. Keeps the workers alive while waiting.
+pub(super) fn report(run: &CheckRun, workers: &[EnvelopeConn], fits: impl Fn(&Value) -> bool) -> CaseOutcome<Value> {
     let collector = collector(run)?;
     collector.catch_up();
     if let Some((channel, got)) = collector.reports.borrow().iter().rfind(|it| fits(&it.1["payload"])) {
-        run.log.add(*channel, Event::Received, &format!("{got}\n"));
+        run.log.add(*channel, TranscriptEvent::Received, &format!("{got}\n"));
         for finding in validate(got) {
             run.note(finding);
         }
         return Ok(got["payload"].clone());
     }
     let mut missing = not_reached("ct-no-report");
-    let found = within(run.patience(), || {
-        workers.iter().try_for_each(Talk::beat)?;
-        let got = arrival(run, &collector.server, 8 * MOMENT, |got| got["type"] == "performance_report")?;
+    let found = poll_until(run.wait_limit(), || {
+        workers.iter().try_for_each(EnvelopeConn::check_heartbeat)?;
+        let got = await_message(run, &collector.server, 8 * SHORT_DELAY, |got| got["type"] == "performance_report")?;
         let Some((link, got)) = got else { return Ok(None) };
         missing = failed("ct-unlisted");
         collector.keep(link.channel, got.clone());
@@ -621,6 +661,6 @@ fn loans(report: &Value) -> impl Iterator<Item = &Value> {
     report["loans"].as_array().into_iter().flatten()
 }
 
-fn lists(report: &Value, loan: &Value, state: &str) -> bool {
+fn lists_loan(report: &Value, loan: &Value, state: &str) -> bool {
     loans(report).any(|it| it["loan_id"] == loan["loan_id"] && it["loan_state"] == state)
 }

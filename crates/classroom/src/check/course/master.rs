@@ -1,4 +1,4 @@
-//! The checker as the workers and the load generator of a master.
+//! The 2026/2 cases for a master. The checker acts as its workers and as a load generator.
 
 use std::cell::{Cell, RefCell};
 use std::thread::sleep;
@@ -9,147 +9,161 @@ use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::catalogue::{GROUP, envelope, located, node, number, own_master, pick, text, validate, worker_of};
-use super::talk::{PLACE, Talk, is_refusal, payload, reason, same};
-use super::{MOMENT, has_cases, version};
+use super::catalogue::{
+    GROUP, checker_master, copy_keys, envelope, node, number, text, validate, with_address, worker_of,
+};
+use super::connection::{ASSIGNMENT_KEYS, EnvelopeConn, is_refusal, payload, reason, require_equal};
+use super::{SHORT_DELAY, require_supported_dialect, require_version};
 use crate::check::detect::probe;
-use crate::check::{Finding, Outcome, Run, differs, failed, not_reached, require, within};
-use crate::socket::Event;
+use crate::check::{CaseFinding, CaseOutcome, CheckRun, differs, failed, not_reached, poll_until, require};
+use crate::socket::TranscriptEvent;
 
-/// How many workers the checker plays. The third is needed only while a case waits with one of the others.
-const CREW: usize = 3;
+/// The number of fake workers. The third is only needed while a waiting case has reserved one of the others.
+const WORKER_COUNT: usize = 3;
 
-/// What the cases know about the checked master.
+/// The information about the checked master that the cases share.
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct CheckedMaster {
     master: Value,
     /// The last known epochs of the checker's workers.
-    epochs: [Cell<u64>; CREW],
-    /// The ids of the workers that a waiting case needs for itself.
-    pub(super) held: RefCell<Vec<Value>>,
-    /// When a long queue was emptied, unless the master has shown since that it is calm.
-    pub(super) emptied: Cell<Option<Instant>>,
-    /// For how long a worker has listened in another case, and the heartbeat that it got.
+    epochs: [Cell<u64>; WORKER_COUNT],
+    /// The ids of the workers that are reserved by a waiting case.
+    pub(super) reserved_workers: RefCell<Vec<Value>>,
+    /// When a long queue was last emptied, unless the master has since shown that it is not saturated.
+    pub(super) emptied_at: Cell<Option<Instant>>,
+    /// How long a fake worker waited for a heartbeat in another case, and the heartbeat that it received.
     pub(super) listened: RefCell<(Duration, Option<Value>)>,
-    /// Why the master lends nothing, once that has been waited for.
-    pub(super) refusal: RefCell<Option<Finding>>,
+    /// The reason why the master does not lend, once a case has waited in vain for an offer.
+    pub(super) refusal: RefCell<Option<CaseFinding>>,
 }
 
-impl Known {
-    /// The number of this worker, if the checker plays it.
+impl CheckedMaster {
+    /// The index of `worker`, if it is one of the checker's fake workers.
     pub(super) fn number_of(&self, worker: &Value) -> Option<usize> {
-        (0..CREW).find(|number| worker_of(&self.master, *number)["node_id"] == worker["node_id"])
+        (0..WORKER_COUNT).find(|number| worker_of(&self.master, *number)["node_id"] == worker["node_id"])
     }
 }
 
-/// Envelopes that make a master name itself, if only in a refusal. No manifest has their senders, so the master learns
-/// nothing about a neighbour.
-pub(in crate::check) fn greetings() -> [Value; 4] {
-    let home = own_master(0);
-    let asker = worker_of(&own_master(0), 8);
+/// Messages that make a master reveal its identity, even if only in a refusal. Their senders are in no manifest, so
+/// they do not affect the master's view of its neighbours.
+pub(in crate::check) fn identity_probes() -> [Value; 4] {
+    let home = checker_master(0);
+    let sender = worker_of(&checker_master(0), 8);
     let beat = json!({"sequence": 1, "assignment_epoch": 0});
     [
-        envelope("get_loan_status", &asker, &home, json!({"loan_id": Uuid::new_v4()})),
-        envelope("heartbeat", &asker, &home, beat.clone()),
-        envelope("heartbeat", &own_master(2), &home, beat),
-        // A master of the first exercise may answer nothing else.
+        envelope("get_loan_status", &sender, &home, json!({"loan_id": Uuid::new_v4()})),
+        envelope("heartbeat", &sender, &home, beat.clone()),
+        envelope("heartbeat", &checker_master(2), &home, beat),
+        // A master written for the course's first exercise may only answer this message.
         json!({"type": "register_worker", "msg_id": Uuid::new_v4(), "request_id": Uuid::new_v4(),
-            "origin": {"uuid": asker["node_id"], "label": asker["node_label"]},
+            "origin": {"uuid": sender["node_id"], "label": sender["node_label"]},
             "timestamp": "2026-08-20T12:00:00.000+00:00", "payload": {"host": "127.0.0.1", "port": 61000}}),
     ]
 }
 
-pub(super) fn known(run: &Run) -> Outcome<std::rc::Rc<Known>> {
-    has_cases(run.small_dialect.get())?;
-    run.keep(|| {
-        let got = probe(run, run.options.target, &greetings(), |_, _| true)?;
-        let (_, got) = got.ok_or_else(|| run.give_up(not_reached("ct-nameless")))?;
-        version(&got)?;
-        Ok(Known { master: located(&got["source"], &Address::of(run.options.target)), ..Known::default() })
+pub(super) fn checked_master(run: &CheckRun) -> CaseOutcome<std::rc::Rc<CheckedMaster>> {
+    require_supported_dialect(run.unsupported_dialect.get())?;
+    run.fixture(|| {
+        let got = probe(run, run.options.target, &identity_probes(), |_, _| true)?;
+        let (_, got) = got.ok_or_else(|| run.block_later_cases(not_reached("ct-nameless")))?;
+        require_version(&got)?;
+        Ok(CheckedMaster {
+            master: with_address(&got["source"], &Address::of(run.options.target)),
+            ..CheckedMaster::default()
+        })
     })
 }
 
-pub(super) fn dial<'a>(run: &'a Run, me: &Value) -> Outcome<Talk<'a>> {
-    let known = known(run)?;
-    Ok(Talk::new(run, run.connect()?, me, &known.master))
+pub(super) fn connect<'a>(run: &'a CheckRun, me: &Value) -> CaseOutcome<EnvelopeConn<'a>> {
+    let known = checked_master(run)?;
+    Ok(EnvelopeConn::new(run, run.connect()?, me, &known.master))
 }
 
-pub(super) fn register<'a>(run: &'a Run, me: &Value, place: &Value) -> Outcome<(Talk<'a>, Value)> {
-    let mut talk = dial(run, me)?;
-    let got = talk.ask("register_worker", pick(place, PLACE, json!({"home_master": talk.other})))?;
-    talk.place["assignment_epoch"] = json!(number(&got["payload"]["assignment_epoch"]));
-    Ok((talk, got))
+pub(super) fn register<'a>(
+    run: &'a CheckRun,
+    me: &Value,
+    assignment: &Value,
+) -> CaseOutcome<(EnvelopeConn<'a>, Value)> {
+    let mut conn = connect(run, me)?;
+    let got = conn.ask("register_worker", copy_keys(assignment, ASSIGNMENT_KEYS, json!({"home_master": conn.peer})))?;
+    conn.assignment["assignment_epoch"] = json!(number(&got["payload"]["assignment_epoch"]));
+    Ok((conn, got))
 }
 
-/// Registers the first or second worker that no waiting case holds.
-pub(super) fn enrol(run: &Run, index: usize) -> Outcome<Talk<'_>> {
-    let known = known(run)?;
-    let is_free = |number: &usize| !known.held.borrow().contains(&worker_of(&known.master, *number)["node_id"]);
-    enrol_number(run, (0..CREW).filter(is_free).nth(index).ok_or(not_reached("ct-not-alone"))?)
+/// Registers the `index`th worker that is not reserved by a waiting case.
+pub(super) fn register_free_worker(run: &CheckRun, index: usize) -> CaseOutcome<EnvelopeConn<'_>> {
+    let known = checked_master(run)?;
+    let is_free =
+        |number: &usize| !known.reserved_workers.borrow().contains(&worker_of(&known.master, *number)["node_id"]);
+    register_worker(run, (0..WORKER_COUNT).filter(is_free).nth(index).ok_or(not_reached("ct-not-alone"))?)
 }
 
-/// Registers a worker. Earlier checks may have raised its epoch, which a refusal does not tell, or left it lent.
-pub(super) fn enrol_number(run: &Run, index: usize) -> Outcome<Talk<'_>> {
-    let known = known(run)?;
+/// Registers a worker. Earlier checks may have left it lent, or raised its epoch. A refusal does not reveal the epoch,
+/// so it is guessed.
+pub(super) fn register_worker(run: &CheckRun, index: usize) -> CaseOutcome<EnvelopeConn<'_>> {
+    let known = checked_master(run)?;
     let me = worker_of(&known.master, index);
     let epoch = &known.epochs[index];
     for guess in epoch.get()..epoch.get() + 500 {
-        let (mut talk, mut got) = register(run, &me, &json!({"assignment_epoch": guess}))?;
+        let (mut conn, mut got) = register(run, &me, &json!({"assignment_epoch": guess}))?;
         if reason(&got) == "redirect_pending" {
-            (talk, got) = register(run, &me, &talk.hear("command_redirect")?["payload"]["loan"])?;
+            (conn, got) = register(run, &me, &conn.receive("command_redirect")?["payload"]["loan"])?;
         }
         if !is_refusal(&got) || !reason(&got).contains("epoch") {
             require(!is_refusal(&got), not_reached("ct-worker-refused").with(reason(&got)))?;
             epoch.set(number(&payload(&got, "registration_ack")?["assignment_epoch"]));
-            return Ok(talk);
+            return Ok(conn);
         }
     }
     Err(not_reached("ct-worker-refused").with("stale_epoch"))
 }
 
-/// Submits tasks while they `are_wanted`, at most `count`. Returns their ids.
-pub(super) fn submit(run: &Run, count: usize, are_wanted: impl Fn() -> bool) -> Outcome<SortedSet<String>> {
-    let as_node = |me: &Value| -> Outcome<SortedSet<String>> {
-        let talk = dial(run, me)?;
+/// Submits up to `count` tasks, stopping early if `are_wanted` returns false. Returns their ids.
+pub(super) fn submit(run: &CheckRun, count: usize, are_wanted: impl Fn() -> bool) -> CaseOutcome<SortedSet<String>> {
+    let as_node = |me: &Value| -> CaseOutcome<SortedSet<String>> {
+        let conn = connect(run, me)?;
         let one = |id: String| {
             let task = json!({"task_id": id, "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
-            same(&payload(&talk.ask("task_submit", task.clone())?, "task_submit_ack")?, &task, "task_id").map(|()| id)
+            require_equal(&payload(&conn.ask("task_submit", task.clone())?, "task_submit_ack")?, &task, "task_id")
+                .map(|()| id)
         };
         (0..count).take_while(|_| are_wanted()).map(|_| Uuid::new_v4().to_string()).map(one).collect()
     };
-    // Teams disagree on the role of a load generator, and some fill their queue in another way.
+    // Try as a worker, then as a client: teams disagree on a load generator's role, and some fill their queue in
+    // another way.
     let client = node(GROUP, format!("{GROUP}_client_01"), "client");
-    as_node(&worker_of(&known(run)?.master, 8)).or_else(|cause| as_node(&client).map_err(|_| cause.blocks()))
+    as_node(&worker_of(&checked_master(run)?.master, 8))
+        .or_else(|cause| as_node(&client).map_err(|_| cause.into_not_reached()))
 }
 
-/// Asks for a task, and returns its result, not yet sent.
-fn take(worker: &Talk) -> Outcome<Option<Value>> {
-    let got = worker.ask("task_request", pick(&worker.place, PLACE, json!({})))?;
+/// Requests a task and computes its result message, without sending it.
+fn take_task(worker: &EnvelopeConn) -> CaseOutcome<Option<Value>> {
+    let got = worker.ask("task_request", copy_keys(&worker.assignment, ASSIGNMENT_KEYS, json!({})))?;
     if got["type"] == "no_task" {
         return Ok(None);
     }
     let task = payload(&got, "task_assignment")?;
-    same(&task, &worker.place, PLACE)?;
+    require_equal(&task, &worker.assignment, ASSIGNMENT_KEYS)?;
     let [start, end] = ["start", "end"].map(|key| number(&task["parameters"][key]).min(10_000_000));
     let result = json!({"status": "ok", "result": {"sum": (start..=end).sum::<u64>()}, "error_code": null});
-    let result = pick(&task, "task_id task_label attempt_id assignment_epoch loan_id", result);
-    Ok(Some(pick(&got, "request_id", worker.message("task_result", result))))
+    let result = copy_keys(&task, "task_id task_label attempt_id assignment_epoch loan_id", result);
+    Ok(Some(copy_keys(&got, "request_id", worker.message("task_result", result))))
 }
 
-fn deliver(worker: &Talk, result: &Value) -> Outcome<Value> {
+fn deliver(worker: &EnvelopeConn, result: &Value) -> CaseOutcome<Value> {
     let got = worker.exchange(result)?;
-    same(&payload(&got, "task_ack")?, &result["payload"], "task_id attempt_id").map(|()| got)
+    require_equal(&payload(&got, "task_ack")?, &result["payload"], "task_id attempt_id").map(|()| got)
 }
 
-/// Works until no task is left, and returns the ids of those done.
-pub(super) fn drain(workers: &[Talk]) -> Outcome<SortedSet<String>> {
+/// Completes tasks until the queue is empty, and returns their ids.
+pub(super) fn drain(workers: &[EnvelopeConn]) -> CaseOutcome<SortedSet<String>> {
     let mut done = SortedSet::new();
     while done.len() < 10_000 {
-        let results = workers.iter().map(take).collect::<Outcome<Vec<_>>>()?;
+        let results = workers.iter().map(take_task).collect::<CaseOutcome<Vec<_>>>()?;
         if results.iter().all(Option::is_none) {
-            // Up to three waiting tasks count as a short queue.
+            // A queue of up to three tasks is too short to have saturated the master.
             if done.len() > 3 {
-                known(workers[0].run)?.emptied.set(Some(Instant::now()));
+                checked_master(workers[0].run)?.emptied_at.set(Some(Instant::now()));
             }
             return Ok(done);
         }
@@ -161,76 +175,78 @@ pub(super) fn drain(workers: &[Talk]) -> Outcome<SortedSet<String>> {
     Err(not_reached("ct-not-alone"))
 }
 
-fn poll(worker: &Talk) -> Outcome<Option<Value>> {
-    let task = take(worker)?;
+fn poll(worker: &EnvelopeConn) -> CaseOutcome<Option<Value>> {
+    let task = take_task(worker)?;
     if task.is_none() {
-        sleep(MOMENT);
+        sleep(SHORT_DELAY);
     }
     Ok(task)
 }
 
-/// A worker that holds the master's only task.
-fn busy(run: &Run) -> Outcome<(Talk<'_>, Value)> {
-    let worker = enrol(run, 0)?;
+/// Registers a worker and has it take the master's only task. Returns the worker and its unsent result.
+fn busy_worker(run: &CheckRun) -> CaseOutcome<(EnvelopeConn<'_>, Value)> {
+    let worker = register_free_worker(run, 0)?;
     drain(std::slice::from_ref(&worker))?;
     submit(run, 1, || true)?;
-    let result = within(run.options.timeout, || poll(&worker))?.ok_or(not_reached("ct-not-alone"))?;
+    let result = poll_until(run.options.timeout, || poll(&worker))?.ok_or(not_reached("ct-not-alone"))?;
     Ok((worker, result))
 }
 
-/// A master sends a heartbeat every 10 s. What a worker of another case has heard, or has not, counts too.
-pub(super) fn heartbeats(run: &Run) -> Outcome {
-    let worker = enrol(run, 0)?;
-    let (listened, heard) = known(run)?.listened.take();
+/// Checks that the master sends a heartbeat every 10 s. Time that a worker spent listening in another case counts too.
+pub(super) fn heartbeats(run: &CheckRun) -> CaseOutcome {
+    let worker = register_free_worker(run, 0)?;
+    let (listened, received) = checked_master(run)?.listened.take();
     let limit = run.options.wait / 2;
-    match heard {
+    match received {
         Some(heartbeat) => {
-            run.log.add(worker.link.channel, Event::Received, &format!("{heartbeat}\n"));
+            run.log.add(worker.link.channel, TranscriptEvent::Received, &format!("{heartbeat}\n"));
             for finding in validate(&heartbeat) {
                 run.note(finding);
             }
-            worker.beat()
+            worker.check_heartbeat()
         }
-        None if listened >= limit => worker.beat().and(Err(differs("ct-not-sent").with("heartbeat"))),
+        None if listened >= limit => worker.check_heartbeat().and(Err(differs("ct-not-sent").with("heartbeat"))),
         None => super::heartbeats(&worker, limit),
     }
 }
 
-pub(super) fn identities(run: &Run) -> Outcome {
-    let second = enrol(run, 1)?;
-    enrol(run, 0)?.link.close();
-    sleep(MOMENT);
-    let first = enrol(run, 0).map_err(|cause| failed("ct-no-comeback").with(cause.detail))?;
-    let mut again = first.message("register_worker", pick(&first.place, PLACE, json!({"home_master": first.other})));
-    same(&first.exchange(&again)?, &first.exchange(&again)?, "type payload")?;
+pub(super) fn identities(run: &CheckRun) -> CaseOutcome {
+    let second = register_free_worker(run, 1)?;
+    register_free_worker(run, 0)?.link.close();
+    sleep(SHORT_DELAY);
+    let first = register_free_worker(run, 0).map_err(|cause| failed("ct-no-comeback").with(cause.detail))?;
+    let mut again = first
+        .message("register_worker", copy_keys(&first.assignment, ASSIGNMENT_KEYS, json!({"home_master": first.peer})));
+    require_equal(&first.exchange(&again)?, &first.exchange(&again)?, "type payload")?;
     for key in ["node_id", "node_label"] {
-        let twin = pick(&second.me, key, worker_of(&first.other, CREW));
-        match register(run, &twin, &second.place) {
+        let twin = copy_keys(&second.me, key, worker_of(&first.peer, WORKER_COUNT));
+        match register(run, &twin, &second.assignment) {
             Err(end) if end.key == "closed" => run.note(differs("ct-no-error").with("identity_conflict")),
             answer => require(is_refusal(&answer?.1), failed("ct-taken-identity").with(key))?,
         }
     }
-    first.beat().and(second.beat())?;
+    first.check_heartbeat().and(second.check_heartbeat())?;
     again["payload"]["loan_id"] = json!(Uuid::new_v4());
     let code = "request_conflict";
     require(reason(&first.exchange(&again)?).contains(code), differs("ct-no-error").with(code))
 }
 
-pub(super) fn many_tasks(run: &Run) -> Outcome {
-    // The workers come afterwards, because they answer no heartbeat while a slow master takes the tasks.
+pub(super) fn many_tasks(run: &CheckRun) -> CaseOutcome {
+    // Submit before registering the workers, which could not answer heartbeats while a slow master is accepting the
+    // tasks.
     let mut left = submit(run, 200, || true)?;
-    let workers = [enrol(run, 0)?, enrol(run, 1)?];
-    let done = within(run.options.timeout, || {
+    let workers = [register_free_worker(run, 0)?, register_free_worker(run, 1)?];
+    let done = poll_until(run.options.timeout, || {
         let drained = drain(&workers)?;
         left.retain(|task| !drained.contains(task));
-        sleep(MOMENT);
+        sleep(SHORT_DELAY);
         Ok(left.is_empty().then_some(()))
     });
     done?.ok_or(not_reached("ct-not-alone"))
 }
 
-pub(super) fn result_twice(run: &Run) -> Outcome {
-    let (worker, result) = busy(run)?;
+pub(super) fn result_twice(run: &CheckRun) -> CaseOutcome {
+    let (worker, result) = busy_worker(run)?;
     if deliver(&worker, &result)? != deliver(&worker, &result)? {
         run.note(differs("ct-not-cached"));
     }
@@ -239,19 +255,19 @@ pub(super) fn result_twice(run: &Run) -> Outcome {
     require(reason(&renewed) != "completed", differs("ct-counted-twice"))
 }
 
-pub(super) fn worker_dies(run: &Run) -> Outcome {
-    let (first, late) = busy(run)?;
-    let second = enrol(run, 1)?;
+pub(super) fn worker_dies(run: &CheckRun) -> CaseOutcome {
+    let (first, late) = busy_worker(run)?;
+    let second = register_free_worker(run, 1)?;
     first.link.close();
-    // The timeout on top covers a master that waits for the task's own limit of 30 s.
-    let again = within(run.options.wait + run.options.timeout, || match poll(&second)? {
+    // Allow extra time for a master that only reassigns the task after its 30 s time limit.
+    let again = poll_until(run.options.wait + run.options.timeout, || match poll(&second)? {
         Some(other) if other["payload"]["task_id"] != late["payload"]["task_id"] => {
             deliver(&second, &other).map(|_| None)
         }
         same_task => Ok(same_task),
     })?;
-    let answer = enrol(run, 0)?.exchange(&late)?;
-    // A duplicate shows that one of the master's own workers has done the task.
+    let answer = register_free_worker(run, 0)?.exchange(&late)?;
+    // If the result is a duplicate, one of the master's real workers has completed the task.
     let is_stale = is_refusal(&answer) || reason(&answer).contains("duplicate");
     let again = again.ok_or(if is_stale { not_reached("ct-not-alone") } else { failed("ct-task-lost") })?;
     require(is_stale, failed("ct-late-result")).and(deliver(&second, &again).map(drop))

@@ -1,115 +1,129 @@
-//! The checker as the master of a worker. It takes the identity that the worker expects, and listens anew for each
-//! case.
+//! The 2026/2 cases for a worker. The checker acts as its master, using the identity that the worker expects, and opens
+//! a new listener for each case.
 
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::catalogue::{IDENTITY, located, number, own_master, pick, reply, validate};
+use super::catalogue::{IDENTITY, checker_master, copy_keys, number, reply, validate, with_address};
+use super::connection::{
+    ASSIGNMENT_KEYS, EnvelopeConn, IncomingMessage, answer_by_default, await_message, listen_as_master, require_equal,
+};
 use super::loans::{new_loan, release};
-use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, desk, same};
-use super::{MOMENT, has_cases, version};
-use crate::check::{Outcome, Run, failed, not_reached, object, require, within};
-use crate::socket::{Server, TICK};
+use super::{SHORT_DELAY, require_supported_dialect, require_version};
+use crate::check::{CaseOutcome, CheckRun, expect_object, failed, not_reached, poll_until, require};
+use crate::socket::{JsonListener, POLL_INTERVAL};
 
-/// The conversation that a registration begins.
-fn greet<'a>(run: &'a Run, desk: &'a Server, (link, hello): Call) -> Talk<'a> {
+/// Creates the connection object for a worker that has just registered.
+fn accept_registration<'a>(
+    run: &'a CheckRun,
+    listener: &'a JsonListener,
+    (link, hello): IncomingMessage,
+) -> EnvelopeConn<'a> {
     let payload = &hello["payload"];
-    let mut talk = Talk::new(run, link, payload.get("home_master").unwrap_or(&hello["destination"]), &hello["source"]);
+    let mut conn =
+        EnvelopeConn::new(run, link, payload.get("home_master").unwrap_or(&hello["destination"]), &hello["source"]);
     let epoch = number(&payload["assignment_epoch"]) + u64::from(payload["loan_id"].is_string());
-    talk.desk = Some(desk);
-    talk.place = payload.get("loan").cloned().unwrap_or(json!({"assignment_epoch": epoch}));
-    talk
+    conn.listener = Some(listener);
+    conn.assignment = payload.get("loan").cloned().unwrap_or(json!({"assignment_epoch": epoch}));
+    conn
 }
 
-pub(super) fn visited(run: &Run, play: fn(&Talk, &Server) -> Outcome) -> Outcome {
-    has_cases(run.small_dialect.get())?;
-    let home = desk(run, Some(run.options.target))?;
-    let call = within(run.options.wait, || {
-        let Some((link, Ok(got))) = home.next(TICK).map(|it| (it.0, object(it.1))) else { return Ok(None) };
-        version(&got).map_err(|finding| run.give_up(finding))?;
+pub(super) fn with_registered_worker(
+    run: &CheckRun,
+    play: fn(&EnvelopeConn, &JsonListener) -> CaseOutcome,
+) -> CaseOutcome {
+    require_supported_dialect(run.unsupported_dialect.get())?;
+    let home = listen_as_master(run, Some(run.options.target))?;
+    let incoming = poll_until(run.options.wait, || {
+        let Some((link, Ok(got))) = home.next(POLL_INTERVAL).map(|it| (it.0, expect_object(it.1))) else {
+            return Ok(None);
+        };
+        require_version(&got).map_err(|finding| run.block_later_cases(finding))?;
         for finding in validate(&got) {
             run.note(finding);
         }
         Ok((got["type"] == "register_worker").then_some((link, got)))
     });
-    let call = call?.ok_or_else(|| run.give_up(failed("ct-not-sent").with("register_worker")))?;
-    run.ip.set(call.0.local().ip());
-    play(&greet(run, &home, call), &home)
+    let incoming = incoming?.ok_or_else(|| run.block_later_cases(failed("ct-not-sent").with("register_worker")))?;
+    run.ip.set(incoming.0.local().ip());
+    play(&accept_registration(run, &home, incoming), &home)
 }
 
 /// The next message of this type from the worker, on any connection.
-fn again(talk: &Talk, at: &Server, kind: &str) -> Outcome<Call> {
-    let is_it = |got: &Value| got["type"] == kind && got["source"]["node_label"] == talk.other["node_label"];
-    arrival(talk.run, at, talk.run.options.wait, is_it)?.ok_or(failed("ct-not-sent").with(kind))
+fn next_message(conn: &EnvelopeConn, at: &JsonListener, kind: &str) -> CaseOutcome<IncomingMessage> {
+    let is_wanted = |got: &Value| got["type"] == kind && got["source"]["node_label"] == conn.peer["node_label"];
+    await_message(conn.run, at, conn.run.options.wait, is_wanted)?.ok_or(failed("ct-not-sent").with(kind))
 }
 
-pub(super) fn identity(talk: &Talk, home: &Server) -> Outcome {
-    let is_twin = |got: &Value| got["type"] == "register_worker" && got["source"]["node_id"] == talk.other["node_id"];
+pub(super) fn identity(conn: &EnvelopeConn, home: &JsonListener) -> CaseOutcome {
+    let is_twin = |got: &Value| got["type"] == "register_worker" && got["source"]["node_id"] == conn.peer["node_id"];
     // Workers try to connect at least every 5 s.
-    let twin = arrival(talk.run, home, 22 * MOMENT, is_twin)?;
-    if let Some(twin) = twin.filter(|it| it.0.channel != talk.link.channel).map(|it| greet(talk.run, home, it)) {
-        require(twin.beat().is_err() || talk.beat().is_err(), failed("ct-twins"))?;
+    let twin = await_message(conn.run, home, 22 * SHORT_DELAY, is_twin)?;
+    if let Some(twin) =
+        twin.filter(|it| it.0.channel != conn.link.channel).map(|it| accept_registration(conn.run, home, it))
+    {
+        require(twin.check_heartbeat().is_err() || conn.check_heartbeat().is_err(), failed("ct-twins"))?;
         twin.link.close();
     }
-    talk.link.close();
-    same(&again(talk, home, "register_worker")?.1["source"], &talk.other, IDENTITY)
+    conn.link.close();
+    require_equal(&next_message(conn, home, "register_worker")?.1["source"], &conn.peer, IDENTITY)
 }
 
-/// Gives out a task, and returns the result without confirming it.
-fn assign(talk: &Talk, start: u64, end: u64) -> Outcome<Value> {
-    let request = talk.wait(talk.run.options.timeout, |got| got["type"] == "task_request")?;
+/// Assigns a task, and returns the worker's result without acknowledging it.
+fn assign(conn: &EnvelopeConn, start: u64, end: u64) -> CaseOutcome<Value> {
+    let request = conn.wait(conn.run.options.timeout, |got| got["type"] == "task_request")?;
     let request = request.ok_or(not_reached("ct-unsupported").with("task_request"))?;
-    same(&request["payload"], &talk.place, PLACE)?;
+    require_equal(&request["payload"], &conn.assignment, ASSIGNMENT_KEYS)?;
     let task = json!({"task_id": Uuid::new_v4(), "task_label": "task-0001", "task_kind": "sum_range",
         "attempt_id": format!("attempt-{}", Uuid::new_v4()), "parameters": {"start": start, "end": end}});
-    let task = pick(&talk.place, PLACE, task);
-    talk.link.send(&reply(&request, "task_assignment", task.clone()));
-    let result = talk.hear("task_result")?;
+    let task = copy_keys(&conn.assignment, ASSIGNMENT_KEYS, task);
+    conn.link.send(&reply(&request, "task_assignment", task.clone()));
+    let result = conn.receive("task_result")?;
     let sum = (start + end) * (end - start + 1) / 2;
-    same(&result["payload"], &task, "task_id task_label attempt_id assignment_epoch loan_id")?;
-    same(&result, &request, "request_id")?;
+    require_equal(&result["payload"], &task, "task_id task_label attempt_id assignment_epoch loan_id")?;
+    require_equal(&result, &request, "request_id")?;
     let wrong = failed("ct-sum").with(format!("{start} + ... + {end} = {sum}"));
     require(result["payload"]["result"]["sum"] == sum, wrong).map(|()| result)
 }
 
-fn work(talk: &Talk, (start, end): (u64, u64)) -> Outcome {
-    assign(talk, start, end).map(|result| answer_plainly(&talk.link, &result))
+fn work(conn: &EnvelopeConn, (start, end): (u64, u64)) -> CaseOutcome {
+    assign(conn, start, end).map(|result| answer_by_default(&conn.link, &result))
 }
 
-pub(super) fn sums(talk: &Talk, _: &Server) -> Outcome {
-    [(1, 1000), (0, 0), (9_999_000, 10_000_000)].into_iter().try_for_each(|range| work(talk, range))
+pub(super) fn sums(conn: &EnvelopeConn, _: &JsonListener) -> CaseOutcome {
+    [(1, 1000), (0, 0), (9_999_000, 10_000_000)].into_iter().try_for_each(|range| work(conn, range))
 }
 
-pub(super) fn lost_ack(talk: &Talk, home: &Server) -> Outcome {
-    let first = assign(talk, 1, 1000)?;
-    let (link, second) = again(talk, home, "task_result").map_err(|_| failed("ct-not-repeated"))?;
-    answer_plainly(&link, &second);
-    same(&second, &first, "request_id payload")
+pub(super) fn lost_ack(conn: &EnvelopeConn, home: &JsonListener) -> CaseOutcome {
+    let first = assign(conn, 1, 1000)?;
+    let (link, second) = next_message(conn, home, "task_result").map_err(|_| failed("ct-not-repeated"))?;
+    answer_by_default(&link, &second);
+    require_equal(&second, &first, "request_id payload")
 }
 
-/// Lends the worker to a second master, which releases it or dies.
-pub(super) fn loan(talk: &Talk, home: &Server, releases: bool) -> Outcome {
-    let run = talk.run;
-    let away = desk(talk.run, talk.run.options.neighbours.first().copied())?;
-    let borrower = own_master(usize::from(talk.me["node_label"] == own_master(0)["node_label"]));
-    let borrower = located(&borrower, &Address::of((run.ip.get(), away.address.port()).into()));
-    let loan = new_loan(&talk.other, &talk.me, &borrower, number(&talk.place["assignment_epoch"]) + 1);
-    work(talk, (1, 1000))?;
-    // A lender sends the order again for each repeated confirm_loan.
-    (0..2).for_each(|_| talk.link.send(&talk.message("command_redirect", json!({"loan": loan}))));
-    let left = |talk: &Talk| drop(talk.wait(run.options.timeout, |_| false));
-    left(talk);
-    let guest = greet(run, &away, again(talk, &away, "register_temporary_worker")?);
-    same(&guest.place, &loan, "loan_id loan_label worker home_master target_master assignment_epoch")?;
+/// Lends the worker to a second fake master, which then either releases it or dies.
+pub(super) fn loan(conn: &EnvelopeConn, home: &JsonListener, releases: bool) -> CaseOutcome {
+    let run = conn.run;
+    let away = listen_as_master(conn.run, conn.run.options.neighbours.first().copied())?;
+    let borrower = checker_master(usize::from(conn.me["node_label"] == checker_master(0)["node_label"]));
+    let borrower = with_address(&borrower, &Address::of((run.ip.get(), away.address.port()).into()));
+    let loan = new_loan(&conn.peer, &conn.me, &borrower, number(&conn.assignment["assignment_epoch"]) + 1);
+    work(conn, (1, 1000))?;
+    // A lender sends the redirect again for each repeated confirm_loan.
+    (0..2).for_each(|_| conn.link.send(&conn.message("command_redirect", json!({"loan": loan}))));
+    let left = |conn: &EnvelopeConn| drop(conn.wait(run.options.timeout, |_| false));
+    left(conn);
+    let guest = accept_registration(run, &away, next_message(conn, &away, "register_temporary_worker")?);
+    require_equal(&guest.assignment, &loan, "loan_id loan_label worker home_master target_master assignment_epoch")?;
     work(&guest, (1, 1000))?;
     if releases {
         guest.link.send(&release(&loan));
         left(&guest);
     }
     let away = releases.then_some(away);
-    let back = again(talk, home, "register_worker").map_err(|_| failed("ct-stays-away"))?;
-    same(&back.1["payload"], &loan, PLACE)?;
-    work(&greet(run, home, back), (1, 1000))?;
-    away.map_or(Ok(()), |away| arrival(run, &away, MOMENT, |_| false).map(drop))
+    let back = next_message(conn, home, "register_worker").map_err(|_| failed("ct-stays-away"))?;
+    require_equal(&back.1["payload"], &loan, ASSIGNMENT_KEYS)?;
+    work(&accept_registration(run, home, back), (1, 1000))?;
+    away.map_or(Ok(()), |away| await_message(run, &away, SHORT_DELAY, |_| false).map(drop))
 }
