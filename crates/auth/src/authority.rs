@@ -1,32 +1,32 @@
-//! Decides whether a token is accepted at this moment.
+//! Validates tokens against the node's secret and its revocation list.
 
 use std::sync::Arc;
 
 use mutirao_wire::{ErrorAnswer, Token};
 
-use super::token::expired;
+use super::token::expired_message;
 use super::{AnyClaims, Revocations, Rights, Secret, unauthorized};
 
-/// What a node knows in order to authenticate itself and others.
-pub struct Authority {
+/// The state with which a node authenticates itself and others.
+pub struct TokenAuthority {
     pub secret: Option<Secret>,
     /// Whether this is a worker that has a token in place of the secret.
     pub has_token: bool,
     pub revoked: Revocations,
 }
 
-impl Authority {
+impl TokenAuthority {
     /// Whether callers need a token.
     pub fn is_protected(&self) -> bool {
         self.secret.is_some() || self.has_token
     }
 
-    /// The secret, or the refusal of a worker that has none.
+    /// The secret, or an error on a worker that has none.
     pub fn secret(&self) -> Result<&Secret, ErrorAnswer> {
         self.secret.as_ref().ok_or_else(|| unauthorized("this worker has no secret to check tokens; ask its master"))
     }
 
-    /// The rights that a token gives.
+    /// Verifies a token, and returns the rights that it grants.
     pub fn check(&self, token: &Token, now: u64) -> Result<Rights, ErrorAnswer> {
         let claims = self.secret()?.verify(token, now).map_err(|error| unauthorized(error.to_string()))?;
         let rights = match claims {
@@ -37,11 +37,11 @@ impl Authority {
         self.recheck(&rights, now).map(|()| rights)
     }
 
-    /// Checks that rights which were given earlier still hold.
+    /// Checks that previously granted rights are still valid.
     pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
         let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
         match rights.any_claims() {
-            Some(claims) if claims.expires <= now => Err(unauthorized(expired(claims.expires))),
+            Some(claims) if claims.expires <= now => Err(unauthorized(expired_message(claims.expires))),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
             Some(claims) if claims.signer.is_some_and(is_retired) => {
                 Err(unauthorized("the secret that has signed the token was replaced; get a new token"))

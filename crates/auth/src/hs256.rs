@@ -1,4 +1,5 @@
-//! HS256 for `jsonwebtoken`, computed by `ring`. Its own providers would add a second library for cryptography.
+//! An HS256 provider for `jsonwebtoken`, based on `ring`. The crate's own providers would pull in a second cryptography
+//! library.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};
@@ -11,10 +12,10 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Installs the provider for the process, unless the program that uses this library has one.
+/// Installs the process-wide provider, unless the host program has already installed one.
 pub(super) fn install() {
     if CryptoProvider::try_get_default().is_none() {
-        // This fails only if another thread was faster.
+        // This fails only if another thread installed a provider first.
         let _ = PROVIDER.install_default();
     }
 }

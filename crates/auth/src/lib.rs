@@ -1,17 +1,17 @@
 //! Authentication and permissions: who a caller is, and what it may do. Nothing here uses the network.
 //!
-//! The nodes of a cluster share a [`Secret`]. People and programs get tokens, which are JWTs signed with it. All times
+//! The nodes of a cluster share a [`Secret`]. Users and programs get tokens, which are JWTs signed with it. All times
 //! are seconds since 1970. Refusals are error answers with the code `UNAUTHORIZED` or `FORBIDDEN`, and never quote a
 //! token.
 //!
 //! ```text
-//!   secret       reads and creates the file;  rotation: follows its changes
+//!   secret       reads and creates the secret file;  rotation: reloads it when it changes
 //!   seal         encrypts datagrams
 //!   token        issues and verifies tokens;  hs256: their signatures
 //!   neighbour    tokens for masters of other clusters
-//!   user         tokens for one user among several, and the names that belong to it
+//!   user         tokens for individual users, and the names that each user owns
 //!   ticket       lets a node transfer the files of one job
-//!   authority    whether a token is accepted at this moment
+//!   authority    decides whether a token is currently accepted
 //!   rights       what a caller may do
 //!   challenge    two nodes prove to each other that they know a key, without sending it
 //!   revocations  tokens that are no longer accepted
@@ -30,25 +30,25 @@ mod ticket;
 mod token;
 mod user;
 
-pub use authority::Authority;
-pub use challenge::{Challenge, Side};
+pub use authority::TokenAuthority;
+pub use challenge::{Challenge, ProofSide};
 pub use challenge::{is_marked, marked_nonce, unsigned};
 use mutirao_wire::{ErrorAnswer, ErrorCode};
 pub use neighbour::{AnyClaims, NeighbourClaims};
 pub use revocations::Revocations;
 pub use rights::{Rights, patterns_allow};
 pub use rotation::read_keys;
-pub use seal::SEAL_BYTES;
-pub use secret::{Key, Secret, SecretError};
+pub use seal::SEAL_OVERHEAD;
+pub use secret::{Secret, SecretError, SecretKey};
 pub use token::{Claims, TokenError, TokenRequest, TokenRole, inspect};
 pub use user::{UserClaims, is_common_queue, shown_key};
 
-/// The refusal of a caller that has not shown who it is.
+/// The error for a caller that has not authenticated.
 pub fn unauthorized(detail: impl Into<String>) -> ErrorAnswer {
     ErrorAnswer::new("", ErrorCode::Unauthorized, detail)
 }
 
-/// The refusal of a caller that lacks a permission.
+/// The error for a caller that lacks a permission.
 pub fn forbidden(detail: impl Into<String>) -> ErrorAnswer {
     ErrorAnswer::new("", ErrorCode::Forbidden, detail)
 }

@@ -1,7 +1,7 @@
 //! Tokens with the role `neighbour`, for masters of other clusters.
 //!
-//! The published [`TokenRole`] cannot grow, and a program that reads [`Claims`] must not take a neighbour for one of
-//! its roles. So these tokens have a type of their own, and everything that is published refuses them.
+//! The published [`TokenRole`] cannot gain variants, and a program that reads [`Claims`] must not mistake a neighbour
+//! for another role. These tokens therefore have their own type, and the published API rejects them.
 
 use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Token, is_valid_name};
@@ -12,30 +12,30 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, UserClaims, use
 
 const ROLE: &str = "neighbour";
 
-/// A member of a circle has a role of its own. An older master refuses that, whereas it would ignore a new claim and take
-/// the member for an invited neighbour.
-const ROLE_IN_CIRCLE: &str = "circle";
+/// Circle members have a separate role, which older masters reject. A new claim would be ignored, and the member
+/// mistaken for an invited neighbour.
+const CIRCLE_ROLE: &str = "circle";
 
-/// The content of a token with the role `neighbour`.
+/// The claims of a token with the role `neighbour`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourClaims {
-    /// What all tokens have. Its role means nothing, so it stays in this crate.
+    /// The claims common to all tokens. Their role is only a placeholder, so they are not exposed outside this crate.
     common: Claims,
-    /// `slots`: the most slots that it may use at a time. `None`: all.
+    /// `slots`: the maximum number of slots that the neighbour may use at a time. `None` means no limit.
     pub slots: Option<u32>,
-    /// `confined`: its commands must be confined.
-    pub confined: bool,
-    /// `circle`: the issuer's name for the circle through which it is a neighbour.
+    /// The claim "confined": the neighbour's commands must be sandboxed.
+    pub sandboxed: bool,
+    /// `circle`: the issuer's name for the circle through which the holder is a neighbour.
     pub circle: Option<String>,
 }
 
 impl NeighbourClaims {
-    /// Who has the token: its subject, or else its id. 1 to 64 bytes.
+    /// The name of the token's holder: the subject, or else the token id. 1 to 64 bytes.
     pub fn name(&self) -> &str {
         self.common.subject.as_ref().unwrap_or(&self.common.id)
     }
 
-    /// The only methods of which jobs are exchanged with it. Empty: all.
+    /// The only methods whose jobs are exchanged with this neighbour. Empty means all.
     pub fn methods(&self) -> &[String] {
         &self.common.methods
     }
@@ -45,19 +45,19 @@ impl NeighbourClaims {
     }
 }
 
-/// The content of a token with any role.
+/// The claims of a token with any role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnyClaims {
-    /// It belongs to somebody of this cluster.
+    /// A token for a member or client of this cluster.
     Own(Claims),
-    /// It belongs to a master of another cluster.
+    /// A token for a master of another cluster.
     Neighbour(NeighbourClaims),
-    /// It belongs to one user among several.
+    /// A token for one user of a multi-user cluster.
     User(UserClaims),
 }
 
 impl AnyClaims {
-    /// Reads the claims of a token without verifying it. Fails if it is not a token for nodes.
+    /// Reads a token's claims without verifying its signature. Fails if it is not in this program's token format.
     pub fn inspect(token: &Token) -> Result<AnyClaims, TokenError> {
         AnyClaims::read(read_unverified(token)?, |claims| claims.with_id(token))
     }
@@ -67,17 +67,17 @@ impl AnyClaims {
         &self.common().id
     }
 
-    /// From then on the token is refused.
+    /// The time from which the token is refused.
     pub fn expires(&self) -> u64 {
         self.common().expires
     }
 
-    /// When the token is valid, without a holder.
+    /// The token's validity period, with an empty holder.
     pub fn lifetime(&self) -> Lifetime {
         self.common().lifetime()
     }
 
-    /// Reads the JSON of a token. `complete` adds what is not written there.
+    /// Parses a token's JSON claims. `complete` fills in the values that the JSON lacks.
     pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
         let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
         if json["role"] == user::ROLE {
@@ -88,19 +88,19 @@ impl AnyClaims {
         }
         let circle = match (json["role"].as_str(), json["circle"].as_str()) {
             (Some(ROLE), _) => None,
-            (Some(ROLE_IN_CIRCLE), Some(circle)) if is_valid_name(circle) => Some(circle.to_owned()),
-            (Some(ROLE_IN_CIRCLE), _) => {
+            (Some(CIRCLE_ROLE), Some(circle)) if is_valid_name(circle) => Some(circle.to_owned()),
+            (Some(CIRCLE_ROLE), _) => {
                 return Err(TokenError("the claim `circle` is invalid; expected a name".into()));
             }
             _ => return common(json).map(AnyClaims::Own),
         };
         let slots = serde_json::from_value(json["slots"].take());
         let slots = slots.map_err(|_| TokenError("the claim `slots` is invalid; expected a whole number".into()))?;
-        let confined: Option<bool> = serde_json::from_value(json["confined"].take())
+        let sandboxed: Option<bool> = serde_json::from_value(json["confined"].take())
             .map_err(|_| TokenError("the claim `confined` is invalid; expected true or false".into()))?;
         json["role"] = serde_json::json!(TokenRole::Client);
-        let confined = confined == Some(true) || circle.is_some();
-        let claims = NeighbourClaims { common: common(json)?, slots, confined, circle };
+        let sandboxed = sandboxed == Some(true) || circle.is_some();
+        let claims = NeighbourClaims { common: common(json)?, slots, sandboxed, circle };
         if !is_valid_name(claims.name()) {
             return Err(TokenError(
                 "the claim `sub` is invalid; expected 1 to 64 bytes without control characters".into(),
@@ -119,36 +119,41 @@ impl AnyClaims {
 }
 
 impl Secret {
-    /// Like [`Secret::issue`], with the role `neighbour` in place of that of the request.
+    /// Like [`Secret::issue`], but overrides the requested role with `neighbour`.
     #[doc(hidden)]
     pub fn issue_to_neighbour(
         &self,
         request: &TokenRequest,
         slots: Option<u32>,
-        confined: bool,
+        sandboxed: bool,
     ) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
-        self.sign_for_neighbour(&request.claims(jsonwebtoken::get_current_timestamp())?, slots, confined)
+        self.sign_for_neighbour(&request.claims(jsonwebtoken::get_current_timestamp())?, slots, sandboxed)
     }
 
-    /// Signs these claims for a member of a circle, whose commands are always confined.
+    /// Signs these claims for a member of a circle, whose commands are always sandboxed.
     #[doc(hidden)]
     pub fn sign_for_circle(&self, claims: &Claims, circle: &str) -> Result<Token, TokenError> {
         let mut json = serde_json::json!(claims);
-        json["role"] = ROLE_IN_CIRCLE.into();
+        json["role"] = CIRCLE_ROLE.into();
         json["circle"] = circle.into();
         self.current().sign(&json)
     }
 
     /// Signs these claims with the role `neighbour`.
     #[doc(hidden)]
-    pub fn sign_for_neighbour(&self, claims: &Claims, slots: Option<u32>, confined: bool) -> Result<Token, TokenError> {
+    pub fn sign_for_neighbour(
+        &self,
+        claims: &Claims,
+        slots: Option<u32>,
+        sandboxed: bool,
+    ) -> Result<Token, TokenError> {
         let mut json = serde_json::json!(claims);
         json["role"] = ROLE.into();
         if let Some(slots) = slots {
             json["slots"] = slots.into();
         }
-        if confined {
+        if sandboxed {
             json["confined"] = true.into();
         }
         self.current().sign(&json)
@@ -161,10 +166,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{Authority, Revocations, Rights, inspect};
+    use crate::{Revocations, Rights, TokenAuthority, inspect};
 
-    fn authority() -> Authority {
-        Authority { secret: Secret::new([b'a'; 32]).ok(), has_token: false, revoked: Revocations::default() }
+    fn authority() -> TokenAuthority {
+        TokenAuthority { secret: Secret::new([b'a'; 32]).ok(), has_token: false, revoked: Revocations::default() }
     }
 
     #[test]
@@ -188,18 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_a_circle_is_a_confined_neighbour_under_a_role_that_older_masters_refuse() {
+    fn a_circle_member_is_a_sandboxed_neighbour_with_a_role_that_older_masters_refuse() {
         let authority = authority();
         let request = TokenRequest { subject: Some("rui@physics".into()), ..TokenRequest::new(TokenRole::Client) };
         let sign = |circle| authority.secret().unwrap().sign_for_circle(&request.claims(0).unwrap(), circle).unwrap();
         let Ok(Rights::Neighbour(Some(claims))) = authority.check(&sign("physics"), 0) else { panic!("refused") };
-        assert_eq!((claims.name(), claims.circle.as_deref(), claims.confined), ("rui@physics", Some("physics"), true));
+        assert_eq!((claims.name(), claims.circle.as_deref(), claims.sandboxed), ("rui@physics", Some("physics"), true));
         assert_ne!(read_unverified(&sign("physics")).unwrap()["role"], ROLE);
         assert!(authority.check(&sign(""), 0).is_err());
     }
 
     #[test]
-    fn a_limit_that_cannot_be_read_is_not_taken_for_no_limit() {
+    fn an_invalid_limit_is_not_treated_as_unlimited() {
         let authority = authority();
         let check = |key: &str, value: Value| {
             let mut json = json!({"role": "neighbour", "exp": 2000});

@@ -1,6 +1,7 @@
-//! The ids of tokens that are no longer accepted.
+//! The token revocation list.
 //!
-//! An entry goes only when its token has expired. So nodes can merge their lists in any order and need no majority.
+//! An entry is removed only after its token has expired, so nodes can merge their lists in any order and need no
+//! majority.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{ErrorAnswer, ErrorCode};
@@ -8,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Claims;
 
-/// Nodes send each other the whole list when they connect.
+/// The list is bounded because nodes send each other the whole list when they connect.
 const MAX_REVOCATIONS: usize = 2000;
 
 /// An entry is kept this many seconds after its token has expired, for nodes whose clocks are behind.
 const CLOCK_SKEW: u64 = 24 * 3600;
 
-/// Each id with the time at which its token expires, if that is known.
+/// The revoked token ids, each with the token's expiry time if known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations(SortedMap<String, Option<u64>>);
 
@@ -35,7 +36,7 @@ impl Revocations {
         Ok(true)
     }
 
-    /// Whether this token is revoked, or one that it was obtained with.
+    /// Whether this token, or any token that it was derived from, is revoked.
     pub(crate) fn contains(&self, claims: &Claims) -> bool {
         claims.parents.iter().chain([&claims.id]).any(|id| self.0.contains_key(id))
     }

@@ -1,4 +1,4 @@
-//! What a caller may do.
+//! The access rights of a caller, and the checks against them.
 
 use std::sync::Arc;
 
@@ -10,50 +10,52 @@ use super::{Claims, NeighbourClaims, TokenRole, UserClaims, forbidden, unauthori
 /// The rights of a connection or an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rights {
-    /// The caller has shown nothing.
+    /// The caller has presented no credentials.
     Anonymous,
-    /// The caller did not use TLS, which this node demands. Its tokens are not accepted either.
+    /// The caller did not use TLS, which this node requires, so even its tokens are rejected.
     Unencrypted,
     /// The caller's address is in `--allow-open`. It may do everything except run commands and manage tokens.
     Open,
-    /// The caller has shown a token.
+    /// The caller has presented a token.
     Token(Arc<Claims>),
-    /// The caller is one user among several. It has no permission, but may send some requests about what it owns.
+    /// The caller has a token with the role `user`. It has no general permissions, but may send some requests about
+    /// what it owns.
     User(Arc<UserClaims>),
-    /// The other side is a master of another cluster. It has no permission, but may exchange heartbeats and `SLOTS`.
-    /// `None`: this node has called it, with a token from there.
+    /// The peer is a master of another cluster. It has no general permissions, but may exchange heartbeats and `SLOTS`.
+    /// `None` if this node opened the connection, using a token issued by that cluster.
     Neighbour(Option<Arc<NeighbourClaims>>),
-    /// The caller has proved the secret, or this node has none.
+    /// Full access: the caller has proved that it knows the secret, or this node has none.
     All,
 }
 
 impl Rights {
-    /// The claims of the caller's token. Neighbours and users have none here, so they cannot exchange their tokens.
+    /// The claims of the caller's token. `None` for neighbours and users, so that they cannot exchange their tokens.
     pub fn claims(&self) -> Option<&Claims> {
         if let Rights::Token(claims) = self { Some(claims) } else { None }
     }
 
-    /// Like [`Rights::claims`], and also those of a user.
+    /// Like [`Rights::claims`], but includes the claims of a user token.
     pub(super) fn client_claims(&self) -> Option<&Claims> {
         self.user().map(|user| &user.common).or(self.claims())
     }
 
-    /// The claims that decide how long these rights hold.
+    /// The claims of a token of any role, for checking expiry and revocation.
     pub(super) fn any_claims(&self) -> Option<&Claims> {
         if let Rights::Neighbour(Some(claims)) = self { Some(claims.common()) } else { self.client_claims() }
     }
 
-    /// When the caller's token is valid, without a holder.
+    /// The validity period of the caller's token, with an empty holder.
     pub fn lifetime(&self) -> Option<Lifetime> {
         self.any_claims().map(Claims::lifetime)
     }
 
-    /// The caller, if it is one user among several.
+    /// The caller's claims, if its token has the role `user`.
     pub fn user(&self) -> Option<&UserClaims> {
         if let Rights::User(user) = self { Some(user) } else { None }
     }
 
-    /// The owner of what the caller makes: the subject of its token, if that has 1 to 64 bytes of plain text.
+    /// The owner to record for anything that the caller creates: the token's subject, if it is 1 to 64 bytes of plain
+    /// text.
     pub fn owner(&self) -> Option<&str> {
         self.client_claims()?.subject.as_deref().filter(|subject| is_valid_name(subject))
     }
@@ -71,7 +73,7 @@ impl Rights {
         }
     }
 
-    /// Like [`Rights::has`], with a refusal that says what is missing.
+    /// Like [`Rights::has`], but returns an error that names the missing credential.
     pub fn require(&self, permission: Permission) -> Result<(), ErrorAnswer> {
         Err(match (self, permission) {
             _ if self.has(permission) => return Ok(()),
@@ -130,7 +132,7 @@ impl Rights {
     }
 }
 
-/// Whether a token allows this method, or all that this pattern allows.
+/// Whether the token allows the method `name` or, if `name` is a pattern, every method that it matches.
 pub(super) fn covers(claims: &Claims, name: &str) -> bool {
     any_covers(&claims.methods, claims.role, name)
 }
@@ -144,7 +146,7 @@ fn any_covers(patterns: &[String], role: TokenRole, name: &str) -> bool {
     // A command can read the secret of its worker, so a client needs a pattern that names `shell`.
     let must_be_named = role != TokenRole::Admin && name.starts_with("shell.");
     let matches = |pattern: &String| {
-        let fits = pattern.strip_suffix('*').map_or(pattern == name, |beginning| name.starts_with(beginning));
+        let fits = pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix));
         fits && (!must_be_named || pattern.starts_with("shell."))
     };
     if patterns.is_empty() { !must_be_named } else { patterns.iter().any(matches) }

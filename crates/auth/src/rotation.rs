@@ -1,7 +1,7 @@
-//! Follows the file of a secret and the directory `FILE.accepted`, so that a running cluster can replace its secret.
+//! Watches the secret file and the directory `FILE.accepted`, so that a running cluster can rotate its secret.
 //!
-//! A process uses the secret of the file for all that it sends or signs, and also accepts those in the directory. A
-//! change that cannot be read, or that would cut the process off from its cluster, is logged and not applied.
+//! A process signs and encrypts with the secret in the file, and also accepts those in the directory. A change that
+//! cannot be read, or that would cut the process off from its cluster, is logged and not applied.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -11,18 +11,18 @@ use std::{fs, thread};
 
 use mutirao_sorted::Order;
 
-use super::{Key, Secret, SecretError};
+use super::{Secret, SecretError, SecretKey};
 
-/// Time between two looks at the files. A change counts once two looks agree, since a file may be half written.
+/// The interval for polling the files. A change is applied once two polls agree, since a file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A forged packet or token is tried with each secret.
+/// The number of secrets is limited because a forged packet or token is tried against each one.
 const MAX_SECRETS: usize = 4;
 
 impl Secret {
-    /// Like [`Secret::read`], and also accepts up to three other secrets: one from each file in the directory
-    /// `PATH.accepted`, if that exists. A thread applies changes within about a second, if they keep one of the
-    /// secrets.
+    /// Like [`Secret::read`], but also accepts up to three other secrets, one from each file in the optional directory
+    /// `PATH.accepted`. A background thread applies changes within about a second, provided that at least one existing
+    /// secret remains.
     pub fn watch(path: impl AsRef<Path>) -> Result<Secret, SecretError> {
         let path = path.as_ref();
         // A pipe can be read only once.
@@ -30,7 +30,7 @@ impl Secret {
             return Secret::read(path);
         }
         let keys = read_keys(path)?;
-        let secret = Secret::of(&keys);
+        let secret = Secret::from_keys(&keys);
         let weak = Arc::downgrade(&secret.0);
         let file = path.to_owned();
         let follow = move || {
@@ -54,12 +54,12 @@ impl Secret {
         spawned.map(|_| secret).map_err(|error| SecretError::File(path.to_owned(), error))
     }
 
-    fn rotate(&self, keys: &[Key]) -> Result<(), String> {
+    fn rotate(&self, keys: &[SecretKey]) -> Result<(), String> {
         if !keys.iter().any(|key| self.accepts(key.fingerprint)) {
             return Err("replacing all secrets at once needs a restart (see `node help secret`)".to_owned());
         }
         let before = std::mem::replace(&mut *self.keys(), keys.into());
-        // Each step has its own words, because the log leaves out lines that differ only in numbers.
+        // Each step has different wording, because the log suppresses lines that differ only in numbers.
         match (keys[0].fingerprint.0, keys.len() - 1) {
             (used, 0) => log::info!("secret: accepts only {used:016x}"),
             (used, others) if before[0] == keys[0] => log::info!("secret: uses {used:016x}, and accepts {others} more"),
@@ -69,8 +69,8 @@ impl Secret {
     }
 }
 
-/// The secret of the file, and then those in `PATH.accepted`.
-pub fn read_keys(path: &Path) -> Result<Vec<Key>, SecretError> {
+/// Reads the current key from `path`, followed by the keys in `PATH.accepted`.
+pub fn read_keys(path: &Path) -> Result<Vec<SecretKey>, SecretError> {
     let mut keys = vec![Secret::read(path)?.current()];
     let mut directory = path.to_owned();
     directory.as_mut_os_string().push(".accepted");
@@ -79,7 +79,7 @@ pub fn read_keys(path: &Path) -> Result<Vec<Key>, SecretError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(keys),
         entries => entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect()).map_err(failed)?,
     };
-    // Hidden files belong to editors and to tools that copy.
+    // Skip hidden files, which editors and copying tools create.
     files.retain(|file| file.is_file() && file.file_name().is_some_and(|it| !it.as_encoded_bytes().starts_with(b".")));
     files.order();
     for file in files {

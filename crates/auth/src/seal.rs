@@ -7,23 +7,23 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, No
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::{Key, Secret};
+use super::{Secret, SecretKey};
 
-/// No JSON begins with this byte.
+/// The version byte of an encrypted datagram. No JSON text starts with it.
 const VERSION: [u8; 1] = [1];
 const SALT_BYTES: usize = 24;
 
-/// What sealing adds to the length of a datagram.
-pub const SEAL_BYTES: usize = VERSION.len() + SALT_BYTES + MAX_TAG_LEN;
+/// The number of bytes that encryption adds to a datagram.
+pub const SEAL_OVERHEAD: usize = VERSION.len() + SALT_BYTES + MAX_TAG_LEN;
 
-fn cipher(key: &Key, salt: &[u8]) -> (LessSafeKey, Nonce) {
+fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
     let extracted = Salt::new(HKDF_SHA256, salt).extract(&key.bytes);
     let derived = extracted.expand(&[b"mutirao gossip"], &CHACHA20_POLY1305).expect("HKDF can derive 32 bytes");
     (LessSafeKey::new(derived.into()), Nonce::assume_unique_for_key([0; NONCE_LEN]))
 }
 
 impl Secret {
-    /// `None` if the system has no random bytes.
+    /// Encrypts a datagram with the current secret. `None` if the system cannot supply random bytes.
     #[doc(hidden)]
     pub fn seal(&self, mut content: Vec<u8>) -> Option<Vec<u8>> {
         let mut salt = [0; SALT_BYTES];
@@ -33,7 +33,7 @@ impl Secret {
         Some([&VERSION[..], &salt, &content].concat())
     }
 
-    /// `None` unless the datagram was sealed with an accepted secret and is unchanged.
+    /// Decrypts a datagram. `None` unless it was encrypted with an accepted secret and is unmodified.
     #[doc(hidden)]
     pub fn unseal(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (salt, sealed) = datagram.strip_prefix(&VERSION)?.split_at_checked(SALT_BYTES)?;
@@ -52,7 +52,7 @@ mod tests {
     fn only_the_unchanged_datagram_opens_and_only_with_its_secret() {
         let secret = Secret::new([b'a'; 32]).unwrap();
         let [sealed, again] = [(); 2].map(|()| secret.seal(b"some content".to_vec()).unwrap());
-        assert_eq!((secret.unseal(&sealed).unwrap(), sealed.len()), (b"some content".to_vec(), 12 + SEAL_BYTES));
+        assert_eq!((secret.unseal(&sealed).unwrap(), sealed.len()), (b"some content".to_vec(), 12 + SEAL_OVERHEAD));
         assert_ne!(sealed[1 + SALT_BYTES..], again[1 + SALT_BYTES..]);
         assert_eq!(Secret::new([b'b'; 32]).unwrap().unseal(&sealed), None);
         for at in 0..sealed.len() {

@@ -10,38 +10,38 @@ use mutirao_wire::gossip::Bits;
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hkdf, hmac};
 
-/// RFC 7518 demands a key that is as long as the hash.
+/// RFC 7518 requires a key at least as long as the hash output.
 const MIN_BYTES: usize = 32;
 
-/// A longer file is not a secret, but a mistake such as `/dev/urandom`.
+/// A longer file was probably given by mistake, such as `/dev/urandom`.
 const MAX_BYTES: usize = 4096;
 
 /// The key with which nodes authenticate each other, encrypt packets and sign tokens. `Debug` does not show it.
 #[derive(Clone)]
-pub struct Secret(pub(super) Arc<Mutex<Arc<[Key]>>>);
+pub struct Secret(pub(super) Arc<Mutex<Arc<[SecretKey]>>>);
 
-/// One value of a [`Secret`], which has several during a rotation.
+/// One key of a [`Secret`], which holds several during a rotation.
 #[derive(Clone, PartialEq)]
-pub struct Key {
+pub struct SecretKey {
     pub(super) bytes: Arc<[u8]>,
-    /// Names the key without revealing it.
+    /// Identifies the key without revealing it.
     pub fingerprint: Bits,
 }
 
-impl Key {
-    fn new(bytes: &[u8]) -> Key {
+impl SecretKey {
+    fn new(bytes: &[u8]) -> SecretKey {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, bytes), b"fingerprint");
         let first = *tag.as_ref().first_chunk().expect("the hash has 32 bytes");
-        Key { bytes: bytes.into(), fingerprint: Bits(u64::from_be_bytes(first)) }
+        SecretKey { bytes: bytes.into(), fingerprint: Bits(u64::from_be_bytes(first)) }
     }
 
-    /// A key for the purpose that `salt` names.
+    /// Derives a key with HKDF, for the purpose identified by `salt`.
     pub fn extract(&self, salt: &hkdf::Salt) -> hkdf::Prk {
         salt.extract(&self.bytes)
     }
 }
 
-/// Why there is no secret. Nothing was changed.
+/// An error from reading or creating a secret. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
@@ -57,14 +57,14 @@ pub enum SecretError {
 }
 
 impl Secret {
-    /// Takes 32 to 4,096 bytes as the secret. White space around them and a byte order mark do not count, because
+    /// Creates a secret from 32 to 4,096 bytes. Surrounding whitespace and a byte order mark are stripped, because
     /// editors add them.
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Secret, SecretError> {
         let bytes = bytes.as_ref();
         match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii() {
             _ if bytes.len() > MAX_BYTES => Err(SecretError::TooLong),
             short if short.len() < MIN_BYTES => Err(SecretError::TooShort(short.len())),
-            secret => Ok(Secret::of(&[Key::new(secret)])),
+            secret => Ok(Secret::from_keys(&[SecretKey::new(secret)])),
         }
     }
 
@@ -92,24 +92,24 @@ impl Secret {
         Secret::new(text)
     }
 
-    /// `keys` begins with the current one.
-    pub(super) fn of(keys: &[Key]) -> Secret {
+    /// Builds a secret from its keys. The first one is the current key.
+    pub(super) fn from_keys(keys: &[SecretKey]) -> Secret {
         Secret(Arc::new(Mutex::new(keys.into())))
     }
 
-    pub(super) fn keys(&self) -> MutexGuard<'_, Arc<[Key]>> {
+    pub(super) fn keys(&self) -> MutexGuard<'_, Arc<[SecretKey]>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The key for all that this process sends or signs.
+    /// The key that this process uses to sign and encrypt.
     #[doc(hidden)]
-    pub fn current(&self) -> Key {
+    pub fn current(&self) -> SecretKey {
         self.keys()[0].clone()
     }
 
-    /// The keys that others may use, beginning with the current one.
+    /// The keys accepted from other nodes, starting with the current one.
     #[doc(hidden)]
-    pub fn accepted(&self) -> Arc<[Key]> {
+    pub fn accepted(&self) -> Arc<[SecretKey]> {
         self.keys().clone()
     }
 

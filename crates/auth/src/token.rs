@@ -12,12 +12,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::rights::covers;
-use super::{AnyClaims, Key, Secret, hs256};
+use super::{AnyClaims, Secret, SecretKey, hs256};
 
-/// Patterns in one token. With this many, a token still fits into the head of an HTTP request.
+/// The maximum number of method patterns in a token, chosen so that the token still fits in the head of an HTTP
+/// request.
 const MAX_PATTERNS: usize = 32;
 
-/// How often a token may be exchanged in a row. Each exchange adds an id to it.
+/// The maximum length of a chain of token exchanges. Each exchange adds a parent id to the token.
 const MAX_EXCHANGES: usize = 8;
 
 const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -26,11 +27,11 @@ const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenRole {
-    /// Everything that people do.
+    /// Everything that users and operators can do.
     Admin,
     /// Read, submit jobs, call services and hold leases.
     Client,
-    /// Work for a master.
+    /// Act as a worker.
     Worker,
 }
 
@@ -42,17 +43,17 @@ impl FromStr for TokenRole {
     }
 }
 
-/// What a new token shall allow.
+/// The parameters of a new token.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TokenRequest {
     /// The role.
     pub role: TokenRole,
-    /// Who gets the token, for people: 1 to 64 bytes. Default none.
+    /// The name of the token's holder, 1 to 64 bytes. Default none.
     pub subject: Option<String>,
-    /// How long it is valid, 1 s to 3,650 days. Default 24 h.
+    /// The token's lifetime, 1 s to 3,650 days. Default 24 h.
     pub ttl: Duration,
-    /// The only methods that it may use, at most 32: `service.method`, or a beginning of that with `*` behind it.
+    /// The only methods that the token may use, at most 32: `service.method`, or a prefix of that followed by `*`.
     /// Default none, which allows all.
     pub methods: Vec<String>,
 }
@@ -67,7 +68,7 @@ impl TokenRequest {
     #[doc(hidden)]
     pub fn claims(&self, now: u64) -> Result<Claims, TokenError> {
         let TokenRequest { role, subject, ttl, methods } = self.clone();
-        let wrong = if let Some(pattern) = methods.iter().find(|pattern| !is_pattern(pattern)) {
+        let problem = if let Some(pattern) = methods.iter().find(|pattern| !is_pattern(pattern)) {
             format!("the pattern `{}` is invalid; expected one like text.reverse or text.*", quote(pattern, MAX_QUOTE))
         } else if methods.len() > MAX_PATTERNS {
             format!("there are {} method patterns; expected at most {MAX_PATTERNS}", methods.len())
@@ -92,44 +93,44 @@ impl TokenRequest {
                 signer: None,
             });
         };
-        Err(TokenError(wrong))
+        Err(TokenError(problem))
     }
 }
 
 fn is_pattern(pattern: &str) -> bool {
     let is_name = |name: &str| ServiceName::new(name).is_some();
-    let is_beginning = |name: &str| name.strip_suffix('*').is_some_and(|name| name.is_empty() || is_name(name));
+    let is_prefix_pattern = |name: &str| name.strip_suffix('*').is_some_and(|name| name.is_empty() || is_name(name));
     match pattern.split_once('.') {
-        Some((service, method)) => is_name(service) && (is_name(method) || is_beginning(method)),
-        None => is_beginning(pattern),
+        Some((service, method)) => is_name(service) && (is_name(method) || is_prefix_pattern(method)),
+        None => is_prefix_pattern(pattern),
     }
 }
 
-/// The content of a token. Times are seconds since 1970.
+/// The claims of a token. Times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// `jti`: the id by which the token is revoked. For a token without a usable one, a hash of the token.
+    /// `jti`: the id by which the token is revoked. If the token has no valid `jti`, its hash is used.
     #[serde(rename = "jti", default)]
     pub id: String,
-    /// `sub`: who holds it.
+    /// `sub`: the token's holder.
     #[serde(rename = "sub", skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// `role`.
+    /// `role`: what the holder may do.
     pub role: TokenRole,
     /// `methods`: see [`TokenRequest::methods`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub methods: Vec<String>,
-    /// `exp`: from then on it is refused.
+    /// `exp`: the time from which the token is refused.
     #[serde(rename = "exp", deserialize_with = "seconds")]
     pub expires: u64,
     #[serde(rename = "iat", default, deserialize_with = "seconds")]
     issued: u64,
     #[serde(rename = "nbf", default, deserialize_with = "seconds", skip_serializing)]
     not_before: u64,
-    /// The ids of the tokens that it was obtained with.
+    /// The ids of the tokens that this one was derived from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) parents: Vec<String>,
-    /// The fingerprint of the secret that has signed it, once it is verified.
+    /// The fingerprint of the secret that signed the token, once verified.
     #[serde(skip)]
     pub(super) signer: Option<Bits>,
 }
@@ -140,12 +141,12 @@ fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 }
 
 impl Claims {
-    /// Makes `wanted` a token that was obtained with this one: it ends no later, and is revoked with it. Fails if it
-    /// would allow more.
+    /// Derives the token `wanted` from this one: it expires no later, and is revoked along with it. Fails if it would
+    /// grant more.
     #[doc(hidden)]
     pub fn narrow(&self, wanted: Claims) -> Result<Claims, TokenError> {
         let is_unlimited = wanted.methods.is_empty() && wanted.role != TokenRole::Worker;
-        let wrong = if self.role != TokenRole::Admin && wanted.role != self.role {
+        let problem = if self.role != TokenRole::Admin && wanted.role != self.role {
             "only an admin token can be exchanged for one with another role"
         } else if (is_unlimited && !self.methods.is_empty()) || !wanted.methods.iter().all(|it| covers(self, it)) {
             "the new token would allow methods that this one does not"
@@ -153,10 +154,10 @@ impl Claims {
             "this token comes from too many exchanges in a row; use the first one"
         } else {
             let parents = self.parents.iter().chain([&self.id]).cloned().collect();
-            // The same signer, or whoever has an old secret could get tokens that outlive it.
+            // Keep the same signer. Otherwise the holder of an old secret could obtain tokens that outlive that secret.
             return Ok(Claims { signer: self.signer, expires: wanted.expires.min(self.expires), parents, ..wanted });
         };
-        Err(TokenError(wrong.to_owned()))
+        Err(TokenError(problem.to_owned()))
     }
 
     pub(super) fn lifetime(&self) -> Lifetime {
@@ -176,7 +177,7 @@ impl Claims {
 #[error("{0}")]
 pub struct TokenError(pub(super) String);
 
-fn explain(error: jsonwebtoken::errors::Error) -> TokenError {
+fn token_error(error: jsonwebtoken::errors::Error) -> TokenError {
     let text = match error.kind() {
         ErrorKind::InvalidSignature => "the token was not signed with the secret of this node",
         ErrorKind::InvalidAudience => "the token has the claim `aud`, so it is meant for another service",
@@ -193,17 +194,17 @@ fn date(seconds: u64) -> Iso8601 {
     Iso8601(Duration::from_secs(seconds))
 }
 
-/// Why a token is refused that has expired at this time.
-pub(super) fn expired(at: u64) -> String {
+/// The error message for a token that expired at this time.
+pub(super) fn expired_message(at: u64) -> String {
     format!("the token expired at {}; get a new one", date(at))
 }
 
 pub(super) fn read_unverified(token: &Token) -> Result<Value, TokenError> {
-    jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(explain)
+    jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(token_error)
 }
 
-/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or has the role `neighbour`
-/// or `user`.
+/// Reads a token's claims without verifying its signature. Fails if it is not in this program's token format, or has
+/// the role `neighbour` or `user`.
 pub fn inspect(token: &Token) -> Result<Claims, TokenError> {
     match AnyClaims::inspect(token)? {
         AnyClaims::Own(claims) => Ok(claims),
@@ -214,11 +215,11 @@ pub fn inspect(token: &Token) -> Result<Claims, TokenError> {
     }
 }
 
-impl Key {
+impl SecretKey {
     pub(super) fn sign(&self, claims: &Value) -> Result<Token, TokenError> {
         hs256::install();
-        let key = EncodingKey::from_secret(&self.bytes).map_err(explain)?;
-        jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &key).map(Token::new).map_err(explain)
+        let key = EncodingKey::from_secret(&self.bytes).map_err(token_error)?;
+        jsonwebtoken::encode(&Header::new(Algorithm::HS256), claims, &key).map(Token::new).map_err(token_error)
     }
 }
 
@@ -232,10 +233,10 @@ impl Secret {
     pub fn sign(&self, claims: &Claims) -> Result<Token, TokenError> {
         let keys = self.accepted();
         let key = keys.iter().find(|key| claims.signer.is_none_or(|signer| signer == key.fingerprint));
-        key.ok_or_else(|| explain(ErrorKind::InvalidSignature.into()))?.sign(&serde_json::json!(claims))
+        key.ok_or_else(|| token_error(ErrorKind::InvalidSignature.into()))?.sign(&serde_json::json!(claims))
     }
 
-    /// The claims of a token that was signed with an accepted secret and is valid at `now`.
+    /// Verifies that a token was signed with an accepted secret and is valid at `now`, and returns its claims.
     pub(crate) fn verify(&self, token: &Token, now: u64) -> Result<AnyClaims, TokenError> {
         hs256::install();
         let mut validation = Validation::new(Algorithm::HS256);
@@ -247,11 +248,11 @@ impl Secret {
         });
         let signed =
             tries.find(|tried| !tried.as_ref().is_err_and(|it| matches!(it.kind(), ErrorKind::InvalidSignature)));
-        let (json, signer) = signed.unwrap_or_else(|| Err(ErrorKind::InvalidSignature.into())).map_err(explain)?;
+        let (json, signer) = signed.unwrap_or_else(|| Err(ErrorKind::InvalidSignature.into())).map_err(token_error)?;
         let read = AnyClaims::read(json, |claims| Claims { signer: Some(signer), ..claims.with_id(token) })?;
         let claims = read.common();
         if claims.expires <= now {
-            return Err(TokenError(expired(claims.expires)));
+            return Err(TokenError(expired_message(claims.expires)));
         }
         if now < claims.not_before {
             return Err(TokenError(format!("the token is not valid before {}", date(claims.not_before))));
@@ -289,7 +290,7 @@ pub(super) mod tests {
         let verify = |algorithm: &str, claims: &str| {
             let parts = [&format!(r#"{{"alg":"{algorithm}"}}"#), claims].map(|it| BASE64_URL_SAFE_NO_PAD.encode(it));
             assert!(secret.verify(&Token::new(parts.join(".") + "."), 1000).is_err(), "it has no signature");
-            secret.verify(&secret.current().complete(&parts.join(".")), 1000)
+            secret.verify(&secret.current().append_signature(&parts.join(".")), 1000)
         };
         let good = r#"{"role":"client","exp":2000.5}"#;
         assert_eq!(verify("HS256", good).unwrap().id().len(), 32, "it can be revoked without `jti`");

@@ -1,10 +1,10 @@
-//! Tokens with the role `user`, for one user among several.
+//! Tokens with the role `user`, which isolate the users of a shared cluster from each other.
 //!
-//! A user has no permission. What it may do is listed where requests are checked, so a new task or route is closed to
-//! it. Like those of neighbours, these tokens have a type of their own, and everything that is published refuses them.
+//! A user has no general permissions. The allowed requests are listed where requests are checked, so a new task or
+//! route is denied by default. Like neighbours' tokens, these have their own type, and the published API refuses them.
 //!
-//! Each user has its own job keys, batches and sets of files. The master stores them under names that contain the
-//! user's.
+//! Each user has a separate namespace for job keys, batches and file sets. The master stores them under names that
+//! contain the user's name.
 
 use mutirao_wire::files::is_optional;
 use mutirao_wire::shared::{is_valid_key, lease_of};
@@ -14,24 +14,24 @@ use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
 
 pub(super) const ROLE: &str = "user";
 
-/// Leaves room for the 33 bytes that the command line needs for the name of a set.
+/// The maximum length of a user name. It leaves the 33 bytes that the command line needs for the name of a file set.
 const MAX_USER_BYTES: usize = 24;
 
 const MAX_PREFIXES: usize = 16;
 
-/// Stands between the name of a user and that of its batch or set.
+/// Separates the user name from the name of a batch or file set.
 const SEPARATOR: &str = "__";
 
-/// Surrounds the name of a user in a stored job key. No key of a client has a control character.
+/// Delimits the user name in a stored job key. Clients' keys cannot contain control characters.
 const KEY_MARK: char = '\u{1f}';
 
-/// The beginning of the keys and lease names of the cluster itself.
+/// The prefix of the cluster's own value keys and lease names.
 const RESERVED: &str = "mutirao.";
 
-/// The content of a token with the role `user`.
+/// The claims of a token with the role `user`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserClaims {
-    /// What all tokens have. Its role means nothing, so it stays in this crate.
+    /// The claims common to all tokens. Their role is only a placeholder, so they are not exposed outside this crate.
     pub(super) common: Claims,
     name: String,
     prefixes: Vec<String>,
@@ -61,28 +61,29 @@ impl UserClaims {
         Ok(UserClaims { common, name, prefixes })
     }
 
-    /// The subject of the token, which owns what is made with it.
+    /// The token's subject, who owns everything created with the token.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The beginnings of its value keys and lease names. There is at least one.
+    /// The prefixes of the user's value keys and lease names. There is at least one.
     pub fn prefixes(&self) -> &[String] {
         &self.prefixes
     }
 
-    /// Whether it may use this lease.
-    pub fn has_lease(&self, name: &str) -> bool {
+    /// Whether the user may use the lease with this name.
+    pub fn may_use_lease(&self, name: &str) -> bool {
         self.prefixes.iter().any(|prefix| name.starts_with(prefix))
     }
 
-    /// Whether it may use this value: one under its prefixes, or a record of one of its schedules.
-    pub fn has_value(&self, key: &str) -> bool {
-        self.has_lease(lease_of(key).unwrap_or(key))
+    /// Whether the user may use this shared value: one under the user's prefixes, or a record of one of their
+    /// schedules.
+    pub fn may_use_value(&self, key: &str) -> bool {
+        self.may_use_lease(lease_of(key).unwrap_or(key))
     }
 
-    /// The refusal of a value key or lease name that is not under its prefixes.
-    pub fn outside(&self, name: &str) -> ErrorAnswer {
+    /// The error for a value key or lease name outside the user's prefixes.
+    pub fn outside_prefixes_error(&self, name: &str) -> ErrorAnswer {
         let prefixes = self.prefixes.join("` or `");
         forbidden(format!(
             "this token allows only names that begin with `{prefixes}`, not `{}`",
@@ -97,18 +98,18 @@ impl UserClaims {
 
     /// The name of a batch as the master stores it. Fails if that is too long.
     pub fn stored_name(&self, name: &str) -> Result<ServiceName, ErrorAnswer> {
-        self.joined("", name)
+        self.qualified_name("", name)
     }
 
-    /// The same for a set of files. An optional set stays optional.
+    /// The name of a file set as the master stores it. An optional set stays optional.
     pub fn stored_set(&self, set: &str) -> Result<ServiceName, ErrorAnswer> {
-        if is_optional(set) { self.joined("_", &set[1..]) } else { self.joined("", set) }
+        if is_optional(set) { self.qualified_name("_", &set[1..]) } else { self.qualified_name("", set) }
     }
 
-    fn joined(&self, mark: &str, name: &str) -> Result<ServiceName, ErrorAnswer> {
+    fn qualified_name(&self, mark: &str, name: &str) -> Result<ServiceName, ErrorAnswer> {
         ServiceName::new(format!("{mark}{}{SEPARATOR}{name}", self.name)).ok_or_else(|| {
-            let most = MAX_NAME_BYTES - SEPARATOR.len() - self.name.len();
-            let detail = format!("the name `{mark}{name}` is too long; for this user, expected at most {most} bytes");
+            let max = MAX_NAME_BYTES - SEPARATOR.len() - self.name.len();
+            let detail = format!("the name `{mark}{name}` is too long; for this user, expected at most {max} bytes");
             ErrorAnswer::new("", ErrorCode::BadField, detail)
         })
     }
@@ -119,7 +120,7 @@ impl UserClaims {
     }
 }
 
-/// Whether a queue is open to all users, because it cannot be that of a user's batch.
+/// Whether a queue is open to all users, meaning that its name cannot belong to a user's batch.
 pub fn is_common_queue(name: &ServiceName) -> bool {
     !name.as_str().contains(SEPARATOR)
 }
@@ -129,14 +130,15 @@ pub fn shown_key(stored: &str) -> &str {
     stored.rsplit_once(KEY_MARK).map_or(stored, |(_, key)| key)
 }
 
-/// Whether the stored names of this user differ from those of all others, also where file names ignore the letter case.
+/// Whether the name is valid for a user. The rules keep different users' stored names distinct, even on
+/// case-insensitive file systems.
 fn is_user_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     name.len() <= MAX_USER_BYTES && name.split('_').all(|part| !part.is_empty() && part.bytes().all(is_allowed))
 }
 
 impl Secret {
-    /// Like [`Secret::issue`], with the role `user` in place of that of the request.
+    /// Like [`Secret::issue`], but overrides the requested role with `user`.
     #[doc(hidden)]
     pub fn issue_to_user(&self, request: &TokenRequest, prefixes: Vec<String>) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_prefixes_that_could_reach_those_of_others_are_refused() {
+    fn names_and_prefixes_that_could_overlap_other_namespaces_are_refused() {
         for name in ["", "Ana", "ana_", "_ana", "a__b", "a:b", "a/b", &"a".repeat(25)] {
             assert!(issue(name, &[]).is_err(), "{name}");
         }
@@ -175,7 +177,9 @@ mod tests {
         assert!(inspect(&token).is_err());
         assert!(serde_json::from_value::<Claims>(crate::token::read_unverified(&token).unwrap()).is_err());
         let Ok(AnyClaims::User(user)) = AnyClaims::inspect(&token) else { panic!("it is the token of a user") };
-        assert!(user.has_value("ana/k") && user.has_value("mutirao.run:ana/report"));
-        assert!(!user.has_value("anabel/k") && !user.has_value("mutirao.queue:ana/") && !user.has_lease("ana"));
+        assert!(user.may_use_value("ana/k") && user.may_use_value("mutirao.run:ana/report"));
+        assert!(
+            !user.may_use_value("anabel/k") && !user.may_use_value("mutirao.queue:ana/") && !user.may_use_lease("ana")
+        );
     }
 }

@@ -99,8 +99,10 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &HttpCaller, view: 
             let mut keys = view.authority.secret.iter().chain(view.transfer_key);
             // Uploading outputs may take arbitrarily long, so a running attempt's ticket does not expire.
             let runs = attempt_of(folder).is_some_and(|attempt| view.node.is_running(&attempt));
-            let is_renewed = runs && view.transfer_key.is_some_and(|key| key.admits(ticket, set, folder, false, 0));
-            is_renewed || keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
+            let is_renewed =
+                runs && view.transfer_key.is_some_and(|key| key.ticket_allows(ticket, set, folder, false, 0));
+            is_renewed
+                || keys.any(|key| key.ticket_allows(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
 }
 

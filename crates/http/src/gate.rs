@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_auth::{Authority, Revocations, Secret, unauthorized};
+use mutirao_auth::{Revocations, Secret, TokenAuthority, unauthorized};
 use mutirao_http_framing::Head;
 use mutirao_wire::Permission;
 
@@ -16,11 +16,11 @@ use super::{AllowedSites, Response};
 /// Prefixes of the header names that show that a request was forwarded by another proxy.
 const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];
 
-pub struct ProxyGate(Authority);
+pub struct ProxyGate(TokenAuthority);
 
 impl ProxyGate {
     pub fn new(secret: Option<Secret>) -> ProxyGate {
-        ProxyGate(Authority { secret, has_token: false, revoked: Revocations::default() })
+        ProxyGate(TokenAuthority { secret, has_token: false, revoked: Revocations::default() })
     }
 
     /// Whether callers need a token.

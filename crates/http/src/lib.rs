@@ -49,7 +49,7 @@ pub(crate) use documents::dashboard;
 pub use documents::{asset, proxy_page};
 pub use files::{FileOperation, FileRequest, dependencies_of, outputs_of};
 pub use forwarding::ForwardedRequest;
-use mutirao_auth::Authority;
+use mutirao_auth::TokenAuthority;
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
 pub use response::{JSON, Response, ResponseOptions, reason};
@@ -81,7 +81,7 @@ impl Api {
 #[derive(Clone, Copy)]
 pub struct NodeView<'a> {
     pub node: CoreView<'a>,
-    pub authority: &'a Authority,
+    pub authority: &'a TokenAuthority,
     /// The key that signs the transfer tokens which this master gives to workers.
     pub transfer_key: Option<&'a mutirao_auth::Secret>,
     pub now: Time,

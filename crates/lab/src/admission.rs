@@ -316,7 +316,7 @@ mod tests {
         let first = token(0).unwrap();
         let later = token(1000 * DAY).unwrap();
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
-        assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
+        assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.sandboxed && claims.name() == "rui"));
         let request = AdmissionRequest { proof: MemberProof::new("a", b"abc"), ..AdmissionRequest::default() };
         let (refusal, cause) =
             handle_request(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();

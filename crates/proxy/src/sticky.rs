@@ -62,7 +62,7 @@ pub fn stored_key(directory: &Path, encryption_key: Option<&SealKey>) -> Result<
 
 pub(super) fn cookie_value(key: &Secret, route: &str, url: &str) -> String {
     // The signed text contains spaces, which tokens never do, so the signature cannot be reused for a token.
-    let signed = key.current().complete(&format!("sticky {url} {route}"));
+    let signed = key.current().append_signature(&format!("sticky {url} {route}"));
     signed.expose()[signed.expose().len() - SIGNATURE_CHARS..].to_owned()
 }
 

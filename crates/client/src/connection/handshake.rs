@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Instant;
 
-use mutirao_auth::{Challenge, Side, marked_nonce, unauthorized, unsigned};
+use mutirao_auth::{Challenge, ProofSide, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, batch, checkpoint};
 
@@ -147,7 +147,9 @@ impl Connection {
         let challenge = Challenge::new(token, &nonce, &to.iter().map(Address::to_string).collect::<Vec<_>>().join(","));
         let claims = Some(unsigned(token).to_owned());
         match self.exchange(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to })))? {
-            Some(Body::AuthProof(answer)) if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) => {
+            Some(Body::AuthProof(answer))
+                if challenge.verify_proof(ProofSide::Callee, &answer.nonce, &answer.proof) =>
+            {
                 Ok(true)
             }
             Some(Body::AuthProof(_)) => Err(self.untrusted_error(OtherSecret)),

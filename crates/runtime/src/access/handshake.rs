@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mutirao_auth as auth;
-use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
+use mutirao_auth::{Challenge, ProofSide, Rights, SecretKey, unauthorized};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::stream::TransportStream;
@@ -195,9 +195,9 @@ impl AccessGate<'_> {
                 return HandshakeStep::Unrelated;
             }
             (AuthHandshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
-                if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) =>
+                if challenge.verify_proof(ProofSide::Callee, &answer.nonce, &answer.proof) =>
             {
-                let proof = challenge.proof(Side::Caller, &answer.nonce);
+                let proof = challenge.proof(ProofSide::Caller, &answer.nonce);
                 let secret = *secret;
                 access.handshake = AuthHandshake::None;
                 self.on_token_result(slot, Ok(()));
@@ -272,7 +272,8 @@ impl AccessGate<'_> {
         }
         let authority = &self.access.authority;
         let accepted = authority.secret()?.accepted();
-        let key_of = |secret: &Key| claims.map_or_else(|| secret.node_key(), |claims| secret.complete(claims));
+        let key_of =
+            |secret: &SecretKey| claims.map_or_else(|| secret.node_key(), |claims| secret.append_signature(claims));
         let secret = accepted[1..].iter().find(|it| auth::is_marked(&key_of(it), their_nonce)).unwrap_or(&accepted[0]);
         let key = key_of(secret);
         let (rights, secret) = match claims {
@@ -281,7 +282,7 @@ impl AccessGate<'_> {
         };
         let challenge = Box::new(Challenge::new(&key, their_nonce, &join_addresses(to)));
         let nonce = auth::nonce();
-        let proof = challenge.proof(Side::Callee, &nonce);
+        let proof = challenge.proof(ProofSide::Callee, &nonce);
         if let Some(access) = self.access_of(slot) {
             access.handshake = AuthHandshake::Answered(challenge, nonce.clone(), rights, secret);
         }
@@ -292,7 +293,7 @@ impl AccessGate<'_> {
     pub(super) fn on_proof(&mut self, slot: usize, proof: &str) -> Result<Option<Body>, ErrorAnswer> {
         match self.access_of(slot).map(|access| std::mem::take(&mut access.handshake)) {
             Some(AuthHandshake::Answered(challenge, nonce, rights, secret))
-                if challenge.is_proved(Side::Caller, &nonce, proof) =>
+                if challenge.verify_proof(ProofSide::Caller, &nonce, proof) =>
             {
                 let answer = auth_answer(&rights);
                 self.grant(slot, rights, secret);

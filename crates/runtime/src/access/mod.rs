@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
-use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
+use mutirao_auth::{Revocations, Rights, SecretKey, TokenAuthority, unauthorized};
 use mutirao_core::{CoreInput, CoreView, ForbiddenRequest};
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
@@ -46,7 +46,7 @@ pub(super) struct AccessControl {
     /// Whether any connection can lack a permission. If not, messages are not checked.
     pub(super) is_active: bool,
     role: Role,
-    pub(super) authority: Authority,
+    pub(super) authority: TokenAuthority,
     /// Signs the transfer tokens with which workers and other masters exchange the files of jobs. `None` until the
     /// first token.
     pub(super) transfer_key: Option<mutirao_auth::Secret>,
@@ -59,7 +59,7 @@ pub(super) struct AccessControl {
     callers: renewal::CallerCredentials,
     revocation_saver: revoke::RevocationSaver,
     /// The accepted secrets, as of the last check of all connections.
-    keys: Arc<[Key]>,
+    keys: Arc<[SecretKey]>,
 }
 
 /// The security state of a line connection.
@@ -108,7 +108,7 @@ impl AccessControl {
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;
-        let authority = Authority { secret, has_token: token.is_some(), revoked };
+        let authority = TokenAuthority { secret, has_token: token.is_some(), revoked };
         let demands_tls = certificates.as_ref().is_some_and(Certificates::has_authority);
         let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
         Ok(AccessControl {

@@ -108,7 +108,7 @@ pub(super) fn grant_of(claims: &NeighbourClaims) -> NeighbourGrant {
         name: claims.name().to_owned(),
         slots: claims.slots,
         methods: claims.methods().to_vec(),
-        sandboxed: claims.confined,
+        sandboxed: claims.sandboxed,
         circle: claims.circle.clone(),
     }
 }

@@ -122,27 +122,29 @@ pub(super) fn authorise(
         }
         Body::Publish(publish) => check_write(user, publish, node)?,
         Body::Read(read) if read.key.starts_with(OPEN_PREFIX) => read.key = stored_mark(user, &read.key)?,
-        Body::Read(read) if !user.has_value(&read.key) => return Err(user.outside(&read.key)),
+        Body::Read(read) if !user.may_use_value(&read.key) => return Err(user.outside_prefixes_error(&read.key)),
         Body::Read(_) => {}
-        Body::Keys(query) if user.has_value(&query.prefix) => {}
+        Body::Keys(query) if user.may_use_value(&query.prefix) => {}
         Body::Keys(query) => {
-            return Ok(Some(Body::KeysAnswer(Box::new(node.own_keys(query, &|key| user.has_value(key), now)))));
+            return Ok(Some(Body::KeysAnswer(Box::new(node.own_keys(query, &|key| user.may_use_value(key), now)))));
         }
-        Body::Watch { prefix } if user.has_value(prefix) => {}
+        Body::Watch { prefix } if user.may_use_value(prefix) => {}
         Body::Watch { prefix } => match user.prefixes() {
             [only] if only.starts_with(&**prefix) => prefix.clone_from(only),
-            _ => return Err(user.outside(prefix)),
+            _ => return Err(user.outside_prefixes_error(prefix)),
         },
 
-        Body::Lease(request) if !user.has_lease(&request.name) => return Err(user.outside(&request.name)),
+        Body::Lease(request) if !user.may_use_lease(&request.name) => {
+            return Err(user.outside_prefixes_error(&request.name));
+        }
         Body::Lease(request) => {
             let acquires = matches!(request.action, LeaseAction::Acquire { .. });
-            if acquires && node.is_at_lease_quota(&request.name, |name| user.has_lease(name)) {
+            if acquires && node.is_at_lease_quota(&request.name, |name| user.may_use_lease(name)) {
                 return Err(quota_error(ErrorCode::Busy, "leases"));
             }
         }
         Body::LeaseQuestion { after, .. } => {
-            let page = node.own_leases(after.as_deref(), &|name| user.has_lease(name));
+            let page = node.own_leases(after.as_deref(), &|name| user.may_use_lease(name));
             let no_group = || ErrorAnswer::new("", ErrorCode::NoGroup, "this node has no group; ask another master");
             return Ok(Some(Body::LeasesAnswer(Box::new(page.ok_or_else(no_group)?))));
         }
@@ -215,8 +217,8 @@ fn stored_mark(user: &UserClaims, key: &str) -> Result<String, ErrorAnswer> {
 
 fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let key = &publish.key;
-    if !user.has_value(key) {
-        return Err(user.outside(key));
+    if !user.may_use_value(key) {
+        return Err(user.outside_prefixes_error(key));
     }
     if lease_of(key).is_some() && !is_single_chunk(publish) {
         return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
@@ -226,7 +228,7 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 
 fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     let open_batch = |key: &str| user.shown_name(&marked_batch(key)?);
-    let is_own = |key: &str| user.has_value(key) || open_batch(key).is_some();
+    let is_own = |key: &str| user.may_use_value(key) || open_batch(key).is_some();
     let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
     if size.is_some_and(|size| node.is_at_value_quota(&publish.key, size, is_own)) {
         return Err(quota_error(ErrorCode::QueueFull, "values"));

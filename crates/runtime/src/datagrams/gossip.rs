@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
-use mutirao_auth::{SEAL_BYTES, Secret};
+use mutirao_auth::{SEAL_OVERHEAD, Secret};
 use mutirao_transport::Certificates;
 use mutirao_wire::doctor::{Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
@@ -23,7 +23,7 @@ use crate::event_loop::tokens;
 use crate::metrics::Metrics;
 use crate::{Discovery, LOG, Security};
 
-const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
+const _: () = assert!(MAX_PACKET_BYTES + SEAL_OVERHEAD <= MAX_DATAGRAM_BYTES);
 
 /// The echo rate limit per IP address. One run of `node doctor` usually needs two echoes.
 const ECHOES_PER_SECOND: u32 = 32;

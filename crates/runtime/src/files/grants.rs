@@ -181,7 +181,7 @@ impl Transfers<'_> {
     ) -> io::Result<String> {
         let has_ticket = |set: &str| {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
-            both.is_some_and(|(ticket, secret)| secret.admits(ticket, set, "*", false, wall_clock().as_secs()))
+            both.is_some_and(|(ticket, secret)| secret.ticket_allows(ticket, set, "*", false, wall_clock().as_secs()))
         };
         let name = ServiceName::new(set).filter(|_| !set.starts_with(OF_APP) && (is_replica || !is_optional(set)));
         let name =

@@ -122,8 +122,9 @@ impl Transfers<'_> {
     pub(super) fn grant_peek(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
         if request.peek.borrower.is_some() {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
-            let is_master =
-                both.is_some_and(|(ticket, secret)| secret.admits(ticket, OBJECTS, "*", false, wall_clock().as_secs()));
+            let is_master = both.is_some_and(|(ticket, secret)| {
+                secret.ticket_allows(ticket, OBJECTS, "*", false, wall_clock().as_secs())
+            });
             if !is_master && !rights.has_all_methods() {
                 return Err(forbidden("only masters may name a BORROWER"));
             }

@@ -143,8 +143,9 @@ impl Transfers<'_> {
     fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<LinkPool>>, Response> {
         let wrong = || Response::from(unauthorized("the pass or the ticket is not from this master, or is too old"));
         let secret = self.access.authority.secret.as_ref();
-        let is_valid =
-            |ticket| secret.is_none_or(|secret| secret.admits(ticket, OBJECTS, "*", false, wall_clock().as_secs()));
+        let is_valid = |ticket| {
+            secret.is_none_or(|secret| secret.ticket_allows(ticket, OBJECTS, "*", false, wall_clock().as_secs()))
+        };
         if !ticket.is_none_or(is_valid) {
             return Err(wrong());
         }

@@ -32,7 +32,7 @@ impl TransferToken {
         let claims = text
             .split('~')
             .nth(2)
-            .filter(|claims| key.is_some_and(|key| key.admits(text, TICKET_KIND, claims, false, 0)))?;
+            .filter(|claims| key.is_some_and(|key| key.ticket_allows(text, TICKET_KIND, claims, false, 0)))?;
         serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
     }
 }

@@ -14,7 +14,7 @@ use std::{fmt, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{RecvTimeoutError, bounded};
-use mutirao_auth::{Key, Secret, SecretError, read_keys};
+use mutirao_auth::{Secret, SecretError, SecretKey, read_keys};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct SealKey {
     /// The current key, followed by earlier keys that stored data may still use.
-    keys: Vec<Key>,
+    keys: Vec<SecretKey>,
     /// The key file to watch for changes.
     file: Option<PathBuf>,
 }
@@ -147,7 +147,7 @@ pub struct Keyring {
 struct KeyringState {
     dir: PathBuf,
     name: &'static str,
-    key: Key,
+    key: SecretKey,
     ring: KeyringData,
     cipher: Cipher,
 }
@@ -163,7 +163,7 @@ impl Keyring {
         )
     }
 
-    fn from_data(dir: &Path, name: &'static str, key: &Key, ring: KeyringData) -> Keyring {
+    fn from_data(dir: &Path, name: &'static str, key: &SecretKey, ring: KeyringData) -> Keyring {
         let cipher = Cipher::new(&ring.names, ring.data.iter().map(data_key).collect());
         let shared = KeyringState { dir: dir.to_owned(), name, key: key.clone(), ring, cipher };
         Keyring { shared: Arc::new(Mutex::new(shared)), watcher: None }
@@ -233,7 +233,7 @@ impl Keyring {
     pub fn watch_key(&mut self, key: &SealKey) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         let mut failure = None;
-        let mut apply = move |found: Result<Key, String>| {
+        let mut apply = move |found: Result<SecretKey, String>| {
             let mut shared = lock(&shared);
             let error = found.and_then(|key| shared.rotate(key)).err();
             if let Some(error) = error.as_ref().filter(|_| error != failure) {
@@ -265,7 +265,7 @@ impl fmt::Debug for Keyring {
 }
 
 impl KeyringState {
-    fn replace(&mut self, key: Key, ring: KeyringData) -> io::Result<()> {
+    fn replace(&mut self, key: SecretKey, ring: KeyringData) -> io::Result<()> {
         // Lock the directory, because proxies share a keyring and therefore also its temporary file.
         let _lock = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
         mutirao_os::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
@@ -274,7 +274,7 @@ impl KeyringState {
         Ok(())
     }
 
-    fn rotate(&mut self, key: Key) -> Result<(), String> {
+    fn rotate(&mut self, key: SecretKey) -> Result<(), String> {
         if key == self.key {
             return Ok(());
         }
@@ -295,16 +295,16 @@ fn lock(shared: &Mutex<KeyringState>) -> MutexGuard<'_, KeyringState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn fingerprint(key: &Key) -> String {
+fn fingerprint(key: &SecretKey) -> String {
     format!("{:016x}", key.fingerprint.0)
 }
 
 /// A cipher that uses the operator's key itself.
-fn wrapping_cipher(key: &Key) -> Cipher {
+fn wrapping_cipher(key: &SecretKey) -> Cipher {
     Cipher::new(&[], vec![key.extract(&Salt::new(HKDF_SHA256, b"mutirao keyring"))])
 }
 
-fn encode(name: &str, key: &Key, ring: &KeyringData) -> Vec<u8> {
+fn encode(name: &str, key: &SecretKey, ring: &KeyringData) -> Vec<u8> {
     let ring = serde_json::to_vec(ring).expect("numbers and strings are JSON");
     let ciphertext = BASE64_STANDARD.encode(wrapping_cipher(key).encrypt(name.as_bytes(), ring));
     let stored = serde_json::to_string(&KeyringFile { format: FORMAT, key: fingerprint(key), ciphertext });

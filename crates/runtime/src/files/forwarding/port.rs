@@ -131,7 +131,7 @@ impl ForwardPort {
         }
         let ticket = request.ticket.as_ref()?;
         let digest = digest_of(request.received.iter().copied().chain(request.objects.iter().map(|part| part.0)));
-        let admits = |key: Secret| key.admits(ticket, TICKET_KIND, &digest, false, wall_clock().as_secs());
+        let admits = |key: Secret| key.ticket_allows(ticket, TICKET_KIND, &digest, false, wall_clock().as_secs());
         locked(&self.caches).values().find(|cache| Secret::new(&cache.key).is_ok_and(admits)).cloned()
     }
 }
