@@ -153,10 +153,10 @@ fn with_lab(channel: &mut Connection, what: &str, mut found: Vec<Explanation>, i
     for member in &lab.members {
         let is_named =
             what == member.name || what == member.worker_name() || !what.is_empty() && matches_id(what, &member.worker);
-        let version = lab.other_version(member);
+        let version = lab.version_mismatch(member);
         let is_noteworthy = is_unexplained || member.absent || version.is_some();
         if is_named && is_noteworthy || lacks_workers && is_absent(member) {
-            let why = [lab.presence(member)].into_iter().chain(version).collect::<Vec<_>>().join("; ");
+            let why = [lab.describe_presence(member)].into_iter().chain(version).collect::<Vec<_>>().join("; ");
             let line = serde_json::json!(member).to_string();
             found.push(Explanation { kind: "member", line, why: Some(why), decisions: Vec::new() });
         }

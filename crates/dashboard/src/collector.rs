@@ -1,7 +1,8 @@
-//! Asks each master for its figures, with the tasks that any client has.
+//! Polls each master for its statistics, using the same tasks as any client.
 //!
-//! A round is a chain of requests: [`Collector::begin`] gives the first, and [`Collector::answered`] each further one.
-//! A master that does not know a task, as older versions do not, only lacks those figures. Times are those since 1970.
+//! A polling round is a chain of requests: [`ClusterCollector::begin`] returns the first, and
+//! [`ClusterCollector::on_answer`] each later one. If an older master does not know a task, only those statistics are
+//! missing. Times count from 1970.
 
 use std::time::Duration;
 
@@ -9,28 +10,28 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::favours::{Favours, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
-use super::Attendance;
-use super::events::Events;
-use super::survey::{Findings, Survey};
+use super::LabPresence;
+use super::events::EventLog;
+use super::survey::{MasterSurvey, SurveyFindings};
 
-/// Entries of each list that are fetched from one master.
+/// The maximum number of entries fetched per list from one master.
 pub(super) const MAX_LISTED: usize = 1000;
 
-/// The answers of one round.
+/// The results of one polling round.
 #[derive(Default)]
-pub(super) struct Report {
-    /// When the figures of the queue arrived.
+pub(super) struct RoundResults {
+    /// When the queue statistics arrived.
     pub(super) time: Duration,
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     pub(super) loans: Vec<LoanView>,
-    pub(super) favours: Vec<Favours>,
+    pub(super) credit: Vec<Favours>,
     pub(super) stats: Option<StatsAnswer>,
 }
 
-/// The request that a round waits for.
+/// The request that a polling round is waiting on.
 #[derive(Clone, Copy)]
-enum Step {
+enum RoundStep {
     Load,
     Workers,
     Loans,
@@ -40,71 +41,76 @@ enum Step {
 }
 
 #[derive(Default)]
-struct Source {
-    round: Option<(Step, Report)>,
-    report: Option<Report>,
+struct MasterPoller {
+    round: Option<(RoundStep, RoundResults)>,
+    report: Option<RoundResults>,
     /// `SEQ` of the last event that was fetched.
-    seen: u64,
-    survey: Survey,
+    last_seq: u64,
+    survey: MasterSurvey,
 }
 
-/// What the masters have answered.
+/// Collects the masters' answers, from which the cluster state is built.
 #[derive(Default)]
-pub struct Collector {
-    /// Whether the masters are those of a lab, which understand the full names of batches.
+pub struct ClusterCollector {
+    /// Whether the masters belong to a lab, and so support full batch names (`OWNER__NAME`).
     pub is_lab: bool,
-    /// Who has joined the lab. [`Collector::state`] marks those who are absent.
-    pub attendance: Attendance,
-    sources: SortedMap<ServerId, Source>,
-    pub(super) events: Events,
-    /// The names of workers, for the time in which one is on its way and no master lists it.
+    /// The lab's members. [`ClusterCollector::state`] marks the absent ones.
+    pub presence: LabPresence,
+    sources: SortedMap<ServerId, MasterPoller>,
+    pub(super) events: EventLog,
+    /// The last known worker names, for when a worker is moving and no master lists it.
     pub(super) names: SortedMap<String, String>,
 }
 
-impl Collector {
-    /// The first request of a new round. `None` if the last round of this master has not ended.
+impl ClusterCollector {
+    /// Starts a polling round, and returns its first request. Returns `None` if the master's previous round is still
+    /// running.
     pub fn begin(&mut self, master: &ServerId) -> Option<Body> {
         let round = &mut self.sources.entry(master.clone()).or_default().round;
         round.is_none().then(|| {
-            *round = Some((Step::Load, Report::default()));
+            *round = Some((RoundStep::Load, RoundResults::default()));
             Body::Load
         })
     }
 
-    /// Takes the answer to the last request, and returns the next request. Without an answer the round is dropped.
-    pub fn answered(&mut self, master: &ServerId, answer: Option<Body>, now: Duration) -> Option<Body> {
+    /// Handles the answer to the last request, and returns the next request. If `answer` is `None`, the round is
+    /// abandoned.
+    pub fn on_answer(&mut self, master: &ServerId, answer: Option<Body>, now: Duration) -> Option<Body> {
         let source = self.sources.get_mut(master)?;
         let (step, mut report) = source.round.take()?;
         let events =
             |since| Body::History(Box::new(HistoryQuery { local: true, since: Some(since), ..Default::default() }));
         let totals = |after| Body::Totals(Box::new(TotalsQuery::after(after)));
         let (step, request) = match (step, answer?) {
-            (Step::Load, Body::LoadAnswer(load)) => {
+            (RoundStep::Load, Body::LoadAnswer(load)) => {
                 report.load = Some(*load);
-                (Step::Workers, Body::Workers { after: None })
+                (RoundStep::Workers, Body::Workers { after: None })
             }
-            (Step::Workers, Body::WorkersAnswer(page)) => match append(&mut report.workers, page.workers, page.more) {
-                Some(last) => (step, Body::Workers { after: Some(last.worker.clone()) }),
-                None => (Step::Loans, Body::Loans { after: None }),
-            },
-            (Step::Loans, Body::LoansAnswer(page)) => match append(&mut report.loans, page.loans, page.more) {
+            (RoundStep::Workers, Body::WorkersAnswer(page)) => {
+                match append(&mut report.workers, page.workers, page.more) {
+                    Some(last) => (step, Body::Workers { after: Some(last.worker.clone()) }),
+                    None => (RoundStep::Loans, Body::Loans { after: None }),
+                }
+            }
+            (RoundStep::Loans, Body::LoansAnswer(page)) => match append(&mut report.loans, page.loans, page.more) {
                 Some(last) => (step, Body::Loans { after: Some(last.loan_id.clone()) }),
-                None => (Step::Totals, totals(None)),
+                None => (RoundStep::Totals, totals(None)),
             },
-            (Step::Totals, Body::TotalsAnswer(page)) => match append(&mut report.favours, page.totals, page.more) {
+            (RoundStep::Totals, Body::TotalsAnswer(page)) => match append(&mut report.credit, page.totals, page.more) {
                 Some(last) => (step, totals(Some(last.peer.clone()))),
-                None => (Step::Stats, Body::Stats),
+                None => (RoundStep::Stats, Body::Stats),
             },
-            (Step::Loans | Step::Totals, _) => (Step::Stats, Body::Stats),
-            (Step::Stats, answer) => {
+            (RoundStep::Loans | RoundStep::Totals, _) => (RoundStep::Stats, Body::Stats),
+            (RoundStep::Stats, answer) => {
                 let stats = if let Body::StatsAnswer(stats) = answer { Some(*stats) } else { None };
-                source.report = Some(Report { time: now, stats, ..std::mem::take(&mut report) });
-                (Step::Events, events(source.seen))
+                source.report = Some(RoundResults { time: now, stats, ..std::mem::take(&mut report) });
+                (RoundStep::Events, events(source.last_seq))
             }
-            (Step::Events, Body::HistoryAnswer(page)) => {
-                source.seen = page.entries.iter().map(|entry| entry.seq).max().filter(|seq| *seq > source.seen)?;
+            (RoundStep::Events, Body::HistoryAnswer(page)) => {
+                source.last_seq =
+                    page.entries.iter().map(|entry| entry.seq).max().filter(|seq| *seq > source.last_seq)?;
                 source.round = Some((step, report));
-                let request = events(source.seen);
+                let request = events(source.last_seq);
                 self.events.add(master, page.entries, now);
                 return Some(request);
             }
@@ -114,14 +120,15 @@ impl Collector {
         Some(request)
     }
 
-    /// The first request of a survey, if one is due. `is_own`: whether the master is this node.
+    /// Starts a survey (the slower poll) if one is due, and returns its first request. `is_own` says whether the master
+    /// is this node.
     pub fn begin_survey(&mut self, master: &ServerId, is_own: bool, now: Duration) -> Option<Body> {
         self.sources.entry(master.clone()).or_default().survey.begin(is_own, now)
     }
 
-    /// Like [`Collector::answered`], for the requests of a survey.
-    pub fn surveyed(&mut self, master: &ServerId, answer: Option<Body>) -> Option<Body> {
-        self.sources.get_mut(master)?.survey.answered(answer)
+    /// Like [`ClusterCollector::on_answer`], for the requests of a survey.
+    pub fn on_survey_answer(&mut self, master: &ServerId, answer: Option<Body>) -> Option<Body> {
+        self.sources.get_mut(master)?.survey.on_answer(answer)
     }
 
     /// Whether all rounds and surveys have ended.
@@ -130,25 +137,25 @@ impl Collector {
     }
 
     /// Drops old events, and the masters that are no longer known.
-    pub(super) fn forget(&mut self, is_known: impl Fn(&ServerId) -> bool, now: Duration) {
+    pub(super) fn prune(&mut self, is_known: impl Fn(&ServerId) -> bool, now: Duration) {
         self.sources.retain(|master, _| is_known(master));
         self.events.expire(now);
     }
 
-    /// Turns the drains and resumptions that this node has learnt of into events.
-    pub(super) fn follow_drains(&mut self, own: &ServerId, now: Duration) {
+    /// Creates events for nodes that were drained or resumed, according to this node's survey.
+    pub(super) fn record_drain_events(&mut self, own: &ServerId, now: Duration) {
         if let Some(source) = self.sources.get(own) {
-            self.events.follow_drains(own, &source.survey.findings, now);
+            self.events.record_drain_events(own, &source.survey.findings, now);
         }
     }
 
-    /// The last complete survey of a master.
-    pub(super) fn findings(&self, master: &ServerId) -> Option<&Findings> {
+    /// The results of a master's last completed survey.
+    pub(super) fn findings(&self, master: &ServerId) -> Option<&SurveyFindings> {
         Some(&self.sources.get(master)?.survey.findings)
     }
 
-    /// The last complete round of a master.
-    pub(super) fn report(&self, master: &ServerId) -> Option<&Report> {
+    /// The results of a master's last completed polling round.
+    pub(super) fn report(&self, master: &ServerId) -> Option<&RoundResults> {
         self.sources.get(master)?.report.as_ref()
     }
 }

@@ -1,4 +1,4 @@
-//! Puts the reports of the masters together to one [`State`]. The registry alone decides who is alive.
+//! Merges the masters' reports into one [`ClusterState`]. The peer registry alone decides which masters are alive.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -8,45 +8,46 @@ use mutirao_wire::guests::{AT_HOST, NOT_LENT};
 use mutirao_wire::sentences::shown;
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
-use super::collector::{MAX_LISTED, Report};
+use super::collector::{MAX_LISTED, RoundResults};
 use super::{
-    Attendance, Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of,
-    neighbours, work,
+    ClusterCollector, ClusterState, ClusterTotals, CreditOverview, JobsOverview, LabPresence, MasterOverview,
+    THROUGHPUT_STEP, WorkerOverview, attention, key_of, neighbours, work,
 };
 
-/// A report that is older is stale. Masters are asked every second.
-const FRESH: Duration = Duration::from_secs(3);
+/// A report older than this is stale. Masters are polled every second.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
-/// Workers in a state. Others are only counted.
+/// The maximum number of workers listed in a state. Others are only counted.
 const MAX_WORKERS: usize = 2000;
 
-/// Entries of each account of favours in a state, so that it does not grow with the square of the masters.
-const MAX_FAVOURS: usize = 5;
+/// The maximum number of lending credit entries per master, so that the state does not grow quadratically with the
+/// masters.
+const MAX_CREDIT_ENTRIES: usize = 5;
 
-/// Steps of throughput in a state. STATS covers one more, which is incomplete.
+/// The number of throughput steps in a state. STATS covers one more, which is incomplete.
 const THROUGHPUT_STEPS: u64 = 58;
 
 /// A master as the registry knows it.
-pub struct Known {
+pub struct KnownMaster {
     pub entry: NodeEntry,
-    /// Whether there are signs that it is gone, although its timeout has not passed.
+    /// Whether the master appears to be down, although its timeout has not passed.
     pub is_suspect: bool,
 }
 
-impl Collector {
-    /// The state at `now`, the time since 1970. The first of `masters` is this node.
-    pub fn state(&mut self, masters: &[Known], protected: bool, now: Duration) -> State {
+impl ClusterCollector {
+    /// Builds the cluster state at `now`, the time since 1970. The first of `masters` must be this node.
+    pub fn state(&mut self, masters: &[KnownMaster], protected: bool, now: Duration) -> ClusterState {
         if let Some(own) = masters.first().and_then(|own| own.entry.server_id.as_ref()) {
-            self.follow_drains(own, now);
+            self.record_drain_events(own, now);
         }
-        self.forget(|id| masters.iter().any(|known| known.entry.server_id.as_ref() == Some(id)), now);
+        self.prune(|id| masters.iter().any(|known| known.entry.server_id.as_ref() == Some(id)), now);
         let step = now.as_secs() / THROUGHPUT_STEP;
-        let mut state = State {
+        let mut state = ClusterState {
             now: now.as_secs(),
             viewer: masters.first().map(|own| key_of(&own.entry.key)).unwrap_or_default(),
             protected,
             throughput: (step.saturating_sub(THROUGHPUT_STEPS)..step).map(|step| (step * THROUGHPUT_STEP, 0)).collect(),
-            ..State::default()
+            ..ClusterState::default()
         };
         let mut reports = Vec::new();
         for known in masters {
@@ -55,7 +56,7 @@ impl Collector {
             reports.extend(report.map(|report| (key.clone(), report)));
             state.masters.entry(key).or_insert_with(|| master(known, report, now));
         }
-        // Several masters may list one worker. The first mention counts, so the most reliable ones come first.
+        // Several masters may list the same worker. The first entry wins, so process the most reliable reports first.
         let (fresh, stale): (Vec<_>, _) = reports.iter().partition(|(key, _)| state.masters[key].stale.is_none());
         for reports in [fresh, stale] {
             for (key, report) in reports.iter() {
@@ -78,15 +79,16 @@ impl Collector {
         self.events.name_masters(&state.masters);
         state.events = self.events.by_key();
         self.events.losses.add_to(&mut state, MAX_WORKERS);
-        self.attendance = self.add_findings(&mut state, masters);
-        state.totals = Totals::of(&state);
+        self.presence = self.add_findings(&mut state, masters);
+        state.totals = ClusterTotals::of(&state);
         state
     }
 
-    /// Returns who of the lab is there.
-    fn add_findings(&self, state: &mut State, masters: &[Known]) -> Attendance {
-        let findings =
-            |Known { entry, .. }: &Known| Some((key_of(&entry.key), self.findings(entry.server_id.as_ref()?)?));
+    /// Adds the survey results and alerts to the state, and returns the presence of the lab's members.
+    fn add_findings(&self, state: &mut ClusterState, masters: &[KnownMaster]) -> LabPresence {
+        let findings = |KnownMaster { entry, .. }: &KnownMaster| {
+            Some((key_of(&entry.key), self.findings(entry.server_id.as_ref()?)?))
+        };
         let mut surveys: Vec<_> = masters.iter().filter_map(findings).collect();
         surveys.retain(|(key, _)| state.masters[key].is_alive());
         if let Some((_, own)) = surveys.first().filter(|(key, _)| *key == state.viewer) {
@@ -96,14 +98,14 @@ impl Collector {
             neighbours::add(state, key, answer);
         }
         work::add_jobs(state, self.is_lab, surveys.iter().map(|(_, findings)| *findings));
-        let mut attendance = self.attendance.clone();
-        attendance.compare(state);
-        attention::add(state, &surveys, &attendance);
-        attendance
+        let mut presence = self.presence.clone();
+        presence.mark_absent(state);
+        attention::add(state, &surveys, &presence);
+        presence
     }
 
-    /// Adds the lent workers that no borrower lists: they are on their way, or with a master that cannot be asked.
-    fn add_lent(&self, state: &mut State, owner: &str, report: &Report) {
+    /// Adds the lent workers that no borrower lists, because they are still moving or their borrower cannot be polled.
+    fn add_lent(&self, state: &mut ClusterState, lender: &str, report: &RoundResults) {
         let lent =
             report.loans.iter().filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
         for loan in lent.filter(|loan| !loan.is_of_slots()) {
@@ -111,31 +113,42 @@ impl Collector {
             let key = key_of(loan.worker.as_str());
             if !state.workers.contains_key(&key) && state.workers.len() < MAX_WORKERS {
                 let name = self.names.get(&key).unwrap_or(&key).clone();
-                let at = master_named(state, &loan.peer);
+                let at = find_or_add_master(state, &loan.peer);
                 state.workers.insert(
                     key,
-                    Worker { id, name, home: owner.to_owned(), at, status: "LENT".into(), ..Worker::default() },
+                    WorkerOverview {
+                        id,
+                        name,
+                        home: lender.to_owned(),
+                        at,
+                        status: "LENT".into(),
+                        ..WorkerOverview::default()
+                    },
                 );
             }
         }
     }
 }
 
-fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Duration) -> Master {
-    let heard = entry.last_seen.map(|ago| now.saturating_sub(ago));
-    let is_late = report.is_some_and(|report| report.time + FRESH < now);
+fn master(
+    KnownMaster { entry, is_suspect }: &KnownMaster,
+    report: Option<&RoundResults>,
+    now: Duration,
+) -> MasterOverview {
+    let last_seen = entry.last_seen.map(|ago| now.saturating_sub(ago));
+    let is_late = report.is_some_and(|report| report.time + STALE_AFTER < now);
     let is_current = entry.status == Status::Alive && !is_suspect && !is_late;
     let answer = report.and_then(|it| it.load.as_ref());
     let stats = report.and_then(|it| it.stats.as_ref());
     let load = answer.map(|answer| answer.load).or(entry.load);
     let listed = report.map_or(0, |report| report.workers.len() as u64);
-    // LOAD and WORKERS are answered at different moments, so a complete list is believed instead of the count.
-    // The workers of a silent master may be listed elsewhere by now.
+    // LOAD and WORKERS are answered at different times, so trust a complete list over the count. An unresponsive
+    // master's workers may already be listed elsewhere.
     let has_unlisted = is_current && report.is_none_or(|report| report.workers.len() >= MAX_LISTED);
     let services = stats.into_iter().flat_map(|stats| &stats.services);
     let sum = |count: fn(&ServiceStats) -> u64| Some(stats?.services.iter().map(count).fold(0, u64::saturating_add));
-    let account = || report.into_iter().flat_map(|report| &report.favours);
-    Master {
+    let account = || report.into_iter().flat_map(|report| &report.credit);
+    MasterOverview {
         id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         name: entry.name.clone().unwrap_or_else(|| key_of(&entry.key)),
         address: entry.address.to_string(),
@@ -147,7 +160,7 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
             (Status::Alive, ..) => String::new(),
             _ => entry.reason.clone(),
         },
-        stale: report.map(|report| report.time).or(heard).filter(|_| !is_current).map(|time| time.as_secs()),
+        stale: report.map(|report| report.time).or(last_seen).filter(|_| !is_current).map(|time| time.as_secs()),
         native: entry.role.is_some(),
         leader: entry.leads && is_current,
         saturated: load.is_some_and(|load| load.saturated),
@@ -161,30 +174,35 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
         oldest: report.and_then(|report| Some(report.time.saturating_sub(stats?.oldest?).as_secs())),
         unlisted: load.filter(|_| has_unlisted).map_or(0, |load| load.workers.saturating_sub(listed)),
         services: services
-            .map(|it| (it.name.clone(), Jobs { waiting: it.waiting, running: it.running, failed: it.failed }))
+            .map(|it| (it.name.clone(), JobsOverview { waiting: it.waiting, running: it.running, failed: it.failed }))
             .collect(),
-        favours: report.map(largest_favours).unwrap_or_default(),
+        credit: report.map(largest_credit_entries).unwrap_or_default(),
         lent_slots: Some(account().map(|it| u64::from(it.lent_slots)).sum()).filter(|slots| *slots > 0),
         borrowed_slots: Some(account().map(|it| u64::from(it.borrowed_slots)).sum()).filter(|slots| *slots > 0),
-        ..Master::default()
+        ..MasterOverview::default()
     }
 }
 
-/// The partners that have slots of this master now come first, because the arrows between the farms need them.
-fn largest_favours(report: &Report) -> SortedMap<String, Favours> {
-    let mut account: Vec<_> = report.favours.iter().collect();
+/// The largest lending credit entries. Partners that currently borrow slots come first, because the dashboard needs
+/// them to draw the arrows between farms.
+fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOverview> {
+    let mut account: Vec<_> = report.credit.iter().collect();
     account.order_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
-    let largest = account.into_iter().take(MAX_FAVOURS).map(|it| {
+    let largest = account.into_iter().take(MAX_CREDIT_ENTRIES).map(|it| {
         let name = quote(&it.name, 64);
-        let favours =
-            Favours { name, lent: it.lent.as_secs(), borrowed: it.borrowed.as_secs(), lent_slots: it.lent_slots };
-        (key_of(it.peer.as_str()), favours)
+        let credit = CreditOverview {
+            name,
+            lent: it.lent.as_secs(),
+            borrowed: it.borrowed.as_secs(),
+            lent_slots: it.lent_slots,
+        };
+        (key_of(it.peer.as_str()), credit)
     });
     largest.collect()
 }
 
-/// Notes who borrows slots of the workers of `owner`. Only the owner is believed, because it decides.
-fn add_borrowers(state: &mut State, owner: &str, report: &Report) {
+/// Records who borrows slots on the workers of `lender`. Only the lender's report is used, because the lender decides.
+fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) {
     for loan in report.loans.iter().filter(|loan| loan.out && loan.is_of_slots()) {
         if neighbours::is_neighbour(&loan.peer) {
             let name = shown::user_of_slots(loan).unwrap_or(&loan.peer);
@@ -194,21 +212,21 @@ fn add_borrowers(state: &mut State, owner: &str, report: &Report) {
                 .and_modify(|it| _ = it.neighbours.insert(quote(name, 64), true));
             continue;
         }
-        let borrower = master_named(state, &loan.peer);
-        // The registry of this node may lack the master, but the account has its name.
-        if let Some(favours) = report.favours.iter().find(|it| it.peer.as_str() == loan.peer)
+        let borrower = find_or_add_master(state, &loan.peer);
+        // This node's registry may not know the borrower, but the lending credit has its name.
+        if let Some(credit) = report.credit.iter().find(|it| it.peer.as_str() == loan.peer)
             && let Some(master) = state.masters.get_mut(&borrower).filter(|master| master.id.is_empty())
         {
-            master.name = quote(&favours.name, 64);
+            master.name = quote(&credit.name, 64);
         }
-        if let Some(worker) = state.workers.get_mut(&key_of(loan.worker.as_str())).filter(|it| it.at == owner) {
+        if let Some(worker) = state.workers.get_mut(&key_of(loan.worker.as_str())).filter(|it| it.at == lender) {
             worker.borrowers.insert(borrower, true);
         }
     }
 }
 
 /// Adds either the connected workers of a master, or those that are `away`.
-fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
+fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: bool) {
     for view in report.workers.iter().filter(|view| (view.status == WorkerState::Away) == away) {
         let key = key_of(view.worker.as_str());
         if state.workers.contains_key(&key) {
@@ -219,35 +237,40 @@ fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
             continue;
         }
         let takes_jobs = matches!(view.status, WorkerState::Idle | WorkerState::Busy);
-        let worker = Worker {
+        let worker = WorkerOverview {
             id: view.worker.to_string(),
             name: view.name.clone(),
-            home: view.owner.as_ref().map_or_else(|| at.to_owned(), |owner| master_named(state, owner)),
+            home: view.owner.as_ref().map_or_else(|| at.to_owned(), |lender| find_or_add_master(state, lender)),
             at: at.to_owned(),
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
             not_lent: shown::remark(view, NOT_LENT).map(str::to_owned),
             host: shown::remark(view, AT_HOST).map(str::to_owned),
-            ..Worker::default()
+            ..WorkerOverview::default()
         };
         state.workers.insert(key, worker);
     }
 }
 
-/// The key of the master with this id, name or address. One that the registry does not know is added.
-fn master_named(state: &mut State, name: &str) -> String {
+/// Returns the key of the master with this id, name or address, adding a placeholder if it is unknown.
+fn find_or_add_master(state: &mut ClusterState, name: &str) -> String {
     let known =
         state.masters.iter().find(|(_, master)| master.id == name || master.name == name || master.address == name);
     let key = known.map_or_else(|| key_of(&quote(name, 64)), |(key, _)| key.clone());
     let status = Status::Unknown.as_str();
     let reason = "it is known only from a loan";
-    let unknown = || Master { name: key.clone(), status: status.into(), reason: reason.into(), ..Master::default() };
+    let unknown = || MasterOverview {
+        name: key.clone(),
+        status: status.into(),
+        reason: reason.into(),
+        ..MasterOverview::default()
+    };
     state.masters.entry(key.clone()).or_insert_with(unknown);
     key
 }
 
-fn add_throughput(state: &mut State, report: &Report) {
+fn add_throughput(state: &mut ClusterState, report: &RoundResults) {
     let seconds = (0..=report.time.as_secs()).rev();
     for (second, ended) in seconds.zip(report.stats.iter().flat_map(|stats| &stats.ended)) {
         state.throughput.entry(second - second % THROUGHPUT_STEP).and_modify(|sum| *sum = sum.saturating_add(*ended));
@@ -265,8 +288,8 @@ mod tests {
         decode(line.as_bytes()).expect(&line).body
     }
 
-    /// Lets a master answer a round at this second. Without totals it answers as version 0.1 does.
-    fn round(collector: &mut Collector, master: &str, [workers, loans, totals]: [&str; 3], second: u64) {
+    /// Simulates a polling round at time `second`. If `totals` is empty, the master answers like version 0.1.
+    fn round(collector: &mut ClusterCollector, master: &str, [workers, loans, totals]: [&str; 3], second: u64) {
         let master = ServerId::new(master).unwrap();
         let mut next = collector.begin(&master);
         assert_eq!(collector.begin(&master), None, "one round at a time");
@@ -282,16 +305,16 @@ mod tests {
                 "LOANS" => answer("LOANS", &format!(r#""LOCAL":0,"LENT":0,"BORROWED":0,"LOANS":[{loans}]"#)),
                 _ => decode(br#"{"RESPONSE":"ERROR","ERROR":"UNKNOWN_TASK"}"#).unwrap().body,
             };
-            next = collector.answered(&master, Some(answer), Duration::from_secs(second));
+            next = collector.on_answer(&master, Some(answer), Duration::from_secs(second));
         }
     }
 
     /// The state of the masters `a` and `b`, which are both ALIVE and both claim to lead.
-    fn state(collector: &mut Collector, second: u64) -> State {
+    fn state(collector: &mut ClusterCollector, second: u64) -> ClusterState {
         let rest = r#""ADDRESS":"h:1","ROLE":"master","LEADS":true,"STATUS":"ALIVE","LEARNT":"configured""#;
         let nodes = ["a", "b"].map(|id| format!(r#"{{"KEY":"{id}","SERVER_ID":"{id}",{rest}}}"#)).join(",");
         let Body::NodesAnswer(page) = answer("NODES", &format!(r#""NODES":[{nodes}]"#)) else { panic!() };
-        let known: Vec<_> = page.nodes.into_iter().map(|entry| Known { entry, is_suspect: false }).collect();
+        let known: Vec<_> = page.nodes.into_iter().map(|entry| KnownMaster { entry, is_suspect: false }).collect();
         collector.state(&known, false, Duration::from_secs(second))
     }
 
@@ -303,21 +326,24 @@ mod tests {
             format!(r#"{{"LOAN_ID":"slots-{nth}","WORKER_UUID":"{worker}","PEER":"{peer}",{rest}}}"#)
         });
         let totals = r#"{"PEER":"far","NAME":"lab","LENT_MS":61500,"BORROWED_MS":0,"LENT_SLOTS":2,"BORROWED_SLOTS":0}"#;
-        let mut collector = Collector::default();
+        let mut collector = ClusterCollector::default();
         round(&mut collector, "b", [worker, &loans.join(","), totals], 1);
-        let State { workers, masters, .. } = state(&mut collector, 1);
+        let ClusterState { workers, masters, .. } = state(&mut collector, 1);
         assert_eq!((workers.len(), workers["w"].at.as_str(), workers["w"].status.as_str()), (1, "b", ""));
         assert_eq!(workers["w"].borrowers.keys().collect::<Vec<_>>(), ["a", "far"]);
-        assert_eq!(masters["b"].favours["far"], Favours { name: "lab".into(), lent: 61, borrowed: 0, lent_slots: 2 });
+        assert_eq!(
+            masters["b"].credit["far"],
+            CreditOverview { name: "lab".into(), lent: 61, borrowed: 0, lent_slots: 2 }
+        );
         assert_eq!((masters["b"].lent_slots, masters["far"].name.as_str()), (Some(2), "lab"));
     }
 
     #[test]
-    fn a_lent_worker_is_always_in_one_place_and_a_silent_master_is_not_believed() {
+    fn a_lent_worker_is_listed_once_and_stale_reports_are_not_trusted() {
         let own = r#"{"WORKER_UUID":"w","NAME":"ana","STATUS":"IDLE","NATIVE":true,"SLOTS":1,"RUNNING":0,"DONE":0,"FAILED":0,"SERVICES":[],"LAST_SEEN_MS":0}"#;
         let guest = own.replace('{', r#"{"OWNER":"b","#);
         let loan = r#"{"LOAN_ID":"l","WORKER_UUID":"w","DIRECTION":"OUT","PEER":"a","STATUS":"MOVING","AGREED":true,"DONE":0}"#;
-        let mut collector = Collector::default();
+        let mut collector = ClusterCollector::default();
         for (second, master, workers, loans, expected) in [
             (1, "b", own, "", ["ana", "b", "b", ""]),
             (2, "b", "", loan, ["ana", "b", "a", "LENT"]),
@@ -325,7 +351,7 @@ mod tests {
             (7, "b", own, "", ["ana", "b", "b", ""]),
         ] {
             round(&mut collector, master, [workers, loans, ""], second);
-            let Worker { name, home, at, status, .. } = &state(&mut collector, second).workers["w"];
+            let WorkerOverview { name, home, at, status, .. } = &state(&mut collector, second).workers["w"];
             assert_eq!([name, home, at, status], expected, "at {second} s");
         }
         let masters = state(&mut collector, 7).masters;

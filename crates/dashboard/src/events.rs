@@ -1,4 +1,4 @@
-//! The events of the last hour from all masters, without those that tell a viewer nothing new. HISTORY has all of them.
+//! The last hour's events from all masters, with redundant ones removed. HISTORY has the complete list.
 
 use std::time::Duration;
 
@@ -6,67 +6,68 @@ use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::sentences::shown::{is_preliminary, without_counts};
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 
-use super::losses::Losses;
-use super::sentences::{is_of_slots, is_routine, sentence};
-use super::survey::Findings;
-use super::{Event, Master, key_of};
+use super::lost_workers::LostWorkers;
+use super::summaries::{is_routine, is_slot_loan, summarise};
+use super::survey::SurveyFindings;
+use super::{DashboardEvent, MasterOverview, key_of};
 
-/// Events in the state. They are the larger part of a snapshot.
+/// The maximum number of events in the state. They make up most of a snapshot.
 const MAX_EVENTS: usize = 1000;
 
 const MAX_CHARS: usize = 240;
 pub(super) const KEPT_SECONDS: u64 = 3600;
 
-/// An attempt that a master repeats, such as a request for help, is shown once in this many seconds.
+/// A recurring event, such as a loan request, is shown at most once in this many seconds.
 const REPEAT_SECONDS: u64 = 10;
 
-/// A worker joins or leaves a master within this many seconds of the loan that causes it.
+/// A worker's arrival or departure within this many seconds of a loan event is attributed to that loan.
 const MOVE_SECONDS: u64 = 2;
 
-/// Masters that see the same happening report it within this many seconds of each other.
-const ECHO_SECONDS: u64 = 30;
+/// Masters that observe the same event report it within this many seconds of each other.
+const DUPLICATE_SECONDS: u64 = 30;
 
 #[derive(Default)]
-pub(super) struct Events {
-    /// By their time and their key.
-    all: SortedMap<(u64, u64), Event>,
+pub(super) struct EventLog {
+    /// The events, by time and key.
+    all: SortedMap<(u64, u64), DashboardEvent>,
     last_key: u64,
-    pub(super) losses: Losses,
+    pub(super) losses: LostWorkers,
     /// The names of the drained members, by their key.
     drained: SortedMap<String, String>,
 }
 
-impl Events {
-    /// Adds a page of a master's history. `now`: the time since 1970.
+impl EventLog {
+    /// Adds a page of a master's history. `now` is the time since 1970.
     pub(super) fn add(&mut self, master: &ServerId, mut entries: Vec<HistoryEntry>, now: Duration) {
         entries.order_by_key(|entry| entry.seq);
-        let events = entries.iter().map(|entry| Event {
+        let events = entries.iter().map(|entry| DashboardEvent {
             time: now.saturating_sub(entry.age).as_secs(),
             master: key_of(master.as_str()),
             about: entry.about.as_deref().map(key_of).unwrap_or_default(),
             kind: quote(&entry.state, MAX_CHARS),
             text: quote(without_counts(&entry.detail), MAX_CHARS),
-            sentence: quote(&sentence(entry), MAX_CHARS),
+            sentence: quote(&summarise(entry), MAX_CHARS),
             routine: is_routine(&entry.state) || is_preliminary(entry),
             echo: false,
-            of_slots: is_of_slots(entry),
+            of_slots: is_slot_loan(entry),
         });
-        let events: Vec<Event> = events.collect();
+        let events: Vec<DashboardEvent> = events.collect();
         for (entry, event) in entries.iter().zip(&events) {
-            self.losses.note(entry, event.time);
+            self.losses.record(entry, event.time);
         }
         self.insert(&events);
     }
 
-    /// Histories do not record drains. But each has a shared value, whose version tells where and when it was made.
-    pub(super) fn follow_drains(&mut self, own: &ServerId, findings: &Findings, now: Duration) {
-        let event = |time, master: &ServerId, about: &String, kind: &str, text| Event {
+    /// Creates events for drains and resumptions, which histories do not record. Each drain has a shared value, whose
+    /// version shows where and when it was made.
+    pub(super) fn record_drain_events(&mut self, own: &ServerId, findings: &SurveyFindings, now: Duration) {
+        let event = |time, master: &ServerId, about: &String, kind: &str, text| DashboardEvent {
             time,
             master: key_of(master.as_str()),
             about: about.clone(),
             kind: kind.to_owned(),
             text,
-            ..Event::default()
+            ..DashboardEvent::default()
         };
         let before = std::mem::take(&mut self.drained);
         let mut events = Vec::new();
@@ -86,7 +87,7 @@ impl Events {
         self.insert(&events);
     }
 
-    fn insert(&mut self, page: &[Event]) {
+    fn insert(&mut self, page: &[DashboardEvent]) {
         for event in page {
             if !self.is_redundant(event, page) {
                 self.last_key += 1;
@@ -98,12 +99,12 @@ impl Events {
         }
     }
 
-    fn is_redundant(&self, event: &Event, page: &[Event]) -> bool {
+    fn is_redundant(&self, event: &DashboardEvent, page: &[DashboardEvent]) -> bool {
         use EventKind::*;
         let recent = self.all.range((event.time.saturating_sub(REPEAT_SECONDS - 1), 0)..).map(|(_, other)| other);
         let mut recent = recent.filter(|other| other.master == event.master);
         match EventKind::parse(&event.kind) {
-            // A lent worker that "has left" would read like a loss.
+            // Hide arrivals and departures caused by a loan, since "has left" would suggest that the worker was lost.
             Some(WorkerJoined | WorkerLeft) => recent.chain(page).any(|other| {
                 other.about == event.about
                     && other.time.abs_diff(event.time) <= MOVE_SECONDS
@@ -115,8 +116,9 @@ impl Events {
         }
     }
 
-    /// A master that hears of another by gossip calls it by its key at first. This puts in the name.
-    pub(super) fn name_masters(&mut self, masters: &SortedMap<String, Master>) {
+    /// Replaces keys with names in the event texts. A master that learns of another through gossip knows only its key
+    /// at first.
+    pub(super) fn name_masters(&mut self, masters: &SortedMap<String, MasterOverview>) {
         for event in self.all.values_mut() {
             let Some(master) = masters.get(&event.about).filter(|it| !it.name.starts_with(&event.about)) else {
                 continue;
@@ -131,21 +133,22 @@ impl Events {
         self.all.retain(|(time, _), _| time + KEPT_SECONDS >= now.as_secs());
     }
 
-    /// The events, of which those that only repeat another master are marked as echoes.
-    pub(super) fn by_key(&self) -> SortedMap<u64, Event> {
-        // For each sentence: when it was last news, and who has said it since. A master that says it again has news.
-        let mut told: SortedMap<&str, (u64, Vec<&str>)> = SortedMap::new();
+    /// The events by key. Those that only duplicate another master's event are marked with `echo`.
+    pub(super) fn by_key(&self) -> SortedMap<u64, DashboardEvent> {
+        // For each summary text: when it was last new, and the masters that have reported it since. A repeat by the
+        // same master is a new event.
+        let mut seen: SortedMap<&str, (u64, Vec<&str>)> = SortedMap::new();
         let mut events = SortedMap::new();
         for ((time, key), event) in self.all.iter() {
-            let (since, tellers) = told.entry(&event.sentence).or_default();
-            let is_known = !event.sentence.is_empty() && !tellers.is_empty() && *time <= *since + ECHO_SECONDS;
-            let echo = is_known && !tellers.contains(&event.master.as_str());
+            let (since, reporters) = seen.entry(&event.sentence).or_default();
+            let is_known = !event.sentence.is_empty() && !reporters.is_empty() && *time <= *since + DUPLICATE_SECONDS;
+            let echo = is_known && !reporters.contains(&event.master.as_str());
             if !echo {
                 *since = *time;
-                tellers.clear();
+                reporters.clear();
             }
-            tellers.push(&event.master);
-            events.insert(*key, Event { echo, ..event.clone() });
+            reporters.push(&event.master);
+            events.insert(*key, DashboardEvent { echo, ..event.clone() });
         }
         events
     }
@@ -157,18 +160,24 @@ mod tests {
 
     #[test]
     fn the_loss_of_a_worker_is_shown_although_its_slots_were_lent() {
-        let left = Event { kind: "WORKER_LEFT".into(), about: "w".into(), ..Event::default() };
+        let left = DashboardEvent { kind: "WORKER_LEFT".into(), about: "w".into(), ..DashboardEvent::default() };
         let text = "the slots of w are back from beta: loan slots-1, after 2.0 s and 0 jobs".to_owned();
-        let mut events = Events::default();
-        events.insert(&[left.clone(), Event { kind: "WORKER_RETURNED".into(), text, of_slots: true, ..left }]);
+        let mut events = EventLog::default();
+        events.insert(&[left.clone(), DashboardEvent { kind: "WORKER_RETURNED".into(), text, of_slots: true, ..left }]);
         assert_eq!(events.by_key().len(), 2);
     }
 
     #[test]
     fn a_master_that_was_known_only_by_its_key_gets_its_name() {
-        let mut events = Events::default();
-        events.insert(&[Event { about: "2271ae7f".into(), sentence: "2271ae7f is alive".into(), ..Event::default() }]);
-        events.name_masters(&[("2271ae7f".into(), Master { name: "beta".into(), ..Master::default() })].into());
+        let mut events = EventLog::default();
+        events.insert(&[DashboardEvent {
+            about: "2271ae7f".into(),
+            sentence: "2271ae7f is alive".into(),
+            ..DashboardEvent::default()
+        }]);
+        events.name_masters(
+            &[("2271ae7f".into(), MasterOverview { name: "beta".into(), ..MasterOverview::default() })].into(),
+        );
         assert_eq!(events.by_key()[&1].sentence, "beta is alive");
     }
 
@@ -183,14 +192,14 @@ mod tests {
             (10, "LOAN_ASKED", "m"),
             (11, "LOAN_ASKED", "m"),
         ];
-        let mut events = Events::default();
-        events.insert(&page.map(|(time, kind, about)| Event {
+        let mut events = EventLog::default();
+        events.insert(&page.map(|(time, kind, about)| DashboardEvent {
             time,
             kind: kind.into(),
             about: about.into(),
-            ..Event::default()
+            ..DashboardEvent::default()
         }));
-        let times = |events: &Events| events.by_key().values().map(|event| event.time).collect::<Vec<_>>();
+        let times = |events: &EventLog| events.by_key().values().map(|event| event.time).collect::<Vec<_>>();
         assert_eq!(times(&events), [1, 3, 4, 9, 11]);
         events.expire(Duration::from_secs(KEPT_SECONDS + 5));
         assert_eq!(times(&events), [9, 11]);

@@ -3,19 +3,19 @@
 
 use serde_json::{Map, Value};
 
-use super::State;
+use super::ClusterState;
 
-/// The state that the viewers have.
+/// The last state that was sent to the viewers.
 #[derive(Default)]
-pub struct Feed {
+pub struct StateFeed {
     state: Value,
-    /// `state` as JSON. It is made for the first viewer that needs it.
+    /// `state` serialised as JSON, computed on first use.
     text: Option<String>,
 }
 
-impl Feed {
-    /// Takes the next state, and returns the event that leads the viewers to it.
-    pub fn advance(&mut self, state: &State) -> String {
+impl StateFeed {
+    /// Takes the next state, and returns the patch event that updates the viewers to it.
+    pub fn advance(&mut self, state: &ClusterState) -> String {
         let mut next = serde_json::to_value(state).expect("the keys of a state are texts and numbers");
         prune(&mut next);
         let patch = difference(&self.state, &next);
@@ -35,7 +35,7 @@ impl Feed {
     }
 }
 
-/// Removes empty texts, and `null`, which means "delete" in a patch.
+/// Removes empty strings and nulls. In a merge patch, `null` means "delete".
 fn prune(value: &mut Value) {
     if let Value::Object(fields) = value {
         fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
@@ -56,18 +56,19 @@ fn difference(old: &Value, new: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Worker;
+    use crate::WorkerOverview;
 
     #[test]
     fn a_patch_has_only_what_changed_and_deletes_with_null() {
-        let worker = |status: &str| Worker { name: "a\nb".into(), status: status.into(), ..Worker::default() };
-        let mut feed = Feed::default();
+        let worker =
+            |status: &str| WorkerOverview { name: "a\nb".into(), status: status.into(), ..WorkerOverview::default() };
+        let mut feed = StateFeed::default();
         let workers = [("1".into(), worker("AWAY")), ("2".into(), worker("")), ("3".into(), worker(""))].into();
-        let mut state = State { workers, ..State::default() };
+        let mut state = ClusterState { workers, ..ClusterState::default() };
         feed.advance(&state);
         assert_eq!(feed.snapshot().lines().count(), 3, "no text can end the event");
         state.workers = [("1".into(), worker("")), ("2".into(), worker(""))].into();
         assert_eq!(feed.advance(&state), "event: patch\ndata: {\"workers\":{\"1\":{\"status\":null},\"3\":null}}\n\n");
-        assert_eq!(serde_json::from_str::<State>(feed.json()).unwrap(), state);
+        assert_eq!(serde_json::from_str::<ClusterState>(feed.json()).unwrap(), state);
     }
 }

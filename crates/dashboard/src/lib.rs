@@ -1,37 +1,37 @@
-//! What the dashboard and `node top` show: the [`State`] of a whole cluster. Nothing here does I/O.
+//! Builds the [`ClusterState`] of a whole cluster, which the dashboard and `node top` display. Nothing here does I/O.
 //!
 //! ```text
-//!   answers of masters ──> collector, survey ──> compose, work, attention ──> State
-//!   reports to a supervisor ──> class ──> State
-//!   events of one node ──> Story ──> the lines in its terminal
-//!   State ──> Feed ──> a snapshot, then a patch each second
+//!   answers of masters ──> collector, survey ──> compose, work, attention ──> ClusterState
+//!   reports to a supervisor ──> class ──> ClusterState
+//!   events of one node ──> terminal_events ──> the lines in its terminal
+//!   ClusterState ──> StateFeed ──> a snapshot, then a patch each second
 //! ```
 
-mod attendance;
 mod attention;
 pub mod class;
 mod collector;
 mod compose;
 mod events;
 mod feed;
-mod losses;
+mod lost_workers;
 mod neighbours;
-mod sentences;
+mod presence;
 mod state;
-mod story;
+mod summaries;
 mod survey;
+mod terminal_events;
 #[cfg(test)]
 mod tests;
 mod work;
 
-pub use attendance::{Attendance, LabMember, LabRole};
-pub use collector::Collector;
-pub use compose::Known;
-pub use feed::Feed;
+pub use collector::ClusterCollector;
+pub use compose::KnownMaster;
+pub use feed::StateFeed;
+pub use presence::{LabMember, LabPresence, LabRole};
 pub use state::*;
-pub use story::Story;
+pub use terminal_events::EventFormatter;
 
-/// The key of a master or worker in a [`State`]: the beginning of a uuid, or any other id whole.
+/// The key of a master or worker in a [`ClusterState`]: the first eight characters of a UUID, or any other id in full.
 fn key_of(id: &str) -> String {
     mutirao_wire::ServerId::new(id).map_or_else(|| id.to_owned(), |id| id.tag().to_owned())
 }

@@ -1,21 +1,21 @@
-//! Adds the neighbours of each master to a [`State`]. They do not count among the masters.
+//! Adds each master's neighbours to a [`ClusterState`], separately from the cluster's own masters.
 
 use mutirao_wire::guests::GuestsAnswer;
 
-use super::{Neighbour, State};
+use super::{ClusterState, NeighbourOverview};
 
-/// Whether the partner of a loan of slots is a neighbour. Its id then begins with the name of its grant.
+/// Whether the peer of a slot loan is a neighbour. A neighbour's id is prefixed with the name of its grant and a slash.
 pub(super) fn is_neighbour(peer: &str) -> bool {
     peer.contains('/')
 }
 
-/// Adds what the master with this key has answered.
-pub(super) fn add(state: &mut State, key: &str, answer: &GuestsAnswer) {
+/// Adds the neighbours that the master with this key has reported.
+pub(super) fn add(state: &mut ClusterState, key: &str, answer: &GuestsAnswer) {
     let Some(master) = state.masters.get_mut(key) else { return };
     master.lends_slots = !answer.threshold;
     for view in &answer.neighbours {
         let address = view.address.as_ref().map(ToString::to_string).unwrap_or_default();
-        let neighbour = Neighbour {
+        let neighbour = NeighbourOverview {
             name: view.name.clone(),
             connected: view.is_connected,
             reason: view.reason.clone(),

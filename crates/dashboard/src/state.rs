@@ -1,46 +1,46 @@
 //! The state of a cluster, as `GET /cluster/state` sends it.
 //!
-//! Lists are maps with short keys that stay the same, so that a change makes a small patch. For the same reason it has
-//! times, not ages: seconds since 1970 on the clock of the node that sends it. `None` and empty texts are left out.
+//! Lists are maps with short, stable keys, so that a change produces a small patch. For the same reason the state has
+//! timestamps rather than ages: seconds since 1970 on the sending node's clock. `None` and empty texts are omitted.
 
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
-/// Seconds that one entry of [`State::throughput`] covers.
+/// Seconds that one entry of [`ClusterState::throughput`] covers.
 pub const THROUGHPUT_STEP: u64 = 5;
 
 /// The status of a worker that its master has lost within the last hour.
 pub const LOST: &str = "LOST";
 
-/// The status of a worker whose machine belongs to the lab, but that no master has.
+/// The status of a worker whose machine belongs to the lab, but which is connected to no master.
 pub const ABSENT: &str = "ABSENT";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct State {
+pub struct ClusterState {
     pub now: u64,
-    /// The key of the master that sends this. Empty for a supervisor, which offers no actions and no history.
+    /// The key of the master that serves this state. Empty for a supervisor, which offers no actions and no history.
     pub viewer: String,
     /// Whether requests need a token.
     pub(crate) protected: bool,
-    /// What needs an operator. The keys put the most pressing first.
-    pub attention: SortedMap<String, Concern>,
-    pub totals: Totals,
-    pub masters: SortedMap<String, Master>,
-    pub workers: SortedMap<String, Worker>,
-    /// Jobs that ended in the cluster in each step of the last five minutes, by the time at which the step began.
+    /// The alerts for the operator. The keys sort the most urgent first.
+    pub attention: SortedMap<String, OperatorAlert>,
+    pub totals: ClusterTotals,
+    pub masters: SortedMap<String, MasterOverview>,
+    pub workers: SortedMap<String, WorkerOverview>,
+    /// The number of jobs finished in each interval of the last five minutes, keyed by the interval's start time.
     pub throughput: SortedMap<u64, u64>,
-    /// The events of the last hour, without the ends of jobs. Later events of a master have larger keys.
-    pub events: SortedMap<u64, Event>,
-    /// The proxies that use the sender as their registry, by URL. Each has its services, with their numbers of servers.
+    /// The events of the last hour, excluding job completions. Later events of a master have larger keys.
+    pub events: SortedMap<u64, DashboardEvent>,
+    /// The proxies that use this master as their registry, by URL, each with its number of servers per service.
     pub proxies: SortedMap<String, SortedMap<String, usize>>,
-    /// The apps of the sender's group, by name.
-    pub apps: SortedMap<String, App>,
-    pub schedules: SortedMap<String, Schedule>,
-    /// The batches that have open jobs, or failed ones and have begun within a day.
-    pub batches: SortedMap<String, Batch>,
-    /// The queues that have a weight or a limit, or open jobs and a name that is no batch's.
-    pub queues: SortedMap<String, Queue>,
+    /// The apps of this master's group, by name.
+    pub apps: SortedMap<String, AppOverview>,
+    pub schedules: SortedMap<String, ScheduleOverview>,
+    /// The batches that have unfinished jobs, or that have failed jobs and started within the last day.
+    pub batches: SortedMap<String, BatchOverview>,
+    /// The queues that have a configured weight or limit, or that have unfinished jobs and do not belong to a batch.
+    pub queues: SortedMap<String, QueueOverview>,
     /// The other members of the lab's circles, by name. Those that are connected are also neighbours of a master.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub circle_members: SortedMap<String, CircleMember>,
@@ -51,54 +51,56 @@ pub struct State {
 #[serde(default)]
 pub struct CircleMember {
     pub circle: String,
-    /// The last contact, if it is absent.
+    /// The time of the last contact, if the lab is absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seen: Option<u64>,
 }
 
-/// Something that needs an operator.
+/// A problem that needs an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Concern {
+pub struct OperatorAlert {
     /// Whether something is out of service, or is about to be.
     pub urgent: bool,
     /// What is wrong, in one sentence without a full stop.
     pub text: String,
-    /// What to do, as words that lead up to `command`.
+    /// The remedy, worded to lead into `command`.
     pub remedy: String,
-    /// The words that follow `node`. They need no quoting.
+    /// The suggested command, without the leading `node`. It needs no quoting.
     pub command: String,
-    /// The address of the master that the command must ask. Empty for the sender of the state.
+    /// The address of the master to run the command against. Empty for the master that serves the state.
     pub to: String,
-    /// The view of the page that tells more, such as `#/apps/web`. May be empty.
+    /// A link to the dashboard view with more detail, such as `#/apps/web`. May be empty.
     pub link: String,
-    /// Only for past failures, which a viewer may dismiss. It changes with each further one.
+    /// Identifies this occurrence of a past failure, so that a viewer can dismiss it. It changes with each new failure,
+    /// and is empty for alerts that cannot be dismissed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub occasion: String,
 }
 
-/// The sums over the masters that are alive.
+/// Totals over all live masters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Totals {
+pub struct ClusterTotals {
     /// Masters that are alive.
     pub alive: usize,
     /// Workers that are neither away nor lost.
     pub workers: u64,
-    /// Those of them that work for another master, wholly or with some slots.
+    /// The workers that work for another master, wholly or with some slots.
     pub lent: usize,
-    /// `None` if no master tells it.
+    /// The number of waiting jobs. `None` if no master reports it.
     pub waiting: Option<u64>,
-    /// With the jobs of neighbours that run here.
+    /// The number of running jobs, including neighbours' jobs that run here.
     pub running: Option<u64>,
 }
 
-impl Totals {
-    pub fn of(state: &State) -> Totals {
+impl ClusterTotals {
+    pub fn of(state: &ClusterState) -> ClusterTotals {
         let alive = || state.masters.values().filter(|master| master.is_alive());
-        let counts = |it: &&Worker| it.is_present() && state.masters.get(&it.at).is_some_and(Master::is_alive);
+        let counts =
+            |it: &&WorkerOverview| it.is_present() && state.masters.get(&it.at).is_some_and(MasterOverview::is_alive);
         let workers = || state.workers.values().filter(counts);
-        Totals {
+        ClusterTotals {
             alive: alive().count(),
             workers: alive().map(|master| master.unlisted).fold(workers().count() as u64, u64::saturating_add),
             lent: workers().filter(|worker| worker.is_lent()).count(),
@@ -110,29 +112,30 @@ impl Totals {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct App {
-    /// Instances that shall run.
+pub struct AppOverview {
+    /// The desired number of instances.
     pub wanted: u32,
     pub ready: usize,
-    /// Whether its trouble is that an instance keeps crashing.
+    /// Whether the problem is that an instance keeps crashing.
     #[serde(skip)]
     pub crashes: bool,
-    /// What is wrong, as a sentence without its subject. Empty if nothing is.
-    pub trouble: String,
+    /// The app's problem, as a phrase that follows its name, such as "keeps crashing". Empty if there is none.
+    #[serde(rename = "trouble")]
+    pub problem: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Schedule {
-    /// When it runs, in words.
+pub struct ScheduleOverview {
+    /// A description of when the schedule runs.
     pub when: String,
-    /// When the next run is due. `None` if no process follows the schedule.
+    /// When the next run is due. `None` if no process is running the schedule.
     pub next: Option<u64>,
     /// How the last run has ended, such as `ok` or `exit code 3`. Empty if that is not known.
     pub result: String,
 }
 
-impl Schedule {
+impl ScheduleOverview {
     pub fn is_failing(&self) -> bool {
         self.next.is_some() && !matches!(self.result.as_str(), "" | "ok")
     }
@@ -140,122 +143,123 @@ impl Schedule {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Batch {
-    pub jobs: Jobs,
+pub struct BatchOverview {
+    pub jobs: JobsOverview,
     pub done: u64,
-    /// The durations of its ended jobs together, in milliseconds.
+    /// The total duration of the batch's finished jobs, in milliseconds.
     pub work: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Queue {
-    pub jobs: Jobs,
-    /// The most jobs that run at a time at each master. 0 pauses the queue.
+pub struct QueueOverview {
+    pub jobs: JobsOverview,
+    /// The maximum number of jobs that run at a time at each master. 0 pauses the queue.
     pub limit: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Master {
-    /// Empty if it has never answered.
+pub struct MasterOverview {
+    /// The master's id. Empty if it has never answered.
     pub id: String,
     pub name: String,
     pub tag: Option<String>,
-    /// `host:port`. Empty if it is known only from a loan. A supervisor knows only the IP address.
+    /// `host:port`. Empty if the master is known only from a loan. A supervisor knows only the IP address.
     pub address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
     pub status: String,
-    /// Why it is not ALIVE, or why figures are missing.
+    /// Why the master is not ALIVE, or why its statistics are missing.
     pub reason: String,
-    /// When it last answered, if that is too long ago. Its figures and its workers are as they were then.
+    /// The time of the master's last answer, if that is too long ago. Its statistics and workers date from then.
     pub stale: Option<u64>,
-    /// Whether it runs this program, and so takes actions.
+    /// Whether the master runs this program, and so supports the dashboard's actions.
     pub native: bool,
     pub leader: bool,
     pub saturated: bool,
     pub hot: bool,
-    /// Percent.
+    /// CPU use in percent.
     pub cpu: Option<u64>,
-    /// The sums over `services`, if it tells these.
+    /// The number of waiting jobs. Like `running`, it is summed over `services` if the master reports them.
     pub waiting: Option<u64>,
     pub running: Option<u64>,
-    /// The waiting jobs that lack only a worker. Only these count for saturation.
+    /// The number of jobs that are waiting only for a worker. Only these count towards saturation.
     pub startable: Option<u64>,
-    /// It is saturated above this many waiting jobs.
+    /// The master becomes saturated above this many waiting jobs.
     pub capacity: Option<u64>,
-    /// It is released below this many waiting jobs.
+    /// The master stops being saturated below this many waiting jobs.
     pub release: Option<u64>,
-    /// Since when the oldest job waits.
+    /// The time since which the oldest job has been waiting.
     pub oldest: Option<u64>,
-    /// Workers that are there but not in [`State::workers`].
+    /// The number of the master's workers that are not listed in [`ClusterState::workers`].
     pub unlisted: u64,
-    pub services: SortedMap<String, Jobs>,
-    /// The largest entries of its account of favours, by the key of the partner. That one may be gone.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub favours: SortedMap<String, Favours>,
-    /// The slots that it lends now, those of whole workers included. `None` if there are none, or it does not say.
+    pub services: SortedMap<String, JobsOverview>,
+    /// The largest entries of the master's lending credit, by the partner's key. The partner may no longer be listed.
+    #[serde(rename = "favours", skip_serializing_if = "SortedMap::is_empty")]
+    pub credit: SortedMap<String, CreditOverview>,
+    /// The slots currently lent, including those of whole workers. `None` if there are none or the master does not
+    /// report them.
     pub lent_slots: Option<u64>,
-    /// The same for the slots that it borrows.
+    /// The slots currently borrowed, counted like `lent_slots`.
     pub borrowed_slots: Option<u64>,
-    /// Whether it is known to lend slots, so that `capacity` and `release` decide no loans.
+    /// Whether the master is known to lend slots, in which case `capacity` and `release` do not control loans.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lends_slots: bool,
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub neighbours: SortedMap<String, Neighbour>,
+    pub neighbours: SortedMap<String, NeighbourOverview>,
 }
 
 /// A master of another cluster, as one master of this cluster sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Neighbour {
+pub struct NeighbourOverview {
     pub name: String,
     pub connected: bool,
-    /// Why it is not connected, or what one side refuses. May be empty.
+    /// Why the neighbour is not connected, or what one side refuses. May be empty.
     pub reason: String,
-    /// Its jobs that run here.
+    /// The number of the neighbour's jobs running here.
     pub running: u32,
-    /// The jobs of this master that run there.
+    /// The number of this master's jobs running at the neighbour.
     pub borrowed: u32,
 }
 
-impl Master {
-    /// How many jobs of neighbours run on its workers.
+impl MasterOverview {
+    /// The number of neighbours' jobs running on this master's workers.
     pub fn guests(&self) -> u64 {
         self.neighbours.values().map(|neighbour| u64::from(neighbour.running)).sum()
     }
 
-    /// Whether it answers, so that its figures are current.
+    /// Whether the master is responding, so that its statistics are current.
     pub fn is_alive(&self) -> bool {
         self.status == "ALIVE" && self.stale.is_none()
     }
 }
 
-/// What a master and one partner have done for each other, as that master has counted.
+/// The slot time exchanged between a master and one partner, as counted by that master.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Favours {
+pub struct CreditOverview {
     /// The name of the partner.
     pub name: String,
-    /// Seconds of slot time.
+    /// The slot time lent, in seconds.
     pub lent: u64,
     pub borrowed: u64,
-    /// The slots that the partner has now, those of whole workers included.
+    /// The slots currently lent to the partner, including those of whole workers.
     pub lent_slots: u32,
 }
 
-/// The jobs of one service at one master, or of a batch or queue at all masters.
+/// Job counts for one service on one master, or for a batch or queue across all masters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Jobs {
-    /// QUEUED and DELAYED.
+pub struct JobsOverview {
+    /// The number of QUEUED and DELAYED jobs.
     pub waiting: u64,
     pub running: u64,
-    /// NOK and BURIED.
+    /// The number of NOK and BURIED jobs.
     pub failed: u64,
 }
 
-impl Jobs {
+impl JobsOverview {
     pub(crate) fn is_open(&self) -> bool {
         self.waiting > 0 || self.running > 0
     }
@@ -263,44 +267,44 @@ impl Jobs {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Worker {
-    /// Id and name are empty if a report to a supervisor only counts the worker.
+pub struct WorkerOverview {
+    /// The worker's id. Like `name`, it is empty if a supervisor report does not identify the worker.
     pub id: String,
     pub name: String,
-    /// The key of its owner.
+    /// The key of the worker's home master.
     pub home: String,
-    /// The key of the master that it works for. It is lent if that is not `home`.
+    /// The key of the master that the worker currently serves. It differs from `home` if the worker is lent.
     pub at: String,
     /// Why the worker takes no jobs: `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`] or [`ABSENT`]. It is `LENT` if only
-    /// the owner reports the worker, and empty while the worker takes jobs.
+    /// the lender reports the worker, and empty while the worker takes jobs.
     pub status: String,
-    /// The last contact with its machine, if it is absent.
+    /// The time of the last contact with the worker's machine, if it is absent.
     pub seen: Option<u64>,
     pub running: u32,
-    /// The instances of apps that it runs.
+    /// The number of app instances on the worker.
     pub instances: u32,
-    /// 0 if it is not known.
+    /// The number of slots, or 0 if unknown.
     pub slots: u32,
-    /// The keys of the masters that borrow slots of it while it stays at home. Each value is true.
+    /// The keys of the masters that borrow slots of this worker. Each value is true.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub borrowers: SortedMap<String, bool>,
-    /// The names of the neighbours that borrow slots of it.
+    /// The names of the neighbours that borrow slots of this worker.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub neighbours: SortedMap<String, bool>,
-    /// Why it takes no guests now.
+    /// Why the worker is not accepting guests at the moment.
     pub not_lent: Option<String>,
-    /// Where it is, if it has no name.
+    /// The worker's host, if it has no name.
     pub host: Option<String>,
     pub tag: Option<String>,
 }
 
-impl Worker {
-    /// Whether it works for another master, wholly or with some slots.
+impl WorkerOverview {
+    /// Whether the worker serves another master, wholly or with some slots.
     pub fn is_lent(&self) -> bool {
         self.at != self.home || !self.borrowers.is_empty() || !self.neighbours.is_empty()
     }
 
-    /// Whether it counts as one of the workers of its farm.
+    /// Whether the worker counts towards its farm: it is not away, lost or absent.
     pub fn is_present(&self) -> bool {
         !matches!(self.status.as_str(), "AWAY" | LOST | ABSENT)
     }
@@ -308,25 +312,26 @@ impl Worker {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Event {
+pub struct DashboardEvent {
     pub time: u64,
-    /// The key of the master on which it happened. Empty for an event of a supervisor itself.
+    /// The key of the master on which the event happened. Empty for a supervisor's own event.
     pub master: String,
-    /// The key of the master or worker that it is about. That one may be gone.
+    /// The key of the master or worker that the event is about, which may no longer be listed.
     pub about: String,
-    /// Such as `WORKER_LENT`.
+    /// The kind of event, such as `WORKER_LENT`.
     pub kind: String,
-    /// As the master has worded it, with ids and figures.
+    /// The master's original text, with ids and numbers.
     pub text: String,
-    /// The same in a few words. Empty if `text` is short already.
+    /// A short summary of `text`. Empty if `text` is already short.
     pub sentence: String,
-    /// Whether it is a step or a repeat that is shown only on request.
+    /// Whether the event is an intermediate step or a repeat, which is shown only on request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub routine: bool,
-    /// Whether another master's event tells the same.
+    /// Whether the event duplicates one from another master.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub echo: bool,
-    /// Whether it is about a loan of slots. That moves no worker, so one that leaves at this time is really gone.
+    /// Whether the event is about a slot loan. Such a loan moves no worker, so a worker that leaves at the same time is
+    /// really gone.
     #[serde(skip)]
     pub of_slots: bool,
 }

@@ -1,9 +1,9 @@
-//! Asks one master for what changes slowly: batches, queues, jobs that cannot start, its majority, disk and
+//! Polls one master for slowly changing data: batches, queues, jobs that cannot start, its quorum, disk and
 //! credentials.
 //!
-//! A survey is a chain of requests like a round of the collector, but runs beside it, so that a slow answer never makes
-//! a master look silent. Only the node itself is asked for apps and shared values: the answer about apps waits for a
-//! majority, and would hold up the heartbeats on a link to another master.
+//! Like a polling round of the collector, a survey is a chain of requests. It runs separately, so that a slow answer
+//! never makes a master appear unresponsive. Apps and shared values are only requested from the local node, because the
+//! answer about apps waits for a majority and would delay the heartbeats on a link to another master.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,21 +23,21 @@ use serde_json::Value;
 
 use super::collector::{MAX_LISTED, append};
 
-/// Rounds begin every second, so every second one begins a survey.
-const PAUSE: Duration = Duration::from_millis(1500);
+/// The minimum time between surveys. Rounds begin every second, so every other round starts a survey.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(1500);
 
-/// A job that has waited for a shorter time may only be ahead of its worker.
+/// A job counts as stuck only after this time, because until then its worker may simply not have connected yet.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
-/// Services of which the oldest waiting jobs are looked at.
+/// The maximum number of services whose oldest waiting jobs are checked.
 const MAX_PROBED: usize = 8;
 
-/// A longer shared value is not a record of this program.
+/// Larger shared values are skipped, because this program's own records are never that large.
 const MAX_RECORD_BYTES: u64 = 4096;
 
-/// The answers of one survey.
+/// The results of one survey.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct SurveyFindings {
     pub(super) batches: Vec<BatchView>,
     pub(super) queues: Vec<QueueView>,
     /// For each service, the oldest job that no worker could run even if it were free.
@@ -47,40 +47,40 @@ pub(super) struct Findings {
     pub(super) guests: Option<GuestsAnswer>,
     pub(super) failing: Vec<FailingWorker>,
     pub(super) credentials: Vec<Lifetime>,
-    /// As they were last told. They cannot be asked for without a majority.
+    /// The apps as last reported. They cannot be queried without a majority.
     pub(super) apps: Option<Vec<AppView>>,
     /// The shared values about schedules, tags and drained members, by key.
     pub(super) records: SortedMap<String, (Version, Value)>,
 }
 
 #[derive(Default)]
-pub(super) struct Survey {
-    /// Those of the last complete survey.
-    pub(super) findings: Findings,
-    partial: Findings,
-    /// The first one waits for its answer.
+pub(super) struct MasterSurvey {
+    /// The results of the last complete survey.
+    pub(super) findings: SurveyFindings,
+    partial: SurveyFindings,
+    /// The remaining requests. The first one is awaiting its answer.
     requests: VecDeque<Body>,
-    /// Tasks that the master is too old for. They are not sent again, because it counts errors.
+    /// Tasks that the master is too old to know. They are not sent again, because each would add to its error count.
     unknown: SortedSet<String>,
     is_own: bool,
     due: Duration,
 }
 
-impl Survey {
-    /// The first request, if a survey is due.
+impl MasterSurvey {
+    /// Starts a survey if one is due, and returns its first request.
     pub(super) fn begin(&mut self, is_own: bool, now: Duration) -> Option<Body> {
         // The wall clock may have been set back.
-        if !self.is_idle() || (now < self.due && self.due <= now + PAUSE) {
+        if !self.is_idle() || (now < self.due && self.due <= now + SURVEY_INTERVAL) {
             return None;
         }
-        self.due = now + PAUSE;
+        self.due = now + SURVEY_INTERVAL;
         self.is_own = is_own;
         self.requests.extend([
             Body::Batches(Box::default()),
             Body::Queues(Box::default()),
             Body::Stats,
             Body::Failing(Box::new(FailingQuery { failing: true })),
-            // Only the neighbours are wanted, so the page begins behind all guests.
+            // Only the neighbours are needed, so request a page that starts after all guests.
             Body::Guests(Box::new(GuestsQuery { from: u32::MAX.into(), ..GuestsQuery::RUNNING })),
             Body::Disk(Box::new(DiskQuery { disk: true })),
             Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),
@@ -93,15 +93,16 @@ impl Survey {
         self.next_request()
     }
 
-    /// Takes the answer to the last request, and returns the next request. Without an answer the survey is dropped.
-    pub(super) fn answered(&mut self, answer: Option<Body>) -> Option<Body> {
+    /// Handles the answer to the last request, and returns the next request. If `answer` is `None`, the survey is
+    /// abandoned.
+    pub(super) fn on_answer(&mut self, answer: Option<Body>) -> Option<Body> {
         let request = self.requests.pop_front()?;
         let Some(answer) = answer else {
-            // The master may come back as a newer version.
-            *self = Survey { findings: std::mem::take(&mut self.findings), ..Survey::default() };
+            // Also forget which tasks were unsupported, because the master may restart with a newer version.
+            *self = MasterSurvey { findings: std::mem::take(&mut self.findings), ..MasterSurvey::default() };
             return None;
         };
-        self.take(request, answer);
+        self.record_answer(request, answer);
         self.next_request()
     }
 
@@ -118,7 +119,7 @@ impl Survey {
         self.requests.front().cloned()
     }
 
-    fn take(&mut self, request: Body, answer: Body) {
+    fn record_answer(&mut self, request: Body, answer: Body) {
         let found = &mut self.partial;
         let after = |name: &ServiceName| Box::new(NamesQuery { name: None, after: Some(name.clone()) });
         let apps = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: None, after })));
@@ -138,7 +139,8 @@ impl Survey {
             (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
             (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,
             (_, Body::ElectAnswer(group)) => {
-                // Without a leader, a request can make a master found a group of its own. Looking must change nothing.
+                // Without a leader, the request could make a master found its own group. Monitoring must not change
+                // anything.
                 let may_ask = self.is_own && group.quorum && group.leader.is_some();
                 if may_ask {
                     self.requests.push_back(apps(None));
@@ -149,14 +151,15 @@ impl Survey {
                 let last = append(found.apps.get_or_insert_default(), page.services, page.more);
                 self.requests.extend(last.map(|last| apps(Some(last.name.clone()))));
             }
-            (Body::Keys(query), Body::KeysAnswer(page)) => self.take_keys(&query.prefix, *page),
+            (Body::Keys(query), Body::KeysAnswer(page)) => self.record_keys(&query.prefix, *page),
             (_, Body::ReadAnswer(entry)) if entry.key.starts_with(TAG_PREFIX) => {
                 let tag = String::from_utf8_lossy(&entry.value.unwrap_or_default()).into();
                 found.records.insert(entry.key, (entry.version, tag));
             }
             (_, Body::ReadAnswer(entry)) => {
                 let mut record: Value = entry.value.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
-                // A schedule that fails stays failing while its next run is under way.
+                // Keep the previous result while the next run is in progress, so that a failing schedule is still shown
+                // as failing.
                 if let (Some(fields), Some((_, last))) = (record.as_object_mut(), self.findings.records.get(&entry.key))
                     && fields.get("RESULT") == Some(&Value::Null)
                 {
@@ -171,10 +174,10 @@ impl Survey {
         }
     }
 
-    /// Keeps the records that have not changed, and asks for the others.
-    fn take_keys(&mut self, prefix: &str, page: KeyPage) {
-        let has_room = self.partial.records.len() + self.requests.len() < MAX_LISTED;
-        let last = page.keys.last().filter(|_| page.more && has_room);
+    /// Reuses the cached records whose version is unchanged, and requests the others.
+    fn record_keys(&mut self, prefix: &str, page: KeyPage) {
+        let has_capacity = self.partial.records.len() + self.requests.len() < MAX_LISTED;
+        let last = page.keys.last().filter(|_| page.more && has_capacity);
         self.requests.extend(last.map(|last| keys(prefix, Some(last.key.clone()))));
         for entry in page.keys.into_iter().filter(|entry| entry.size <= MAX_RECORD_BYTES) {
             match self.findings.records.get(&entry.key).filter(|(version, _)| *version == entry.version) {
@@ -189,7 +192,7 @@ fn keys(prefix: &str, after: Option<String>) -> Body {
     Body::Keys(Box::new(Keys { prefix: prefix.to_owned(), after }))
 }
 
-/// The requests for the oldest waiting jobs. Services of which nothing runs come first.
+/// Builds the requests for each service's oldest waiting jobs, starting with the services that have the fewest running.
 fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
     stats.services.retain(|service| service.waiting > 0 && stats.oldest >= Some(STUCK_AFTER));
     stats.services.order_by_key(|service| service.running);
@@ -200,10 +203,10 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
 }
 
 fn is_stuck(job: &JobRecord) -> bool {
-    let facts = job.facts();
-    let is_unoffered = facts.cause() == Cause::NotOffered && !facts.help.contains(&Cause::MayBorrow);
+    let codes = job.facts();
+    let is_unoffered = codes.cause() == Cause::NotOffered && !codes.help.contains(&Cause::MayBorrow);
     // A busy lender may have a worker that fits.
-    let is_unfit = facts.cause().is_misfit() && !facts.help.contains(&Cause::Busy);
+    let is_unfit = codes.cause().is_misfit() && !codes.help.contains(&Cause::Busy);
     (is_unoffered || is_unfit) && job.view.age >= Some(STUCK_AFTER)
 }
 
@@ -214,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_lender_is_a_hope_only_for_a_service_that_somebody_offers() {
+    fn a_busy_lender_counts_only_for_a_service_that_somebody_offers() {
         let is_stuck_with = |cause: &str| {
             let reason = format!("waits: {cause}; beta is asked, and has no free slot for it");
             let job = json!({"PRIORITY": 4, "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});

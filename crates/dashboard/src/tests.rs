@@ -1,18 +1,18 @@
-//! Played masters answer a collector, and the state says what needs attention and what has happened.
+//! Tests the alerts and events that a collector derives from the answers of mock masters.
 
 use std::time::Duration;
 
 use mutirao_wire::{Body, ServerId, decode};
 use serde_json::{Value, json};
 
-use super::{ABSENT, Attendance, Collector, Known, LOST, LabMember, LabRole, State};
+use super::{ABSENT, ClusterCollector, ClusterState, KnownMaster, LOST, LabMember, LabPresence, LabRole};
 
 const NOW: u64 = 1_000_000;
 
-/// The masters `a`, `b` and `c`. The state is that of `a`.
+/// Mock masters `a`, `b` and `c`. The state is collected at `a`.
 #[derive(Default)]
-struct Cluster {
-    collector: Collector,
+struct MockCluster {
+    collector: ClusterCollector,
     /// The fields of the answers, by master and task. Any other task is unknown.
     answers: Value,
     dead: Vec<&'static str>,
@@ -27,9 +27,9 @@ fn body(task: &str, mut fields: Value) -> Body {
     decode(fields.to_string().as_bytes()).unwrap_or_else(|error| panic!("{fields}: {error:?}")).body
 }
 
-impl Cluster {
-    fn of(answers: Value) -> Cluster {
-        Cluster { answers, ..Cluster::default() }
+impl MockCluster {
+    fn of(answers: Value) -> MockCluster {
+        MockCluster { answers, ..MockCluster::default() }
     }
 
     fn answer(&mut self, master: &str, request: &Body) -> Body {
@@ -59,8 +59,8 @@ impl Cluster {
         }
     }
 
-    /// Lets the living masters answer a round and a survey.
-    fn look(&mut self) -> State {
+    /// Runs one polling round and one survey against the mock masters, and returns the state.
+    fn poll(&mut self) -> ClusterState {
         let now = Duration::from_secs(NOW + self.seconds);
         self.seconds += 2;
         let mut nodes = Vec::new();
@@ -72,27 +72,27 @@ impl Cluster {
             let mut next = self.collector.begin(&id);
             while let Some(request) = next {
                 let answer = (status == "ALIVE").then(|| self.answer(name, &request));
-                next = self.collector.answered(&id, answer, now);
+                next = self.collector.on_answer(&id, answer, now);
             }
             next = self.collector.begin_survey(&id, name == "a", now);
             while let Some(request) = next {
                 let answer = (status == "ALIVE").then(|| self.answer(name, &request));
-                next = self.collector.surveyed(&id, answer);
+                next = self.collector.on_survey_answer(&id, answer);
             }
         }
         let Body::NodesAnswer(page) = body("NODES", json!({"NODES": nodes})) else { panic!("no page of nodes") };
-        let known: Vec<_> = page.nodes.into_iter().map(|entry| Known { entry, is_suspect: false }).collect();
+        let known: Vec<_> = page.nodes.into_iter().map(|entry| KnownMaster { entry, is_suspect: false }).collect();
         self.collector.state(&known, false, now)
     }
 
-    fn concerns(&mut self) -> Vec<String> {
-        let attention = self.look().attention;
+    fn alerts(&mut self) -> Vec<String> {
+        let attention = self.poll().attention;
         attention.values().map(|it| format!("{} | {} {}", it.text, it.command, it.to).trim().to_owned()).collect()
     }
 
-    /// The sentences that are shown by default, oldest first.
-    fn news(&mut self) -> Vec<String> {
-        let mut events: Vec<_> = self.look().events.into_values().filter(|it| !it.echo && !it.routine).collect();
+    /// The event texts that are shown by default, oldest first.
+    fn visible_events(&mut self) -> Vec<String> {
+        let mut events: Vec<_> = self.poll().events.into_values().filter(|it| !it.echo && !it.routine).collect();
         events.sort_by_key(|event| event.time);
         events.into_iter().map(|it| if it.sentence.is_empty() { it.text } else { it.sentence }).collect()
     }
@@ -134,10 +134,10 @@ fn history(master: &str, entries: &[(u64, &str, &str, &str)]) -> Value {
 }
 
 #[test]
-fn each_trouble_is_one_sentence_with_its_command_and_the_most_pressing_is_first() {
+fn each_alert_is_one_sentence_with_a_command_and_the_most_urgent_is_first() {
     let instance = json!({"INDEX": 0, "REVISION": 1, "ON": "ana", "FENCE": 1, "STATE": "BACKOFF", "FAILURES": 3, "REASON": "exit code 1"});
     let batch = |failed| json!({"BATCHES": [{"NAME": "photos", "NOK": failed, "OK": 5, "AGE_MS": 9, "WORK_MS": 0}]});
-    let cluster = &mut Cluster::of(json!({
+    let cluster = &mut MockCluster::of(json!({
         "a": {
             "ELECT": group(true),
             "WORKERS": [worker("w", "ana")],
@@ -170,15 +170,15 @@ fn each_trouble_is_one_sentence_with_its_command_and_the_most_pressing_is_first(
         "Batch photos has 3 failed jobs | why photos",
         "Queue night is paused with 3 waiting jobs | queue set night --limit none",
     ];
-    assert_eq!(cluster.concerns(), expected);
+    assert_eq!(cluster.alerts(), expected);
     cluster.answers["a"]["VALUES"][1] = value("mutirao.run:backup", 2, json!({"RESULT": null, "DURATION_MS": null}));
-    assert_eq!(cluster.concerns(), expected, "a run that has not ended proves nothing");
-    assert_eq!(cluster.look().workers["w"].instances, 1);
+    assert_eq!(cluster.alerts(), expected, "a run that has not ended proves nothing");
+    assert_eq!(cluster.poll().workers["w"].instances, 1);
 }
 
 #[test]
-fn a_disk_without_room_for_files_and_a_failing_worker_are_concerns() {
-    let cluster = &mut Cluster::of(json!({
+fn a_full_disk_and_a_failing_worker_raise_alerts() {
+    let cluster = &mut MockCluster::of(json!({
         "a": {
             "DISK": {"WRITES": true, "FREE_BYTES": 1 << 30, "FILES_WAIT": true},
             "STATS": {"ENDED": [], "SERVICES": []},
@@ -189,16 +189,16 @@ fn a_disk_without_room_for_files_and_a_failing_worker_are_concerns() {
         "The disk of a has no room for files, so jobs wait | doctor",
         "Worker desk failed 3 jobs: no ink | member resume desk",
     ];
-    assert_eq!(cluster.concerns(), expected);
+    assert_eq!(cluster.alerts(), expected);
 }
 
 #[test]
-fn an_election_is_no_concern_and_without_a_majority_the_group_is_not_asked_for_apps() {
-    let cluster = &mut Cluster::of(json!({"a": {"ELECT": group(false)}}));
-    assert_eq!(cluster.concerns(), [""; 0], "all masters are hot");
+fn an_election_raises_no_alert_and_apps_are_not_queried_without_a_majority() {
+    let cluster = &mut MockCluster::of(json!({"a": {"ELECT": group(false)}}));
+    assert_eq!(cluster.alerts(), [""; 0], "all masters are hot");
     cluster.dead = vec!["b", "c"];
     assert_eq!(
-        cluster.concerns(),
+        cluster.alerts(),
         ["No majority without b and c: apps, locks and settings cannot change | member recover"]
     );
     assert!(!cluster.asked.contains(&"a FLEET".to_owned()));
@@ -206,29 +206,30 @@ fn an_election_is_no_concern_and_without_a_majority_the_group_is_not_asked_for_a
 
 #[test]
 fn an_older_master_is_asked_only_once_for_what_it_does_not_know() {
-    let cluster = &mut Cluster::of(json!({}));
-    cluster.look();
-    assert_eq!(cluster.look().totals.alive, 3);
+    let cluster = &mut MockCluster::of(json!({}));
+    cluster.poll();
+    assert_eq!(cluster.poll().totals.alive, 3);
     assert_eq!(cluster.asked.iter().filter(|asked| *asked == "b BATCHES").count(), 1);
 }
 
 #[test]
 fn a_lost_worker_stays_until_it_is_back_or_replaced() {
     let loss = (60, "WORKER_LOST", "w", "ana: no message for 10.0 s");
-    let cluster = &mut Cluster::of(json!({"b": {"HISTORY": history("b", &[(90, "WORKER_JOINED", "w", "ana"), loss])}}));
-    let state = cluster.look();
+    let cluster =
+        &mut MockCluster::of(json!({"b": {"HISTORY": history("b", &[(90, "WORKER_JOINED", "w", "ana"), loss])}}));
+    let state = cluster.poll();
     assert_eq!((state.workers["w"].status.as_str(), state.workers["w"].home.as_str()), (LOST, "b"));
     assert_eq!(state.totals.workers, 0);
-    assert_eq!(cluster.concerns(), ["Worker ana is lost | history --status WORKER_LOST"]);
+    assert_eq!(cluster.alerts(), ["Worker ana is lost | history --status WORKER_LOST"]);
     for (age, id) in [(30, "w"), (65, "restarted")] {
         let joined = history("a", &[(age, "WORKER_JOINED", id, "ana")]);
-        let cluster = &mut Cluster::of(json!({"a": {"HISTORY": joined}, "b": {"HISTORY": history("b", &[loss])}}));
-        assert!(cluster.look().workers.is_empty(), "{id}");
+        let cluster = &mut MockCluster::of(json!({"a": {"HISTORY": joined}, "b": {"HISTORY": history("b", &[loss])}}));
+        assert!(cluster.poll().workers.is_empty(), "{id}");
     }
 }
 
 #[test]
-fn what_several_masters_report_is_told_once_and_without_ids() {
+fn an_event_from_several_masters_is_shown_once_and_without_ids() {
     let owner = [
         (90, "LEADER", "", "a leads at term 2; 3 of 3 vote, 1 spare"),
         (80, "WORKER_LENT", "w", "ana goes to b on loan 6afa-7, epoch 0.7, lease 5.0 s, agreed"),
@@ -260,24 +261,24 @@ fn what_several_masters_report_is_told_once_and_without_ids() {
         "ana no longer helps b",
         "c does not answer",
     ];
-    assert_eq!(Cluster::of(answers).news(), expected);
+    assert_eq!(MockCluster::of(answers).visible_events(), expected);
 }
 
 #[test]
 fn draining_and_resuming_leave_events() {
     let mark = value("mutirao.drain:w", NOW - 30, json!({"ID": "w", "NAME": "ana"}));
-    let cluster = &mut Cluster::of(json!({"a": {"VALUES": [mark]}}));
-    assert_eq!(cluster.look().events.values().map(|event| event.time).collect::<Vec<_>>(), [NOW - 30]);
-    assert_eq!(cluster.news(), ["ana is drained"]);
+    let cluster = &mut MockCluster::of(json!({"a": {"VALUES": [mark]}}));
+    assert_eq!(cluster.poll().events.values().map(|event| event.time).collect::<Vec<_>>(), [NOW - 30]);
+    assert_eq!(cluster.visible_events(), ["ana is drained"]);
     cluster.answers["a"]["VALUES"] = json!([]);
-    assert_eq!(cluster.news(), ["ana is drained", "ana is no longer drained"]);
+    assert_eq!(cluster.visible_events(), ["ana is drained", "ana is no longer drained"]);
 }
 
 #[test]
 fn a_member_of_a_lab_is_absent_if_no_living_master_has_its_worker() {
     let worker = json!({"WORKER_UUID": "far", "NAME": "renamed", "STATUS": "IDLE", "NATIVE": true, "SLOTS": 1,
         "RUNNING": 0, "DONE": 0, "FAILED": 0, "SERVICES": [], "LAST_SEEN_MS": 0});
-    let mut cluster = Cluster::of(json!({"b": {"WORKERS": [worker]}}));
+    let mut cluster = MockCluster::of(json!({"b": {"WORKERS": [worker]}}));
     let member = |name: &str, version: &str, ago: u64| LabMember {
         name: name.into(),
         worker: name.into(),
@@ -293,16 +294,16 @@ fn a_member_of_a_lab_is_absent_if_no_living_master_has_its_worker() {
         LabMember { role: LabRole::Client, ..member("ana", "1", 900) },
         LabMember { has_ended: true, ..member("revoked", "0", 900) },
     ];
-    cluster.collector.attendance = Attendance { now: 0, version: "1".into(), members };
+    cluster.collector.presence = LabPresence { now: 0, version: "1".into(), members };
     assert_eq!(
-        cluster.concerns(),
+        cluster.alerts(),
         [
             "In this lab, crashed and off are absent | doctor",
             "In this lab, old has version 0.3.0 or older, and this master has 1 | doctor"
         ]
     );
-    let State { workers, totals, .. } = cluster.look();
+    let ClusterState { workers, totals, .. } = cluster.poll();
     assert_eq!((workers["off"].status.as_str(), workers["off"].seen, totals.workers), (ABSENT, Some(NOW - 900), 1));
     cluster.dead.push("b");
-    assert!(cluster.concerns().contains(&"In this lab, crashed, far and off are absent | doctor".to_owned()));
+    assert!(cluster.alerts().contains(&"In this lab, crashed, far and off are absent | doctor".to_owned()));
 }

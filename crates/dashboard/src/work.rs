@@ -1,4 +1,5 @@
-//! Adds the apps, tags, schedules, batches and queues to a [`State`], in brief. The page asks for the rest.
+//! Adds summaries of the apps, tags, schedules, batches and queues to a [`ClusterState`]. The dashboard page fetches
+//! the details itself.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,32 +11,37 @@ use mutirao_wire::sentences::shown;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, MAX_NAME_BYTES, Share, quote};
 
-use super::survey::Findings;
-use super::{App, Batch, Jobs, Queue, Schedule, State};
+use super::survey::SurveyFindings;
+use super::{AppOverview, BatchOverview, ClusterState, JobsOverview, QueueOverview, ScheduleOverview};
 
-/// Of each kind in a state.
+/// The maximum number of apps, schedules, batches or queues in a state.
 const MAX_SHOWN: usize = 100;
 
-/// A batch that has ended and is older is left out, and its failures no longer need attention.
+/// A finished batch older than this is omitted, and its failures no longer raise an alert.
 const RECENT: Duration = Duration::from_secs(24 * 3600);
 
-/// An instance that has failed several times in a row has recovered when it has been ready this long.
+/// How long a repeatedly failing instance must stay ready to count as recovered.
 const RECOVERED_AFTER: Duration = Duration::from_secs(10);
 
-/// Nobody follows a schedule whose next run is overdue by this many seconds.
+/// A schedule whose next run is overdue by this many seconds is considered abandoned.
 const OVERDUE: u64 = 60;
 
 const MAX_CHARS: usize = 120;
 
-/// Adds what the node itself knows about its group.
-pub(super) fn add_group(state: &mut State, own: &Findings) {
+/// Adds the group's apps, tags and schedules from this node's own survey.
+pub(super) fn add_group(state: &mut ClusterState, own: &SurveyFindings) {
     for app in own.apps.iter().flatten().take(MAX_SHOWN) {
-        let ready = app.instances.iter().filter(|it| it.report.state == InstanceState::Ready && !crashes(it)).count();
-        let summary =
-            App { wanted: app.copies, ready, crashes: app.instances.iter().any(crashes), trouble: trouble_of(app) };
+        let ready =
+            app.instances.iter().filter(|it| it.report.state == InstanceState::Ready && !is_crash_looping(it)).count();
+        let summary = AppOverview {
+            wanted: app.copies,
+            ready,
+            crashes: app.instances.iter().any(is_crash_looping),
+            problem: problem_of(app),
+        };
         state.apps.insert(app.name.to_string(), summary);
         for name in app.instances.iter().filter_map(|instance| instance.worker.as_ref()) {
-            // Instances name their worker only by its name, which several may have.
+            // An instance identifies its worker only by name, and names need not be unique.
             let namesakes = state.workers.values_mut().filter(|worker| worker.name == *name);
             if let Some(worker) = namesakes.min_by_key(|worker| worker.instances) {
                 worker.instances += 1;
@@ -50,7 +56,7 @@ pub(super) fn add_group(state: &mut State, own: &Findings) {
         let Some(when) = plan["SCHEDULE"].as_str() else { continue };
         let run = own.records.get(&format!("{RUN_PREFIX}{name}")).map(|(_, run)| run);
         let is_running = run.is_some_and(|run| run["DURATION_MS"].is_null());
-        let schedule = Schedule {
+        let schedule = ScheduleOverview {
             when: quote(when, MAX_CHARS),
             next: plan["NEXT_RUN"].as_u64().filter(|next| is_running || next.saturating_add(OVERDUE) > state.now),
             result: quote(run.and_then(|run| run["RESULT"].as_str()).unwrap_or_default(), MAX_CHARS),
@@ -59,13 +65,13 @@ pub(super) fn add_group(state: &mut State, own: &Findings) {
     }
 }
 
-fn crashes(InstanceView { report, .. }: &InstanceView) -> bool {
+fn is_crash_looping(InstanceView { report, .. }: &InstanceView) -> bool {
     let has_recovered = report.state == InstanceState::Ready && report.age >= RECOVERED_AFTER;
     report.failures >= 2 && !has_recovered && report.state != InstanceState::Unknown
 }
 
-fn trouble_of(app: &AppView) -> String {
-    let crashing = app.instances.iter().find(|it| crashes(it)).map(|it| ("keeps crashing", it));
+fn problem_of(app: &AppView) -> String {
+    let crashing = app.instances.iter().find(|it| is_crash_looping(it)).map(|it| ("keeps crashing", it));
     let is_unplaced = |it: &&InstanceView| it.worker.is_none() && it.report.reason.is_some();
     let unplaced = || app.instances.iter().find(is_unplaced).map(|it| ("lacks a worker", it));
     match crashing.or_else(unplaced).map(|(what, instance)| (what, &instance.report.reason)) {
@@ -75,21 +81,21 @@ fn trouble_of(app: &AppView) -> String {
     }
 }
 
-/// The cause in the reason of an instance, without the advice behind it.
+/// Extracts the cause from an instance's reason text, dropping the advice that follows it.
 fn cause_in(reason: &str) -> &str {
     shown::before(reason.trim_start_matches("no worker takes it: "), "; ")
 }
 
 /// Adds up the batches and queues of these masters.
-pub(super) fn add_jobs<'a>(state: &mut State, is_lab: bool, masters: impl Iterator<Item = &'a Findings>) {
-    let mut batches: SortedMap<String, (Duration, Batch)> = SortedMap::new();
-    let mut queues: SortedMap<String, Queue> = SortedMap::new();
+pub(super) fn add_jobs<'a>(state: &mut ClusterState, is_lab: bool, masters: impl Iterator<Item = &'a SurveyFindings>) {
+    let mut batches: SortedMap<String, (Duration, BatchOverview)> = SortedMap::new();
+    let mut queues: SortedMap<String, QueueOverview> = SortedMap::new();
     let masters = Vec::from_iter(masters);
     let views = masters.iter().flat_map(|findings| &findings.batches);
     let shared_names = SortedSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
     for findings in masters {
         for view in &findings.batches {
-            // All viewers get the same state, so its names must mean the same to all of them.
+            // All viewers get the same state, so batch names must mean the same to all of them.
             let full = match view.owners.first() {
                 Some(owner) if is_lab && shared_names.contains(&view.name) => full_name(owner, &view.name),
                 _ => None,
@@ -102,7 +108,7 @@ pub(super) fn add_jobs<'a>(state: &mut State, is_lab: bool, masters: impl Iterat
         }
         for view in &findings.queues {
             let name = view.name.as_str();
-            // Each batch has a queue of its name, which tells nothing new unless it was set up.
+            // Each batch implies a queue of the same name, which is worth showing only if it was configured.
             let is_implied = name == DEFAULT_QUEUE || batches.contains_key(name) || shared_names.contains(&view.name);
             let is_open = view.counts.queued > 0 || view.counts.delayed > 0 || view.counts.running > 0;
             if view.share != Share::default() || (is_open && !is_implied) {
@@ -121,7 +127,7 @@ pub(super) fn add_jobs<'a>(state: &mut State, is_lab: bool, masters: impl Iterat
     state.queues = queues.into_iter().take(MAX_SHOWN).collect();
 }
 
-fn add_counts(jobs: &mut Jobs, counts: &JobCounts) {
+fn add_counts(jobs: &mut JobsOverview, counts: &JobCounts) {
     jobs.waiting = jobs.waiting.saturating_add(counts.queued).saturating_add(counts.delayed);
     jobs.running = jobs.running.saturating_add(counts.running);
     jobs.failed = jobs.failed.saturating_add(counts.nok).saturating_add(counts.buried);
@@ -132,7 +138,7 @@ mod tests {
     use super::cause_in;
 
     #[test]
-    fn the_trouble_of_an_app_names_only_the_cause() {
+    fn the_problem_of_an_app_names_only_the_cause() {
         assert_eq!(
             cause_in("no worker takes it: b1 lacks a GPU; `node member ls` shows what it has"),
             "b1 lacks a GPU"

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
-use mutirao_dashboard::Attendance;
+use mutirao_dashboard::LabPresence;
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
@@ -91,7 +91,7 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
 
 /// Reports lab members that are absent or run a different version, each with the name of its check. Machines may be
 /// switched off on purpose, so absence is only a problem if most of them are absent.
-pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, DoctorFinding)> {
+pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
     let mut found = Vec::new();
     let machines = || lab.members.iter().filter(|member| member.is_machine());
     let all = machines().count();
@@ -107,15 +107,15 @@ pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, DoctorFinding)> {
     for member in &lab.members {
         // Don't warn about circle members, because some of them are always offline.
         if member.absent && member.circle.is_none() {
-            found.push(("members", warning(lab.presence(member), start)));
+            found.push(("members", warning(lab.describe_presence(member), start)));
         }
-        if let Some(error) = member.trouble.as_ref()
+        if let Some(error) = member.allocation_error.as_ref()
             && member.is_machine()
             && !member.absent
         {
             found.push(("slurm", slurm(&member.name, error)));
         }
-        found.extend(lab.other_version(member).map(|detail| ("version", warning(detail, upgrade))));
+        found.extend(lab.version_mismatch(member).map(|detail| ("version", warning(detail, upgrade))));
     }
     found
 }

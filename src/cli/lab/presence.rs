@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use mutirao_cli_support::credentials;
-use mutirao_dashboard::Attendance;
+use mutirao_dashboard::LabPresence;
 use mutirao_wire::Address;
 
 /// Fetches the member list from a master. It is empty if the master has no lab, is too old, or denies access.
-pub(crate) fn fetch(master: &Address, timeout: Duration) -> Attendance {
+pub(crate) fn fetch(master: &Address, timeout: Duration) -> LabPresence {
     // Every lab uses TLS, so without certificates this is not a lab.
     if credentials::current().certificates.is_none() {
-        return Attendance::default();
+        return LabPresence::default();
     }
     credentials::connection(master, timeout).get("/lab").unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use comfy_table::Color;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, list_workers, question};
-use mutirao_dashboard::{ABSENT, Attendance, LabRole};
+use mutirao_dashboard::{ABSENT, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::favours::Favours;
@@ -169,7 +169,7 @@ fn fetch_listing(connection: &mut Connection, service: Option<&ServiceName>) -> 
 }
 
 /// Adds the absent members of a lab, and the versions and last contacts of the others.
-fn add_lab(rows: &mut Vec<MemberRow>, lab: &Attendance) {
+fn add_lab(rows: &mut Vec<MemberRow>, lab: &LabPresence) {
     for member in &lab.members {
         let is_own = |row: &MemberRow| match row.role {
             "worker" => member.has_worker(&row.server_id, &row.name),
@@ -195,14 +195,14 @@ fn add_lab(rows: &mut Vec<MemberRow>, lab: &Attendance) {
             if member.absent && row.last_seen_ms.is_none() {
                 row.last_seen_ms = lab.age(member).map(|age| age.as_millis() as u64);
                 // Repeat the last contact in the notes, because a narrow table omits that column.
-                reasons.push(lab.presence(member));
+                reasons.push(lab.describe_presence(member));
             }
             if member.absent && row.in_circle.is_some() && row.status == "AWAY" {
                 row.status = ABSENT;
             }
             if row.role == "worker" {
                 row.version = member.shown_version().map(str::to_owned);
-                reasons.extend(lab.other_version(member));
+                reasons.extend(lab.version_mismatch(member));
             }
             reasons.retain(|reason| !reason.is_empty());
             row.reason = reasons.join("; ");

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_dashboard::Story;
+use mutirao_dashboard::EventFormatter;
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
@@ -74,7 +74,7 @@ pub(crate) struct Console {
     /// The latest leader or quorum event that has been held back.
     deferred_event: Option<(Event, Option<HistoryEntry>)>,
     /// Set if events are described in short sentences. The address is used in the commands that they suggest.
-    formatter: Option<(Story, Address)>,
+    formatter: Option<(EventFormatter, Address)>,
     /// Whether the node serves other machines without authentication.
     pub(crate) is_open: bool,
     /// The last logged reason for not borrowing, with its numbers masked so that repeats can be detected.
@@ -102,7 +102,7 @@ impl Console {
             && level == LogLevelArg::Info
             && matches!(mode, ConsoleMode::Table { shared: true, .. });
         let formatter = if uses_short_messages {
-            address.parse().ok().map(|at: Address| (Story::default(), at.for_this_machine()))
+            address.parse().ok().map(|at: Address| (EventFormatter::default(), at.for_this_machine()))
         } else {
             None
         };
@@ -227,9 +227,9 @@ impl Console {
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
         if let Some(((story, address), entry)) = self.formatter.as_mut().zip(entry) {
             let lines = if self.is_worker {
-                Vec::from_iter(Story::of_worker(&entry))
+                Vec::from_iter(EventFormatter::worker_line(&entry))
             } else {
-                story.of_master(&entry, address)
+                story.master_lines(&entry, address)
             };
             return lines
                 .iter()
@@ -293,7 +293,7 @@ impl Watcher for Console {
         let before = std::mem::replace(&mut self.no_borrow_reason, why.as_deref().map(without_numbers));
         if let Some(why) = why
             && before != self.no_borrow_reason
-            && !self.formatter.as_ref().is_some_and(|(story, _)| story.has_told_refusal())
+            && !self.formatter.as_ref().is_some_and(|(story, _)| story.has_reported_refusal())
         {
             log::info!("jobs wait, and nothing is borrowed: {why}");
         }

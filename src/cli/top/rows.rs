@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_dashboard::{ABSENT, Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker};
+use mutirao_dashboard::{
+    ABSENT, ClusterState, JobsOverview, LOST, MasterOverview, OperatorAlert, THROUGHPUT_STEP, WorkerOverview,
+};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::text::counted;
@@ -46,7 +48,7 @@ pub(super) struct PaneRow {
 /// The cluster state and display settings from which rows are built.
 #[derive(Default)]
 pub(super) struct RowSource {
-    pub(super) state: State,
+    pub(super) state: ClusterState,
     /// The address of the node that provides the state.
     pub(super) address: String,
     /// Whether routine events are listed too.
@@ -78,7 +80,7 @@ impl RowSource {
             if open != self.toggled.contains(key) || !self.filter.is_empty() {
                 farms.extend(own.into_iter().map(|(key, worker)| self.worker(key, worker)));
             }
-            for (service, Jobs { waiting, running, failed }) in
+            for (service, JobsOverview { waiting, running, failed }) in
                 master.services.iter().filter(|(name, _)| matches_filter(name))
             {
                 let list = |status| self.target(key, &format!("/jobs?status={status}&service"), service);
@@ -97,7 +99,7 @@ impl RowSource {
 
     fn attention(&self, show_remedies: bool) -> Vec<PaneRow> {
         let mut rows = Vec::new();
-        for (key, Concern { urgent, text, remedy, command, to, .. }) in &self.state.attention {
+        for (key, OperatorAlert { urgent, text, remedy, command, to, .. }) in &self.state.attention {
             let to = if to.is_empty() { &self.address } else { to };
             let needs_address = to != DEFAULT_NODE && !command.ends_with("--help");
             let to = if needs_address { format!(" --to {to}") } else { String::new() };
@@ -123,9 +125,9 @@ impl RowSource {
 
     /// A row for each app, schedule, batch and queue.
     fn work(&self) -> Vec<PaneRow> {
-        let State { apps, schedules, batches, queues, now, .. } = &self.state;
+        let ClusterState { apps, schedules, batches, queues, now, .. } = &self.state;
         let mut rows = Vec::new();
-        let mut add = |kind: &str, name: &String, jobs: Option<&Jobs>, state: String, is_bad: bool| {
+        let mut add = |kind: &str, name: &String, jobs: Option<&JobsOverview>, state: String, is_bad: bool| {
             let figures = jobs.map(|it| format!("{:>7} {:>4} {:>6}", it.failed, it.running, it.waiting));
             rows.push(PaneRow {
                 key: (kind.to_owned(), name.clone()),
@@ -137,8 +139,8 @@ impl RowSource {
         };
         let clause = |text: &str| if text.is_empty() { String::new() } else { format!(", {text}") };
         for (name, app) in apps {
-            let state = format!(", {} of {} ready{}", app.ready, app.wanted, clause(&app.trouble));
-            add("app", name, None, state, !app.trouble.is_empty());
+            let state = format!(", {} of {} ready{}", app.ready, app.wanted, clause(&app.problem));
+            add("app", name, None, state, !app.problem.is_empty());
         }
         for (name, schedule) in schedules {
             let next = schedule.next.map_or("stopped".into(), |at| format!("next in {}", age(at.saturating_sub(*now))));
@@ -160,7 +162,7 @@ impl RowSource {
         rows
     }
 
-    fn master(&self, key: &str, master: &Master) -> PaneRow {
+    fn master(&self, key: &str, master: &MasterOverview) -> PaneRow {
         let present = || self.state.workers.values().filter(|worker| worker.is_present());
         let count = |own, here| present().filter(|it| (it.home == key, it.at == key) == (own, here)).count();
         let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
@@ -196,8 +198,8 @@ impl RowSource {
         }
     }
 
-    fn worker(&self, key: &str, worker: &Worker) -> PaneRow {
-        let Worker {
+    fn worker(&self, key: &str, worker: &WorkerOverview) -> PaneRow {
+        let WorkerOverview {
             id,
             name,
             home,
@@ -263,7 +265,7 @@ impl RowSource {
 
     /// Formats a throughput sparkline for the last four minutes, with the rate in the last complete interval.
     pub(super) fn throughput(&self, unicode: bool) -> String {
-        let State { now, throughput, .. } = &self.state;
+        let ClusterState { now, throughput, .. } = &self.state;
         let ended = |back| throughput.get(&((now / THROUGHPUT_STEP).saturating_sub(back) * THROUGHPUT_STEP));
         let rate = |back| ended(back).map_or(0.0, |jobs| *jobs as f64 / THROUGHPUT_STEP as f64);
         let peak = (1..=48).map(rate).fold(0.0, f64::max);
@@ -272,11 +274,11 @@ impl RowSource {
         format!("{} {:.1} jobs/s, peak {peak:.1}", (1..=48).rev().filter_map(bar).collect::<String>(), rate(1))
     }
 
-    fn is_current(&self, master: &Master) -> bool {
+    fn is_current(&self, master: &MasterOverview) -> bool {
         !self.lost && master.is_alive()
     }
 
-    fn staleness(&self, master: &Master) -> String {
+    fn staleness(&self, master: &MasterOverview) -> String {
         master
             .stale
             .map(|since| format!(" (data {} old)", age(self.state.now.saturating_sub(since))))

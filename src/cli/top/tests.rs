@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_dashboard::State;
+use mutirao_dashboard::ClusterState;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode::{self, *};
@@ -12,7 +12,7 @@ use serde_json::json;
 use super::view::{KeyAction, TopView};
 
 /// Builds a cluster with `each` workers per master. m0 is overloaded and has borrowed the last worker, and m1 is dead.
-fn cluster(masters: usize, each: usize) -> State {
+fn cluster(masters: usize, each: usize) -> ClusterState {
     let mut state = json!({"now": 1002, "viewer": "m0", "throughput": {"990": 50, "995": 25}, "events": {
         "1": {"time": 990, "master": "m0", "about": "w1", "kind": "WORKER_JOINED", "text": "hello"},
         "2": {"time": 991, "master": "m2", "kind": "SATURATED", "text": "full"}}});
@@ -32,7 +32,7 @@ fn cluster(masters: usize, each: usize) -> State {
     serde_json::from_value(state).unwrap()
 }
 
-fn view_of(state: State, unicode: bool) -> TopView {
+fn view_of(state: ClusterState, unicode: bool) -> TopView {
     let mut view = TopView::new("here:1".to_owned(), false, unicode);
     view.update(state, Instant::now());
     view

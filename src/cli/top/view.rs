@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use mutirao_dashboard::{Master, State, Totals};
+use mutirao_dashboard::{ClusterState, ClusterTotals, MasterOverview};
 use mutirao_os::PROGRAM;
 use mutirao_wire::text::one_line;
 use ratatui::Frame;
@@ -72,7 +72,7 @@ impl TopView {
         }
     }
 
-    pub(super) fn update(&mut self, state: State, now: Instant) {
+    pub(super) fn update(&mut self, state: ClusterState, now: Instant) {
         self.source.state = state;
         self.last_update = Some(now);
         self.failure = None;
@@ -142,7 +142,7 @@ impl TopView {
             filter => format!("filter: {filter}  Esc clear  q quit  Tab pane  Enter why"),
         };
         frame.render_widget(self.line(&self.truncate_to(&keys, foot), Color::Reset), foot);
-        let State { masters, workers, attention, .. } = &self.source.state;
+        let ClusterState { masters, workers, attention, .. } = &self.source.state;
         let space = usize::from(body.height);
         let farms_fit = masters.len() + workers.len() + attention.len() * 2 <= space * 2 / 3;
         let rows = self.source.rows(farms_fit, attention.len() * 2 <= space / 3);
@@ -189,7 +189,7 @@ impl TopView {
     }
 
     /// One frame as plain text, with all workers and the latest events.
-    pub(super) fn text(&mut self, state: State) -> String {
+    pub(super) fn text(&mut self, state: ClusterState) -> String {
         self.update(state, Instant::now());
         let mut rows = self.source.rows(true, true);
         rows[EVENTS].truncate(20);
@@ -210,13 +210,13 @@ impl TopView {
         }
         if self.source.lost {
             let why = self.failure.as_deref().unwrap_or("it does not answer");
-            let is_other = |(key, it): &(&String, &Master)| **key != state.viewer && it.native && it.is_alive();
+            let is_other = |(key, it): &(&String, &MasterOverview)| **key != state.viewer && it.native && it.is_alive();
             let other = state.masters.iter().find(is_other);
             let below = other.map_or(why.to_owned(), |(_, it)| format!("try `{PROGRAM} top {}`; {why}", it.address));
             return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), below];
         }
         // Compute the totals here, because older masters do not send them.
-        let Totals { alive, workers, lent, waiting, running } = Totals::of(state);
+        let ClusterTotals { alive, workers, lent, waiting, running } = ClusterTotals::of(state);
         let mut title =
             format!("{address}  masters: {alive} of {} ALIVE  workers: {workers}, {lent} lent", state.masters.len());
         title.extend(waiting.map(|jobs| format!("  {jobs} wait")));

@@ -1,4 +1,4 @@
-//! The counters in a report of generation 2026/2: the rules that they must obey, and their row in `reports.csv`.
+//! Checks the counters in a 2026/2 report for consistency, and formats them as a row of `reports.csv`.
 
 use mutirao_wire::course::VERSION;
 use serde_json::Value;
@@ -10,18 +10,19 @@ const COUNTERS: &str = "uptime_seconds;tasks_pending;tasks_running;tasks_complet
     workers_active_here;workers_busy;workers_idle;workers_reserved;workers_lent;workers_received;workers_unavailable;\
     saturation_threshold;release_threshold";
 
-/// The rules that a report breaks. Empty if there are none, or if it is of another generation.
-pub(super) fn mistakes(report: &Value) -> String {
+/// Describes the inconsistencies in a report's counters. Empty if there are none, or if the report is from another
+/// generation.
+pub(super) fn inconsistencies(report: &Value) -> String {
     if report["version"] != VERSION {
         return String::new();
     }
     let get = |key: &str| find(report, &[key]).as_u64().map(u128::from);
-    let odd = COUNTERS.split(';').filter(|key| get(key).is_none()).collect::<Vec<_>>().join(", ");
+    let invalid = COUNTERS.split(';').filter(|key| get(key).is_none()).collect::<Vec<_>>().join(", ");
     let sum = get("workers_busy").zip(get("workers_idle")).map(|(busy, idle)| busy + idle);
     let exceeds = |part, whole| (get(part)? > get(whole)?).then(|| format!("{part} exceeds {whole}"));
     let limits = get("release_threshold").zip(get("saturation_threshold"));
     let found = [
-        (!odd.is_empty()).then(|| format!("there is no whole number for {odd}")),
+        (!invalid.is_empty()).then(|| format!("there is no whole number for {invalid}")),
         (sum.zip(get("workers_active_here")).filter(|(sum, here)| sum != here))
             .map(|_| "workers_active_here is not workers_busy + workers_idle".to_owned()),
         exceeds("workers_received", "workers_active_here"),
@@ -36,15 +37,15 @@ pub fn csv_header() -> String {
     format!("received_ms;{LABELS};{COUNTERS};loan_ids;mistakes\n")
 }
 
-/// The line of a report that arrived at this time since 1970.
+/// Formats a report as a CSV row. `received_ms` is its arrival time since 1970.
 pub fn csv_row(report: &Value, received_ms: u128) -> String {
     let source = &report["source"];
     let id = source.get("node_id").unwrap_or(&report["server_uuid"]);
     let labels = [&report["timestamp_ms"], &source["group_label"], &source["node_label"], id];
     let loans = find(report, &["loans"]).as_array().into_iter().flatten().map(|loan| text(&loan["loan_id"]));
     let cells = labels.into_iter().chain(COUNTERS.split(';').map(|key| find(report, &[key]))).map(text);
-    let cells = cells.chain([loans.collect::<Vec<_>>().join(" "), mistakes(report)]);
-    // A sender must not add columns, nor formulas for a spreadsheet.
+    let cells = cells.chain([loans.collect::<Vec<_>>().join(" "), inconsistencies(report)]);
+    // Prevent CSV injection: a sender must not be able to add columns or spreadsheet formulas.
     let mark = |cell: &str| if cell.starts_with(['=', '+', '-', '@']) { ";'" } else { ";" };
     cells.fold(received_ms.to_string(), |row, cell| row + mark(&cell) + &cell.replace([';', '"'], "_")) + "\n"
 }

@@ -1,7 +1,8 @@
-//! The farms of a class, as a supervisor knows them: reports and the time go in, a [`State`] comes out.
+//! The course supervisor's view of the farms in a classroom: it takes their reports and the time, and produces a
+//! [`ClusterState`].
 //!
-//! Times are the supervisor's, in seconds since 1970, and must not go backwards. The clocks of the senders are ignored.
-//! A farm is an id on one machine, so that teams with the same name stay apart.
+//! Times come from the supervisor's clock, in seconds since 1970, and must not go backwards; the senders' clocks are
+//! ignored. A farm is identified by its id and its machine, so that teams with the same name are kept separate.
 
 pub mod counters;
 mod report;
@@ -11,51 +12,54 @@ mod tests;
 use std::net::IpAddr;
 
 use mutirao_sorted::SortedMap;
-use report::{Loan, Report};
+use report::{FarmReport, ReportedLoan};
 use serde_json::Value;
 
-use super::sentences::is_routine;
-use super::{Event, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker};
+use super::summaries::is_routine;
+use super::{
+    ClusterState, ClusterTotals, DashboardEvent, JobsOverview, MasterOverview, THROUGHPUT_STEP, WorkerOverview,
+};
 
-/// Seconds of silence after which a farm is stale, in TIMEOUT, and forgotten. It should report every 10 s.
-const STALE: u64 = 15;
-const TIMEOUT: u64 = 35;
-const FORGET: u64 = 600;
+/// Seconds without a report after which a farm is marked stale, times out, and is dropped, respectively. Farms should
+/// report every 10 s.
+const STALE_AFTER: u64 = 15;
+const TIMEOUT_AFTER: u64 = 35;
+const FORGET_AFTER: u64 = 600;
 
 const MAX_FARMS: usize = 256;
-/// A program that takes a new id for each report must leave room for the others.
+/// Limits the farms per address, so that a program that uses a new id for each report cannot crowd out the others.
 const MAX_FARMS_PER_ADDRESS: usize = 64;
 const MAX_EVENTS: usize = 1000;
-/// Different mistakes of one address that become events within a minute.
+/// The maximum number of distinct report errors per address that become events within a minute.
 const MAX_MISTAKES: usize = 5;
 
 #[derive(Default)]
-pub struct Class {
-    farms: Vec<Farm>,
+pub struct ClassMonitor {
+    farms: Vec<ReportingFarm>,
     farms_seen: u64,
     throughput: SortedMap<u64, u64>,
-    events: SortedMap<u64, Event>,
+    events: SortedMap<u64, DashboardEvent>,
     events_seen: u64,
-    events_told: u64,
+    events_logged: u64,
 }
 
-struct Farm {
+struct ReportingFarm {
     key: String,
-    /// The name in the report, with the machine if another farm had it first.
+    /// The reported name, qualified with the machine if another farm already uses it.
     name: String,
     ip: IpAddr,
-    heard: u64,
+    last_seen: u64,
     timed_out: bool,
-    report: Report,
+    report: FarmReport,
 }
 
-impl Class {
-    /// Takes what a sender has sent, or the reason why that is not JSON. An error also becomes an event.
+impl ClassMonitor {
+    /// Handles a received report, or the reason why it is not JSON. An error is also recorded as an event.
     pub fn receive(&mut self, ip: IpAddr, json: Result<Value, String>, now: u64) -> Result<(), String> {
-        json.and_then(|json| self.update(ip, Report::read(&json)?, now)).inspect_err(|cause| {
+        json.and_then(|json| self.update(ip, FarmReport::read(&json)?, now)).inspect_err(|cause| {
             let sender = format!("report from {ip} refused: ");
             let text = format!("{sender}{cause}");
-            let is_recent = |event: &&Event| now < event.time + 60 && event.text.starts_with(&sender);
+            let is_recent = |event: &&DashboardEvent| now < event.time + 60 && event.text.starts_with(&sender);
             let recent: Vec<_> = self.events.values().filter(is_recent).collect();
             if recent.len() < MAX_MISTAKES && recent.iter().all(|event| event.text != text) {
                 self.record("", "REPORT_REFUSED", text, now);
@@ -63,32 +67,33 @@ impl Class {
         })
     }
 
-    fn update(&mut self, ip: IpAddr, report: Report, now: u64) -> Result<(), String> {
-        let is_same = |it: &Farm| it.ip == ip && it.report.id == report.id && it.report.hostname == report.hostname;
+    fn update(&mut self, ip: IpAddr, report: FarmReport, now: u64) -> Result<(), String> {
+        let is_same =
+            |it: &ReportingFarm| it.ip == ip && it.report.id == report.id && it.report.hostname == report.hostname;
         let index = self.farms.iter().position(is_same).map_or_else(|| self.admit(ip, &report, now), Ok)?;
         let mut farm = self.farms.remove(index);
         for (kind, text) in self.changes(&farm, &report, now) {
             self.record(&farm.key, kind, format!("{} {text}", farm.name), now);
         }
-        // A counter that has fallen has started again from zero.
+        // A counter that has decreased was reset to zero.
         let growth = |old: Option<u64>, new: Option<u64>| Some(new?.checked_sub(old?).unwrap_or(new?));
         let ended = growth(farm.report.completed, report.completed).unwrap_or(0)
             + growth(farm.report.failed, report.failed).unwrap_or(0);
-        // Reports are rarer than steps, so the jobs are spread over the time since the last one.
-        let seconds = (now - farm.heard).clamp(1, FORGET);
+        // Reports arrive less often than throughput steps, so spread the jobs over the time since the last report.
+        let seconds = (now - farm.last_seen).clamp(1, FORGET_AFTER);
         for ago in 0..seconds {
             let step = (now - ago) / THROUGHPUT_STEP * THROUGHPUT_STEP;
             *self.throughput.entry(step).or_default() += ended * (ago + 1) / seconds - ended * ago / seconds;
         }
-        farm.heard = now;
+        farm.last_seen = now;
         farm.timed_out = false;
         farm.report = report;
         self.farms.insert(index, farm);
         Ok(())
     }
 
-    /// Adds a farm without figures and returns its index. If there is no room, it replaces a stale one.
-    fn admit(&mut self, ip: IpAddr, report: &Report, now: u64) -> Result<usize, String> {
+    /// Adds a farm without statistics and returns its index. If the table is full, it replaces a stale farm.
+    fn admit(&mut self, ip: IpAddr, report: &FarmReport, now: u64) -> Result<usize, String> {
         let crowded = self.farms.iter().filter(|farm| farm.ip == ip).count() >= MAX_FARMS_PER_ADDRESS;
         if crowded || self.farms.len() >= MAX_FARMS {
             let stale = self.farms.iter().position(|farm| farm.is_stale(now) && (!crowded || farm.ip == ip));
@@ -104,12 +109,19 @@ impl Class {
                 [(other != ip).then(|| ip.to_string()), Some(report.hostname.clone()).filter(|it| !it.is_empty())];
             name = format!("{name} ({})", marks.iter().flatten().next().unwrap_or(&key));
         }
-        self.farms.push(Farm { key, name, ip, heard: now, timed_out: false, report: Report::default() });
+        self.farms.push(ReportingFarm {
+            key,
+            name,
+            ip,
+            last_seen: now,
+            timed_out: false,
+            report: FarmReport::default(),
+        });
         Ok(self.farms.len() - 1)
     }
 
-    /// The events that a new report causes. Their texts follow the name of the farm.
-    fn changes(&self, farm: &Farm, new: &Report, now: u64) -> Vec<(&'static str, String)> {
+    /// Derives events from the differences in a new report. The caller prefixes each text with the farm's name.
+    fn changes(&self, farm: &ReportingFarm, new: &FarmReport, now: u64) -> Vec<(&'static str, String)> {
         let old = &farm.report;
         let mut changes = Vec::new();
         let mut note = |happened: bool, kind, text: String| changes.extend(happened.then_some((kind, text)));
@@ -119,8 +131,8 @@ impl Class {
             "SATURATED",
             format!("is saturated: {} jobs wait", new.waiting.unwrap_or(0)),
         );
-        let is_wrong = !new.mistakes.is_empty() && new.mistakes != old.mistakes;
-        note(is_wrong, "REPORT_INCONSISTENT", format!("reports counters that do not add up: {}", new.mistakes));
+        let is_wrong = !new.inconsistencies.is_empty() && new.inconsistencies != old.inconsistencies;
+        note(is_wrong, "REPORT_INCONSISTENT", format!("reports counters that do not add up: {}", new.inconsistencies));
         note(old.saturated && !new.saturated, "RELEASED", "is no longer saturated".into());
         note(new.hot && !old.hot, "HOT", format!("is hot: CPU at {} %", new.cpu.unwrap_or(0)));
         note(old.hot && !new.hot, "COOL", "is no longer hot".into());
@@ -145,22 +157,22 @@ impl Class {
         changes
     }
 
-    /// The other farm of a loan. Among farms with the same id, one that confirms the loan is preferred.
-    fn peer(&self, farm: &Farm, loan: &Loan, now: u64) -> Option<&Farm> {
-        let confirms = |other: &Loan| other.out != loan.out && farm.report.is_called(&other.peer);
-        let named = self.farms.iter().filter(|peer| peer.key != farm.key && peer.report.is_called(&loan.peer));
+    /// Finds the farm at the other end of a loan. If several have that id, prefers one that also reports the loan.
+    fn peer(&self, farm: &ReportingFarm, loan: &ReportedLoan, now: u64) -> Option<&ReportingFarm> {
+        let confirms = |other: &ReportedLoan| other.out != loan.out && farm.report.matches_name(&other.peer);
+        let named = self.farms.iter().filter(|peer| peer.key != farm.key && peer.report.matches_name(&loan.peer));
         named.min_by_key(|peer| (peer.is_stale(now), !peer.report.loans.iter().any(confirms)))
     }
 
     fn record(&mut self, farm: &str, kind: &str, text: String, time: u64) {
-        let event = Event {
+        let event = DashboardEvent {
             time,
             master: farm.into(),
             about: farm.into(),
             kind: kind.into(),
             text,
             routine: is_routine(kind),
-            ..Event::default()
+            ..DashboardEvent::default()
         };
         self.events.insert(self.events_seen, event);
         self.events_seen += 1;
@@ -170,17 +182,17 @@ impl Class {
     }
 
     /// The events since the last call, for the log.
-    pub fn news(&mut self) -> impl Iterator<Item = &Event> {
-        self.events.range(std::mem::replace(&mut self.events_told, self.events_seen)..).map(|(_, event)| event)
+    pub fn new_events(&mut self) -> impl Iterator<Item = &DashboardEvent> {
+        self.events.range(std::mem::replace(&mut self.events_logged, self.events_seen)..).map(|(_, event)| event)
     }
 
-    /// Notices silence, forgets what is old, and returns the state. Call it every second.
-    pub fn tick(&mut self, now: u64) -> State {
+    /// Times out silent farms, drops old data, and returns the state. Call it every second.
+    pub fn tick(&mut self, now: u64) -> ClusterState {
         for mut farm in std::mem::take(&mut self.farms) {
-            if now - farm.heard >= TIMEOUT && !std::mem::replace(&mut farm.timed_out, true) {
+            if now - farm.last_seen >= TIMEOUT_AFTER && !std::mem::replace(&mut farm.timed_out, true) {
                 self.record(&farm.key, "PEER_TIMEOUT", format!("{} has stopped reporting", farm.name), now);
             }
-            if now - farm.heard >= FORGET {
+            if now - farm.last_seen >= FORGET_AFTER {
                 self.record(&farm.key, "PEER_FORGOTTEN", format!("{} is no longer shown", farm.name), now);
             } else {
                 self.farms.push(farm);
@@ -191,26 +203,27 @@ impl Class {
         let masters = self.farms.iter().map(|farm| (farm.key.clone(), farm.master(now))).collect();
         let events = self.events.clone();
         let throughput = self.throughput.clone();
-        let mut state = State { now, masters, events, throughput, ..State::default() };
+        let mut state = ClusterState { now, masters, events, throughput, ..ClusterState::default() };
         for farm in &self.farms {
             self.add_loans(farm, &mut state);
         }
         for farm in &self.farms {
             farm.count_unlisted(&mut state);
         }
-        state.totals = Totals::of(&state);
+        state.totals = ClusterTotals::of(&state);
         state
     }
 
-    /// Lists the workers that a farm has lent or borrowed. Both sides of a loan arrive at the same key.
-    fn add_loans(&self, farm: &Farm, state: &mut State) {
+    /// Adds a farm's lent and borrowed workers to the state. Lender and borrower compute the same key, so each worker
+    /// appears once.
+    fn add_loans(&self, farm: &ReportingFarm, state: &mut ClusterState) {
         let mut counts = SortedMap::new();
         for loan in &farm.report.loans {
             let other = self.peer(farm, loan, state.now);
             // Ids tell workers apart only if both sides report them.
             let has_ids = other.is_none_or(|other| other.report.loans.iter().all(|it| !it.worker.is_empty()));
             let peer = match other {
-                // The side that still reports knows better.
+                // Prefer the side that is still reporting.
                 Some(peer) if farm.is_stale(state.now) && !peer.is_stale(state.now) => continue,
                 Some(peer) => peer.key.clone(),
                 None if state.masters.len() >= 2 * MAX_FARMS => continue,
@@ -218,14 +231,19 @@ impl Class {
             };
             state.masters.entry(peer.clone()).or_insert_with(|| {
                 let reason = "it is named in a loan, but does not report under this name".into();
-                Master { name: loan.peer_name.clone(), status: "UNKNOWN".into(), reason, ..Master::default() }
+                MasterOverview {
+                    name: loan.peer_name.clone(),
+                    status: "UNKNOWN".into(),
+                    reason,
+                    ..MasterOverview::default()
+                }
             });
             let (home, at) = if loan.out { (farm.key.clone(), peer) } else { (peer, farm.key.clone()) };
             let kind = format!("{home}/{at}/{}", if has_ids { &loan.worker } else { "" });
             let number = counts.entry(kind.clone()).and_modify(|count| *count += 1).or_insert(1);
-            let worker = Worker { home, at, status: "LENT".into(), ..Worker::default() };
+            let worker = WorkerOverview { home, at, status: "LENT".into(), ..WorkerOverview::default() };
             let worker = state.workers.entry(format!("{kind}/{number}")).or_insert(worker);
-            // Often only one side knows who the worker is.
+            // Often only one side reports the worker's id and name.
             if worker.name.is_empty() && worker.id.is_empty() {
                 worker.id.clone_from(&loan.worker);
                 worker.name.clone_from(&loan.worker_name);
@@ -237,10 +255,10 @@ impl Class {
     }
 }
 
-impl Farm {
-    /// Counts the workers that are here and are not listed. A borrower may list a worker that its owner still reports
-    /// as at home.
-    fn count_unlisted(&self, state: &mut State) {
+impl ReportingFarm {
+    /// Counts this farm's workers that are not listed individually. A borrower may list a worker that the lender still
+    /// reports as local.
+    fn count_unlisted(&self, state: &mut ClusterState) {
         let listed_lent = state.workers.values().filter(|it| it.home == self.key).count() as u64;
         let listed_guests = state.workers.values().filter(|it| it.at == self.key).count() as u64;
         let home = self.report.home.unwrap_or(0).saturating_sub(listed_lent.saturating_sub(self.report.lent));
@@ -249,23 +267,24 @@ impl Farm {
     }
 
     fn is_stale(&self, now: u64) -> bool {
-        now - self.heard >= STALE
+        now - self.last_seen >= STALE_AFTER
     }
 
-    fn master(&self, now: u64) -> Master {
-        let Report { cpu, hot, saturated, waiting, running, failed, capacity, release, .. } = self.report;
-        let jobs = Jobs { waiting: waiting.unwrap_or(0), running: running.unwrap_or(0), failed: failed.unwrap_or(0) };
-        Master {
+    fn master(&self, now: u64) -> MasterOverview {
+        let FarmReport { cpu, hot, saturated, waiting, running, failed, capacity, release, .. } = self.report;
+        let jobs =
+            JobsOverview { waiting: waiting.unwrap_or(0), running: running.unwrap_or(0), failed: failed.unwrap_or(0) };
+        MasterOverview {
             id: self.report.id.clone(),
             name: self.name.clone(),
             address: self.ip.to_string(),
             status: if self.timed_out { "TIMEOUT" } else { "ALIVE" }.into(),
-            reason: if self.is_stale(now) { "expected a report every 10 s".into() } else { self.report.gaps() },
-            stale: self.is_stale(now).then_some(self.heard),
-            oldest: self.report.oldest.map(|age| self.heard.saturating_sub(age)),
+            reason: if self.is_stale(now) { "expected a report every 10 s".into() } else { self.report.problems() },
+            stale: self.is_stale(now).then_some(self.last_seen),
+            oldest: self.report.oldest.map(|age| self.last_seen.saturating_sub(age)),
             // Reports do not name services.
             services: [("all".into(), jobs)].into(),
-            ..Master { cpu, hot, saturated, waiting, running, capacity, release, ..Master::default() }
+            ..MasterOverview { cpu, hot, saturated, waiting, running, capacity, release, ..MasterOverview::default() }
         }
     }
 }

@@ -1,19 +1,19 @@
-//! Reads a `performance_report` of any generation. Only the sender's id and one figure are required.
+//! Parses a `performance_report` of any protocol generation. Only the sender's id and one metric are required.
 
 use mutirao_wire::{MAX_NAME_BYTES, quote};
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Loans that are read from one report. Further borrowed workers are only counted.
+/// The maximum number of loans read from one report. Further borrowed workers are only counted.
 const MAX_LOANS: usize = 64;
 
-/// What a master says about its farm. Numbers are far from overflowing, and texts are short and printable.
+/// A master's report about its farm. Its numbers are far too small to overflow, and its texts are short and printable.
 #[derive(Default)]
-pub(super) struct Report {
+pub(super) struct FarmReport {
     pub(super) id: String,
     pub(super) name: String,
     pub(super) hostname: String,
-    /// Percent.
+    /// CPU use in percent.
     pub(super) cpu: Option<u64>,
     pub(super) hot: bool,
     pub(super) saturated: bool,
@@ -25,35 +25,35 @@ pub(super) struct Report {
     pub(super) release: Option<u64>,
     /// Seconds that the oldest job has waited.
     pub(super) oldest: Option<u64>,
-    /// Its own workers that are there.
+    /// The number of the farm's own workers that are not lent out.
     pub(super) home: Option<u64>,
-    /// Its own workers that are elsewhere.
+    /// The number of the farm's own workers that are lent out.
     pub(super) lent: u64,
-    /// Workers of others that are there.
+    /// The number of borrowed workers.
     pub(super) received: u64,
-    /// Its own workers, wherever they are.
+    /// The number of the farm's own workers, including lent ones.
     pub(super) owned: Option<u64>,
-    pub(super) loans: Vec<Loan>,
-    /// Which counters do not add up. Empty if all do.
-    pub(super) mistakes: String,
+    pub(super) loans: Vec<ReportedLoan>,
+    /// A description of any inconsistent counters, or empty.
+    pub(super) inconsistencies: String,
 }
 
-/// A worker that is not with its owner.
-pub(super) struct Loan {
-    /// Whether the sender is the owner.
+/// A lent or borrowed worker.
+pub(super) struct ReportedLoan {
+    /// Whether the sender is the lender.
     pub(super) out: bool,
     /// The id of the other master.
     pub(super) peer: String,
     pub(super) peer_name: String,
-    /// The id of the worker is empty before generation 2026/2.
+    /// The worker's id. Empty before generation 2026/2.
     pub(super) worker: String,
-    /// Empty if the report does not tell it.
+    /// The worker's name. Empty if the report does not give it.
     pub(super) worker_name: String,
 }
 
-impl Report {
-    /// The error tells the sender what to change.
-    pub(super) fn read(json: &Value) -> Result<Report, String> {
+impl FarmReport {
+    /// Parses a report. The error tells the sender what to change.
+    pub(super) fn read(json: &Value) -> Result<FarmReport, String> {
         if !json.is_object() {
             return Err("expected a JSON object, encoded only once".into());
         }
@@ -73,29 +73,29 @@ impl Report {
             Ok(_) => format!("{hostname} {id:.8}").trim().to_owned(),
             Err(_) => id.clone(),
         };
-        let figure = |keys: &[&str]| number(find(json, keys));
+        let metric = |keys: &[&str]| number(find(json, keys));
         let exceeds = |value: Option<u64>, limit| value.zip(limit).is_some_and(|(value, limit)| value > limit);
-        let cpu = number(find(find(json, &["cpu"]), &["usage_percent"])).or_else(|| figure(&["cpu_percent"]));
-        let waiting = figure(&["tasks_pending"]);
-        let capacity = figure(&["max_task", "saturation_threshold"]);
+        let cpu = number(find(find(json, &["cpu"]), &["usage_percent"])).or_else(|| metric(&["cpu_percent"]));
+        let waiting = metric(&["tasks_pending"]);
+        let capacity = metric(&["max_task", "saturation_threshold"]);
         let loans = find(json, &["borrowed_workers", "loans"]).as_array().into_iter().flatten();
-        let loans: Vec<Loan> = loans.filter_map(|loan| Loan::read(loan, &id)).take(MAX_LOANS).collect();
-        let count = |out, keys| figure(keys).unwrap_or(0).max(loans.iter().filter(|it| it.out == out).count() as u64);
+        let loans: Vec<ReportedLoan> = loans.filter_map(|loan| ReportedLoan::read(loan, &id)).take(MAX_LOANS).collect();
+        let count = |out, keys| metric(keys).unwrap_or(0).max(loans.iter().filter(|it| it.out == out).count() as u64);
         let lent = count(true, &["workers_lent", "workers_borrowed"]);
         let received = count(false, &["workers_received", "workers_recieved"]);
-        let present = figure(&["workers_active_here", "workers_alive", "total_registered"]);
-        let home = figure(&["workers_home"]).or(present.map(|present| present.saturating_sub(received)));
-        let report = Report {
-            hot: exceeds(cpu, figure(&["warn_cpu_percent"])),
+        let present = metric(&["workers_active_here", "workers_alive", "total_registered"]);
+        let home = metric(&["workers_home"]).or(present.map(|present| present.saturating_sub(received)));
+        let report = FarmReport {
+            hot: exceeds(cpu, metric(&["warn_cpu_percent"])),
             saturated: exceeds(waiting, capacity),
-            running: figure(&["tasks_running"]),
-            completed: figure(&["tasks_completed"]),
-            failed: figure(&["tasks_failed"]),
-            release: figure(&["release_task", "release_threshold"]),
-            oldest: figure(&["oldest_task_age_s"]).filter(|_| waiting > Some(0)),
-            owned: figure(&["workers_owned"]).or(home.map(|home| home + lent)),
+            running: metric(&["tasks_running"]),
+            completed: metric(&["tasks_completed"]),
+            failed: metric(&["tasks_failed"]),
+            release: metric(&["release_task", "release_threshold"]),
+            oldest: metric(&["oldest_task_age_s"]).filter(|_| waiting > Some(0)),
+            owned: metric(&["workers_owned"]).or(home.map(|home| home + lent)),
             cpu: cpu.map(|percent| percent.min(100)),
-            mistakes: super::counters::mistakes(json),
+            inconsistencies: super::counters::inconsistencies(json),
             id,
             name,
             hostname,
@@ -111,25 +111,25 @@ impl Report {
         Ok(report)
     }
 
-    /// Names the main figures that are missing, or else the mistakes. Empty if all is well.
-    pub(super) fn gaps(&self) -> String {
-        let figures = [("tasks_pending", self.waiting), ("tasks_running", self.running), ("its workers", self.home)];
-        let missing: Vec<_> = figures.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
+    /// Lists the main metrics that are missing, or else any inconsistencies. Empty if there is no problem.
+    pub(super) fn problems(&self) -> String {
+        let metrics = [("tasks_pending", self.waiting), ("tasks_running", self.running), ("its workers", self.home)];
+        let missing: Vec<_> = metrics.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
         if missing.is_empty() {
-            self.mistakes.clone()
+            self.inconsistencies.clone()
         } else {
             format!("it reports no number for {}", missing.join(", "))
         }
     }
 
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    pub(super) fn matches_name(&self, name: &str) -> bool {
         self.id.eq_ignore_ascii_case(name) || self.name.eq_ignore_ascii_case(name)
     }
 }
 
-impl Loan {
-    /// `None` if it names no other master, or if the worker has not moved yet.
-    fn read(json: &Value, sender: &str) -> Option<Loan> {
+impl ReportedLoan {
+    /// Parses a loan. `None` if it names no other master, or if the worker has not moved yet.
+    fn read(json: &Value, sender: &str) -> Option<ReportedLoan> {
         let word = |key| text(find(json, &[key]));
         let node = |key| ["node_id", "node_label"].map(|part| text(find(find(json, &[key]), &[part])));
         let (out, [peer, peer_name]) = match word("direction").to_lowercase().as_str() {
@@ -141,7 +141,7 @@ impl Loan {
         let has_moved = !matches!(word("loan_state").as_str(), "offered" | "waiting_worker");
         let [worker, worker_name] = node("worker");
         let worker_name = if worker_name.is_empty() { word("worker_label") } else { worker_name };
-        (has_moved && !peer.is_empty()).then_some(Loan { out, peer, peer_name, worker, worker_name })
+        (has_moved && !peer.is_empty()).then_some(ReportedLoan { out, peer, peer_name, worker, worker_name })
     }
 }
 

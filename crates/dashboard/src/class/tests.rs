@@ -6,21 +6,21 @@ use super::*;
 
 const T: u64 = 1_800_000_000;
 
-fn send(class: &mut Class, machine: u8, json: Value, now: u64) -> Result<(), String> {
+fn send(class: &mut ClassMonitor, machine: u8, json: Value, now: u64) -> Result<(), String> {
     class.receive([127, 0, 0, machine].into(), Ok(json), now)
 }
 
-fn kinds(class: &mut Class) -> Vec<&str> {
-    class.news().map(|event| event.kind.as_str()).collect()
+fn kinds(class: &mut ClassMonitor) -> Vec<&str> {
+    class.new_events().map(|event| event.kind.as_str()).collect()
 }
 
-/// A report with three workers, and loans as direction and peer.
+/// Builds a report with three workers and the given (direction, peer) loans.
 fn farm(id: &str, loans: &[(&str, &str)]) -> Value {
     let loans: Vec<_> = loans.iter().map(|(way, peer)| json!({"direction": way, "peer_uuid": peer})).collect();
     json!({"server_uuid": id, "workers_alive": 3, "borrowed_workers": loans})
 }
 
-fn places(state: &State) -> Vec<String> {
+fn worker_locations(state: &ClusterState) -> Vec<String> {
     let name = |key| &state.masters[key].name;
     state.workers.values().map(|it| format!("{}:{}>{}:{}", it.name, name(&it.home), name(&it.at), it.status)).collect()
 }
@@ -39,41 +39,41 @@ fn every_variant_gives_the_same_figures() {
         "payload": {"tasks_pending": 12, "tasks_running": 2, "tasks_failed": 1, "workers_active_here": 3,
             "thresholds": {"saturation_threshold": 10, "release_threshold": 4}, "system": {"cpu_percent": null}}});
     for report in [serde_json::from_str(&nested.to_string().to_uppercase()).unwrap(), nested, flat, envelope] {
-        let mut class = Class::default();
+        let mut class = ClassMonitor::default();
         send(&mut class, 1, report, T).unwrap();
         let state = class.tick(T);
         let master = &state.masters["1"];
         assert_eq!((&*master.name, &*master.reason, master.unlisted, state.workers.len()), ("A", "", 3, 0));
         assert_eq!((master.capacity, master.release, master.cpu), (Some(10), Some(4), None));
-        assert_eq!(master.services["all"], Jobs { waiting: 12, running: 2, failed: 1 });
+        assert_eq!(master.services["all"], JobsOverview { waiting: 12, running: 2, failed: 1 });
         assert_eq!(kinds(&mut class), ["PEER_LEARNT", "SATURATED"]);
     }
 }
 
 #[test]
 fn a_loan_is_shown_once_and_ends_when_only_a_silent_farm_claims_it() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     send(&mut class, 1, farm("a", &[("out", "b"), ("out", "b")]), T).unwrap();
     assert_eq!(class.tick(T).masters["?b"].status, "UNKNOWN");
     send(&mut class, 2, farm("b", &[("in", "a")]), T).unwrap();
     let state = class.tick(T);
-    assert_eq!(places(&state), [":a>b:", ":a>b:LENT"]);
+    assert_eq!(worker_locations(&state), [":a>b:", ":a>b:LENT"]);
     assert_eq!(state.masters.values().map(|master| master.unlisted).collect::<Vec<_>>(), [3, 2]);
-    send(&mut class, 1, farm("a", &[]), T + STALE).unwrap();
-    assert!(class.tick(T + STALE).workers.is_empty());
-    assert_eq!(class.news().last().unwrap().text, "a got 2 workers back from b");
+    send(&mut class, 1, farm("a", &[]), T + STALE_AFTER).unwrap();
+    assert!(class.tick(T + STALE_AFTER).workers.is_empty());
+    assert_eq!(class.new_events().last().unwrap().text, "a got 2 workers back from b");
 }
 
 #[test]
 fn a_lent_worker_is_counted_once_and_has_not_left_whoever_reports_first() {
     let report = |id: &str, home: u64, loans: Value| {
-        // Like this program, it counts a worker as alive while only its slots are lent.
+        // Like this program, the report counts a worker as alive while only its slots are lent.
         json!({"server_uuid": id, "node_label": id.to_uppercase(), "workers_alive": 2, "workers_home": home, "borrowed_workers": loans})
     };
     let owner = report("a", 1, json!([{"direction": "out", "peer_uuid": "b", "worker_label": "ana"}]));
     let borrower = report("b", 2, json!([{"direction": "in", "peer_uuid": "a"}]));
     for order in [[&owner, &borrower], [&borrower, &owner]] {
-        let mut class = Class::default();
+        let mut class = ClassMonitor::default();
         send(&mut class, 1, report("a", 2, json!([])), T).unwrap();
         send(&mut class, 1, report("b", 2, json!([])), T).unwrap();
         for next in order {
@@ -81,7 +81,7 @@ fn a_lent_worker_is_counted_once_and_has_not_left_whoever_reports_first() {
             let state = class.tick(T);
             assert_eq!((state.masters["1"].unlisted, state.masters["2"].unlisted, state.workers.len()), (1, 2, 1));
         }
-        assert_eq!(places(&class.tick(T)), ["ana:A>B:"]);
+        assert_eq!(worker_locations(&class.tick(T)), ["ana:A>B:"]);
         assert!(!kinds(&mut class).iter().any(|kind| ["WORKER_LEFT", "WORKER_JOINED"].contains(kind)));
         send(&mut class, 1, report("b", 1, json!([])), T).unwrap();
         assert_eq!(kinds(&mut class), ["WORKER_LEFT", "LOAN_ENDED"]);
@@ -91,7 +91,7 @@ fn a_lent_worker_is_counted_once_and_has_not_left_whoever_reports_first() {
 #[test]
 fn a_named_worker_moves_when_its_loan_is_committed() {
     let node = |id: &str| json!({"node_id": id, "node_label": id.to_uppercase()});
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     for (sender, stage, expected) in [
         ("a", "offered", ""),
         ("a", "committed", "W:A>B:LENT"),
@@ -102,13 +102,13 @@ fn a_named_worker_moves_when_its_loan_is_committed() {
             json!({"worker": node("w"), "home_master": node("a"), "target_master": node("b"), "loan_state": stage});
         let report = json!({"source": node(sender), "payload": {"tasks_pending": 0, "loans": [loan]}});
         send(&mut class, 1, report, T).unwrap();
-        assert_eq!(places(&class.tick(T)).concat(), expected);
+        assert_eq!(worker_locations(&class.tick(T)).concat(), expected);
     }
 }
 
 #[test]
 fn a_silent_farm_gets_stale_times_out_and_is_forgotten() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     send(&mut class, 1, farm("a", &[]), T).unwrap();
     for (silence, status, stale) in [(14, "ALIVE", None), (15, "ALIVE", Some(T)), (35, "TIMEOUT", Some(T))] {
         let master = &class.tick(T + silence).masters["1"];
@@ -116,25 +116,25 @@ fn a_silent_farm_gets_stale_times_out_and_is_forgotten() {
     }
     send(&mut class, 1, farm("a", &[]), T + 40).unwrap();
     assert_eq!(class.tick(T + 40).masters["1"].reason, "it reports no number for tasks_pending, tasks_running");
-    assert!(class.tick(T + 40 + FORGET).masters.is_empty());
+    assert!(class.tick(T + 40 + FORGET_AFTER).masters.is_empty());
     assert_eq!(kinds(&mut class), ["PEER_LEARNT", "PEER_TIMEOUT", "PEER_ALIVE", "PEER_TIMEOUT", "PEER_FORGOTTEN"]);
-    assert_eq!(class.tick(T + 5000), State { now: T + 5000, ..State::default() });
+    assert_eq!(class.tick(T + 5000), ClusterState { now: T + 5000, ..ClusterState::default() });
 }
 
 #[test]
 fn farms_with_one_name_stay_apart_and_a_loan_finds_the_right_one() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     send(&mut class, 1, farm("a", &[]), T).unwrap();
     send(&mut class, 2, farm("a", &[("out", "b")]), T).unwrap();
     send(&mut class, 1, json!({"server_uuid": "a", "hostname": "lab", "tasks_pending": 0}), T).unwrap();
     send(&mut class, 3, farm("b", &[("in", "a")]), T).unwrap();
-    assert_eq!(places(&class.tick(T)), [":a (127.0.0.2)>b:"]);
+    assert_eq!(worker_locations(&class.tick(T)), [":a (127.0.0.2)>b:"]);
     assert_eq!(class.tick(T).masters["3"].name, "a (lab)");
 }
 
 #[test]
 fn throughput_is_the_growth_of_counters_that_may_restart() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     for (time, count) in [(4, 9000), (14, 9100), (24, 7)] {
         send(&mut class, 1, json!({"server_uuid": "a", "tasks_completed": count}), T + time).unwrap();
     }
@@ -143,7 +143,7 @@ fn throughput_is_the_growth_of_counters_that_may_restart() {
 
 #[test]
 fn mistakes_are_explained_without_flooding_the_events() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     for (json, cause) in [
         (json!("{}"), "JSON object"),
         (json!({"TASK": "HEARTBEAT"}), "`HEARTBEAT`"),
@@ -151,7 +151,7 @@ fn mistakes_are_explained_without_flooding_the_events() {
         (json!({"server_uuid": "a", "tasks_pending": -1}), "no figures"),
     ] {
         (0..2).for_each(|_| assert!(send(&mut class, 7, json.clone(), T).is_err()));
-        let news: Vec<_> = class.news().collect();
+        let news: Vec<_> = class.new_events().collect();
         assert!(matches!(news[..], [it] if it.text.contains(cause) && it.text.contains("127.0.0.7")), "{news:?}");
     }
     (0..20).for_each(|task| drop(send(&mut class, 7, json!({"task": task}), T)));
@@ -160,18 +160,18 @@ fn mistakes_are_explained_without_flooding_the_events() {
 
 #[test]
 fn farms_and_events_are_bounded() {
-    let mut class = Class::default();
+    let mut class = ClassMonitor::default();
     for number in 0..500 {
         let peers = ["w", "x", "y", "z"].map(|peer| format!("{peer}{number}"));
         let report = farm(&number.to_string(), &peers.each_ref().map(|peer| ("in", &**peer)));
         assert_eq!(send(&mut class, (number / 100) as u8, report, T).is_ok(), number < 400 && number % 100 < 64);
     }
-    send(&mut class, 9, farm("late", &[]), T + STALE).unwrap();
-    let state = class.tick(T + STALE);
+    send(&mut class, 9, farm("late", &[]), T + STALE_AFTER).unwrap();
+    let state = class.tick(T + STALE_AFTER);
     assert_eq!((class.farms.len(), state.masters.len(), state.events.len()), (MAX_FARMS, 2 * MAX_FARMS, MAX_EVENTS));
 }
 
-/// JSON with the words of reports in any place.
+/// Generates JSON with report keys in arbitrary places.
 fn any_json() -> impl Strategy<Value = Value> {
     let key = "server_uuid|source|node_(id|label)|hostname|tasks_(pending|completed|failed)|oldest_task_age_s|\
                workers_(home|received)|loans|direction|peer_uuid|(home|target)_master|worker|max_task|cpu_percent";
@@ -194,7 +194,7 @@ proptest! {
     fn no_json_panics_or_leaves_a_worker_without_masters(
         steps in prop::collection::vec((any_json(), "a|b", "in|out", "a|b|c", 0..2u8, 0..40u64), 1..10),
     ) {
-        let mut class = Class::default();
+        let mut class = ClassMonitor::default();
         let mut now = T;
         for (json, id, direction, peer, machine, pause) in steps {
             now += pause;
@@ -203,10 +203,10 @@ proptest! {
             report["performance"] = json.clone();
             let _ = [json, report].map(|json| send(&mut class, machine, json, now));
             let state = class.tick(now);
-            for Worker { home, at, .. } in state.workers.values() {
+            for WorkerOverview { home, at, .. } in state.workers.values() {
                 prop_assert!(home != at && state.masters.contains_key(home) && state.masters.contains_key(at));
             }
-            prop_assert!(class.news().all(|event| !event.text.contains(char::is_control)));
+            prop_assert!(class.new_events().all(|event| !event.text.contains(char::is_control)));
         }
     }
 }

@@ -12,8 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_dashboard::Feed;
-use mutirao_dashboard::class::{Class, counters};
+use mutirao_dashboard::StateFeed;
+use mutirao_dashboard::class::{ClassMonitor, counters};
 use mutirao_http::AllowedSites;
 use mutirao_http::class::{SupervisorBackend, SupervisorExchange};
 use mutirao_os::wall_clock;
@@ -42,8 +42,8 @@ struct ClassServer {
 
 #[derive(Default)]
 struct ClassBoard {
-    class: Class,
-    feed: Feed,
+    class: ClassMonitor,
+    feed: StateFeed,
     viewers: Vec<Sender<Arc<str>>>,
     clock: LoopClock,
     /// The offset that converts a reading of `clock` into a time since 1970.
@@ -99,7 +99,7 @@ impl ClassBoard {
         let now = self.now().since(Time::ZERO).as_secs();
         let patch: Arc<str> = self.feed.advance(&self.class.tick(now)).into();
         self.viewers.retain(|viewer| viewer.try_send(Arc::clone(&patch)).is_ok());
-        self.class.news().for_each(|event| log::info!("{} {}", event.kind, event.text));
+        self.class.new_events().for_each(|event| log::info!("{} {}", event.kind, event.text));
     }
 }
 

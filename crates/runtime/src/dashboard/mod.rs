@@ -7,7 +7,7 @@ pub mod class;
 
 use std::time::Duration;
 
-use mutirao_dashboard::{Collector, Feed, Known};
+use mutirao_dashboard::{ClusterCollector, KnownMaster, StateFeed};
 use mutirao_http::Response;
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
@@ -50,8 +50,8 @@ struct Viewer {
 /// The dashboard of this node. It exists only while it has viewers.
 #[derive(Default)]
 pub(crate) struct Dashboard {
-    collector: Collector,
-    feed: Feed,
+    collector: ClusterCollector,
+    feed: StateFeed,
     /// The number of states published so far. `patch` leads from the previous state to the latest.
     version: u64,
     patch: String,
@@ -162,13 +162,13 @@ impl DashboardPublisher<'_> {
 
     /// Handles a master's answer, or its absence. Returns the next query for that master.
     pub(crate) fn on_answer(&mut self, master: ServerId, answer: Option<Body>) -> Option<DashboardQuery> {
-        let request = self.dashboard.as_mut()?.collector.answered(&master, answer, wall_clock());
+        let request = self.dashboard.as_mut()?.collector.on_answer(&master, answer, wall_clock());
         self.next_query(master, request, QueryPurpose::Dashboard)
     }
 
     /// Handles a master's answer to a survey, or its absence. Returns the next query for that master.
     pub(crate) fn on_survey_answer(&mut self, master: ServerId, answer: Option<Body>) -> Option<DashboardQuery> {
-        let request = self.dashboard.as_mut()?.collector.surveyed(&master, answer);
+        let request = self.dashboard.as_mut()?.collector.on_survey_answer(&master, answer);
         self.next_query(master, request, QueryPurpose::Survey)
     }
 
@@ -194,7 +194,7 @@ impl DashboardPublisher<'_> {
             return;
         }
         dashboard.collector.is_lab = self.access.batch_names.is_lab;
-        dashboard.collector.attendance = self.web.presence.clone();
+        dashboard.collector.presence = self.web.presence.clone();
         let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.proxies.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
         dashboard.patch = dashboard.feed.advance(&state);
@@ -205,7 +205,7 @@ impl DashboardPublisher<'_> {
         let slots: Vec<usize> =
             dashboard.viewers.keys().filter_map(|link| self.sockets.connections.find(*link)).collect();
         if !dashboard.presence_requests.is_empty() {
-            let presence = serde_json::json!(dashboard.collector.attendance);
+            let presence = serde_json::json!(dashboard.collector.presence);
             for link in std::mem::take(&mut dashboard.presence_requests) {
                 self.http().respond(link, Response::json(&presence));
             }
@@ -216,7 +216,7 @@ impl DashboardPublisher<'_> {
     }
 
     /// Lists this node, followed by the masters in its registry.
-    fn known_masters(&self) -> Vec<Known> {
+    fn known_masters(&self) -> Vec<KnownMaster> {
         let is_suspect = |entry: &NodeEntry| match (entry.role, &entry.server_id) {
             (Some(_), Some(native)) => self.core.view().is_suspect(native),
             // Third-party masters may disconnect after each answer, so only a missed heartbeat makes them suspect.
@@ -224,6 +224,6 @@ impl DashboardPublisher<'_> {
         };
         let masters =
             self.core.view().masters(self.scheduler.now).into_iter().filter(|entry| entry.role != Some(Role::Worker));
-        masters.map(|entry| Known { is_suspect: is_suspect(&entry), entry }).collect()
+        masters.map(|entry| KnownMaster { is_suspect: is_suspect(&entry), entry }).collect()
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
-use mutirao_dashboard::Attendance;
+use mutirao_dashboard::LabPresence;
 use mutirao_http::Response;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::{ErrorCode, ServerId};
@@ -26,7 +26,7 @@ impl NodeControls {
     }
 
     /// Calls `read` on a new thread, every few seconds and for each request. Fails if the thread cannot be started.
-    pub fn serve_presence(&self, mut read: impl FnMut() -> Attendance + Send + 'static) -> io::Result<()> {
+    pub fn serve_presence(&self, mut read: impl FnMut() -> LabPresence + Send + 'static) -> io::Result<()> {
         let (sender, requests) = bounded(MAX_WAITING);
         let mailbox = self.0.clone();
         mailbox.run_on_loop(|reactor| reactor.web.presence_requests = Some(sender));

@@ -56,7 +56,7 @@ pub(crate) struct Web {
     polls: polls::ServerPolls,
     pub(crate) lab: crate::event_loop::controls::LabRequests,
     /// The members of the lab, and the channel through which `GET /lab` requests have them reloaded.
-    pub(crate) presence: mutirao_dashboard::Attendance,
+    pub(crate) presence: mutirao_dashboard::LabPresence,
     pub(crate) presence_requests: Option<crossbeam_channel::Sender<LinkId>>,
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mutirao_dashboard::{Attendance, LabMember, LabRole};
+use mutirao_dashboard::{LabMember, LabPresence, LabRole};
 use mutirao_lab::circles::{self, PairState};
 use mutirao_lab::contacts::{Contacts, MachineInfo, VERSION};
 use mutirao_lab::home::LabHome;
@@ -25,7 +25,7 @@ pub(super) fn serve(home: LabHome, controls: &NodeControls) -> io::Result<impl F
             stored = contacts.clone();
         }
         // Errors are ignored here, because the thread that watches the roster logs them.
-        Attendance { now: now(), version: VERSION.to_owned(), members: members(&home, contacts).unwrap_or_default() }
+        LabPresence { now: now(), version: VERSION.to_owned(), members: members(&home, contacts).unwrap_or_default() }
     })?;
     Ok(move |id: &str, info: &MachineInfo| {
         recorded.lock().unwrap_or_else(PoisonError::into_inner).record(id, info, now())
@@ -57,7 +57,7 @@ fn members(home: &LabHome, mut contacts: Contacts) -> LabResult<Vec<LabMember>> 
             circle: member.circle,
             worker,
             slurm,
-            trouble: slurm_error,
+            allocation_error: slurm_error,
             seen,
             version,
             absent: false,

@@ -1,117 +1,117 @@
-//! Tells the events of one node in its terminal: one short line for each, in the sentences of the dashboard.
+//! Formats a node's events for its terminal: one short line each, using the dashboard's summaries.
 //!
-//! It takes the entries in the order in which they happened. It leaves out the arrivals and departures that a loan
-//! implies, and requests that are refused again for the same reason.
+//! Entries must arrive in chronological order. Arrivals and departures that a loan implies are omitted, as are requests
+//! that are refused again for the same reason.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::sentences::shown::{self, after, before, between, without_counts};
 use mutirao_wire::{Address, HistoryEntry};
 
-use super::sentences::{is_of_slots, sentence};
+use super::summaries::{is_slot_loan, summarise};
 
-/// The most masters or workers that are remembered. Forgetting them only repeats a line.
+/// The maximum number of masters or workers that are remembered. Forgetting them only repeats a line.
 const MAX_REMEMBERED: usize = 1024;
 
-/// What a terminal has been told so far.
+/// Formats events, and remembers what it has already printed in order to omit redundant lines.
 #[derive(Debug, Default)]
-pub struct Story {
-    /// The last refusal of each master, with the request that has followed it and is not told yet.
+pub struct EventFormatter {
+    /// The last refusal for each master, with any later request that has not been printed yet.
     refusals: SortedMap<String, (String, Option<String>)>,
     /// Whether a lender has promised workers since this master became saturated.
-    expects_guests: bool,
-    /// The workers that come or go because of a loan.
+    expects_borrowed: bool,
+    /// The workers on loan, whose arrivals and departures are not printed.
     on_loan: SortedSet<String>,
-    /// The worker that the previous entry has brought back.
+    /// The worker whose return the previous entry reported.
     returned: Option<String>,
 }
 
-impl Story {
-    /// Whether the last word about some request for workers was a refusal.
-    pub fn has_told_refusal(&self) -> bool {
+impl EventFormatter {
+    /// Whether the latest outcome printed for some loan request was a refusal.
+    pub fn has_reported_refusal(&self) -> bool {
         !self.refusals.is_empty()
     }
 
-    /// The lines for an event of the master that its user reaches at `address`.
-    pub fn of_master(&mut self, entry: &HistoryEntry, address: &Address) -> Vec<String> {
+    /// The lines to print for an event of the master that the user reaches at `address`.
+    pub fn master_lines(&mut self, entry: &HistoryEntry, address: &Address) -> Vec<String> {
         if self.refusals.len() + self.on_loan.len() > MAX_REMEMBERED {
-            *self = Story::default();
+            *self = EventFormatter::default();
         }
         let detail = without_counts(&entry.detail);
         let about = entry.about.clone().unwrap_or_default();
         let has_returned = self.returned.take().as_ref() == Some(&about);
-        let is_guest = self.expects_guests && shown::owner(entry).is_some();
-        let Some(kind) = EventKind::parse(&entry.state) else { return vec![sentence(entry)] };
+        let is_borrowed = self.expects_borrowed && shown::owner(entry).is_some();
+        let Some(kind) = EventKind::parse(&entry.state) else { return vec![summarise(entry)] };
         let line = match kind {
             _ if shown::is_preliminary(entry) => return Vec::new(),
             PeerLearnt => return Vec::new(),
-            WorkerJoined | WorkerLeft if has_returned || is_guest || self.on_loan.contains(&about) => {
+            WorkerJoined | WorkerLeft if has_returned || is_borrowed || self.on_loan.contains(&about) => {
                 return Vec::new();
             }
             LoanAsked | LoanRefused | LoanAccepted => return self.negotiation(kind, about, &entry.master_name, detail),
-            WorkerLent | WorkerBorrowed if !is_of_slots(entry) => {
+            WorkerLent | WorkerBorrowed if !is_slot_loan(entry) => {
                 self.on_loan.insert(about);
-                sentence(entry)
+                summarise(entry)
             }
             WorkerReturned | LoanEnded => {
                 self.returned = self.on_loan.remove(&about).then_some(about);
                 if kind == LoanEnded {
-                    format!("{}: {}", sentence(entry), shown::why_ended(detail))
+                    format!("{}: {}", summarise(entry), shown::why_ended(detail))
                 } else {
-                    sentence(entry)
+                    summarise(entry)
                 }
             }
             Saturated | Released => {
                 self.refusals.clear();
-                self.expects_guests = false;
-                format!("{}: {}", sentence(entry), before(detail, " for "))
+                self.expects_borrowed = false;
+                format!("{}: {}", summarise(entry), before(detail, " for "))
             }
-            Leader => format!("{} at term {}", sentence(entry), between(detail, " at term ", ";").unwrap_or("?")),
+            Leader => format!("{} at term {}", summarise(entry), between(detail, " at term ", ";").unwrap_or("?")),
             QuorumLost => match shown::missing_voters(detail) {
                 Some(names) => format!("no majority without {}; see node status {address}", names.join(", ")),
                 None => detail.to_owned(),
             },
-            GroupLeft => format!("{}: {}", sentence(entry), after(detail, "`: ")),
-            // These need the user, who must see the cause.
-            StoreFailed | WorkerQuarantined => format!("{}: {detail}", sentence(entry)),
-            _ => sentence(entry),
+            GroupLeft => format!("{}: {}", summarise(entry), after(detail, "`: ")),
+            // These events need the user's attention, so include the cause.
+            StoreFailed | WorkerQuarantined => format!("{}: {detail}", summarise(entry)),
+            _ => summarise(entry),
         };
         vec![line]
     }
 
-    /// The line for an event of a worker. Its log says where it goes and why.
-    pub fn of_worker(entry: &HistoryEntry) -> Option<String> {
+    /// The line to print for a worker's event. The worker's log already says where it moves and why.
+    pub fn worker_line(entry: &HistoryEntry) -> Option<String> {
         let own = &entry.master_name;
         match EventKind::parse(&entry.state)? {
             WorkerJoined => Some(format!("{own} {}", before(&entry.detail, ", a native "))),
             WorkerLost => Some(format!("{own} has lost its master, which {}", entry.detail)),
             WorkerLeft | PeerAlive | PeerLearnt => None,
-            _ => Some(sentence(entry)),
+            _ => Some(summarise(entry)),
         }
     }
 
     fn negotiation(&mut self, kind: EventKind, peer: String, own: &str, detail: &str) -> Vec<String> {
         if let Some((lender, count)) = shown::request(detail) {
             let line = format!("{own} asks {lender} for {count}");
-            let Some((_, untold)) = self.refusals.get_mut(&peer) else { return vec![line] };
-            *untold = Some(line);
+            let Some((_, pending)) = self.refusals.get_mut(&peer) else { return vec![line] };
+            *pending = Some(line);
             return Vec::new();
         }
         let (last, request) = self.refusals.remove(&peer).unwrap_or_default();
-        let asker = shown::asker(detail);
+        let requester = shown::asker(detail);
         let outcome = if kind == LoanRefused {
             let reason = shown::plain_refusal(detail);
-            let line = match asker {
-                Some(asker) => format!("{own} refuses {asker}: {}", after(&reason, ": ")),
+            let line = match requester {
+                Some(requester) => format!("{own} refuses {requester}: {}", after(&reason, ": ")),
                 None => reason,
             };
             self.refusals.insert(peer, (line.clone(), None));
             line
         } else {
-            self.expects_guests |= asker.is_none();
-            asker.map_or_else(
+            self.expects_borrowed |= requester.is_none();
+            requester.map_or_else(
                 || before(detail, ", of ").to_owned(),
-                |asker| format!("{asker} asks for help, and {own} agrees"),
+                |requester| format!("{requester} asks for help, and {own} agrees"),
             )
         };
         if outcome == last { Vec::new() } else { request.into_iter().chain([outcome]).collect() }
@@ -124,7 +124,7 @@ mod tests {
 
     use super::*;
 
-    fn told(master: &str, events: &[(&str, &str, &str)]) -> Vec<String> {
+    fn formatted_lines(master: &str, events: &[(&str, &str, &str)]) -> Vec<String> {
         let entry = |&(state, about, detail): &(&str, &str, &str)| HistoryEntry {
             kind: HistoryKind::Loan,
             state: state.into(),
@@ -140,12 +140,12 @@ mod tests {
             worker_name: Some(about.into()),
             detail: detail.into(),
         };
-        let mut story = Story::default();
-        events.iter().map(entry).flat_map(|entry| story.of_master(&entry, &"h:1".parse().unwrap())).collect()
+        let mut formatter = EventFormatter::default();
+        events.iter().map(entry).flat_map(|entry| formatter.master_lines(&entry, &"h:1".parse().unwrap())).collect()
     }
 
     #[test]
-    fn a_borrower_tells_each_new_answer_after_its_request() {
+    fn a_borrower_prints_each_new_answer_after_its_request() {
         let asks = ("LOAN_ASKED", "b", "beta is asked for 1 worker: 8 jobs waiting, capacity=5");
         let refusal = "beta refuses: no_workers_available: no worker is idle (0 of 0 workers here idle, keep=1)";
         let refused = ("LOAN_REFUSED", "b", refusal);
@@ -154,18 +154,18 @@ mod tests {
         let borrowed = ("WORKER_BORROWED", "w2", "w2 of beta works here on loan 1");
         let request = "alpha asks beta for 1 worker";
         assert_eq!(
-            told("alpha", &[asks, refused, asks, refused, asks, accepted, joined, borrowed]),
+            formatted_lines("alpha", &[asks, refused, asks, refused, asks, accepted, joined, borrowed]),
             [request, "beta refuses: no worker is idle", request, "beta has promised 1 worker", "w2 is lent to alpha"]
         );
     }
 
     #[test]
-    fn a_lender_tells_only_the_departures_that_no_loan_explains() {
+    fn a_lender_prints_only_the_departures_that_no_loan_explains() {
         let left = ("WORKER_LEFT", "w2", "w2: it left");
         let lent = ("WORKER_LENT", "w2", "w2 goes to alpha on loan 1");
         let back = ("WORKER_RETURNED", "w2", "w2: loan 1 to alpha: it is home");
         assert_eq!(
-            told("beta", &[lent, left, back, ("WORKER_JOINED", "w2", "w2 from 10.0.0.1"), left]),
+            formatted_lines("beta", &[lent, left, back, ("WORKER_JOINED", "w2", "w2 from 10.0.0.1"), left]),
             ["w2 is lent to alpha", "w2 is back from alpha", "w2 has left beta"]
         );
     }

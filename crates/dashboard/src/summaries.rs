@@ -1,7 +1,7 @@
-//! Says an entry of the history in one short sentence, without ids, epochs and figures.
+//! Summarises a history entry in one short sentence, without ids, epochs or numbers.
 //!
-//! All masters that report one happening get the same sentence for it, which is how their reports are recognised as
-//! one. An entry has no field for some names, so these are taken from the entry's `DETAIL`.
+//! All masters' reports of the same event get the same summary, which is how duplicates are recognised. Some names have
+//! no field in the entry, so they are parsed from its `DETAIL`.
 
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::incident::IncidentKind;
@@ -10,22 +10,22 @@ use mutirao_wire::{HistoryEntry, LoanView};
 
 use super::key_of;
 
-/// Whether events of this kind are steps or repeats that are shown only on request.
+/// Whether events of this kind are intermediate steps or repeats, which are hidden by default.
 pub(super) fn is_routine(kind: &str) -> bool {
     matches!(EventKind::parse(kind), Some(LoanAsked | LoanAccepted | LoanRefused | PeerLearnt | Hot | Cool))
 }
 
 /// Whether an entry is about a loan of slots.
-pub(super) fn is_of_slots(entry: &HistoryEntry) -> bool {
+pub(super) fn is_slot_loan(entry: &HistoryEntry) -> bool {
     entry.loan.as_ref().is_some_and(|loan| loan.as_str().starts_with(LoanView::OF_SLOTS))
 }
 
-pub(super) fn sentence(entry: &HistoryEntry) -> String {
+pub(super) fn summarise(entry: &HistoryEntry) -> String {
     let master = entry.master_name.as_str();
     let detail = entry.detail.as_str();
-    // The details about peers and workers begin with their name.
+    // The detail of a peer or worker event begins with that node's name.
     let subject = entry.worker_name.as_deref().unwrap_or_else(|| before(detail, ": "));
-    let sentence = match EventKind::parse(&entry.state) {
+    let summary = match EventKind::parse(&entry.state) {
         Some(PeerAlive) => Some(format!("{subject} is alive")),
         Some(PeerTimeout) => Some(format!("{subject} does not answer")),
         Some(PeerLeft) => Some(format!("{subject} has stopped")),
@@ -41,7 +41,9 @@ pub(super) fn sentence(entry: &HistoryEntry) -> String {
         Some(WorkerLost) => Some(format!("{master} has lost {subject}")),
         Some(WorkerQuarantined) => Some(format!("{subject} fails too often, and gets no jobs for a while")),
         Some(WorkerAdopted) => Some(format!("{} is adopted by another master", worker(entry))),
-        Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => loan(kind, entry),
+        Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => {
+            summarise_loan(kind, entry)
+        }
         Some(StoreFailed) => Some(format!("The disk of {master} fails")),
         Some(StoreSlow) => Some(format!("The disk of {master} is slow")),
         Some(StoreWell) => Some(format!("The disk of {master} works again")),
@@ -57,21 +59,22 @@ pub(super) fn sentence(entry: &HistoryEntry) -> String {
         None if entry.state == IncidentKind::Crashed.as_str() => Some(before(detail, ": ").to_owned()),
         _ => None,
     };
-    sentence.unwrap_or_else(|| before(detail, "; ").replace('`', ""))
+    summary.unwrap_or_else(|| before(detail, "; ").replace('`', ""))
 }
 
-/// Owner and borrower word a step of a loan differently. Both sentences name only the worker and the borrower.
-fn loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
+/// Summarises a loan event. Lender and borrower word it differently, so the summary names only the worker and the
+/// borrower.
+fn summarise_loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
     let detail = entry.detail.as_str();
     let worker = worker(entry);
     let borrower = key_of(shown::borrower(entry).unwrap_or(&entry.master_name));
-    let is_of_slots = is_of_slots(entry);
+    let only_slots = is_slot_loan(entry);
     Some(match kind {
-        WorkerLent | WorkerBorrowed if is_of_slots => format!("{worker} helps {borrower}"),
+        WorkerLent | WorkerBorrowed if only_slots => format!("{worker} helps {borrower}"),
         WorkerLent | WorkerBorrowed => format!("{worker} is lent to {borrower}"),
-        WorkerReturned if is_of_slots => format!("{worker} no longer helps {borrower}"),
+        WorkerReturned if only_slots => format!("{worker} no longer helps {borrower}"),
         WorkerReturned => format!("{worker} is back from {borrower}"),
-        WorkerRecalled if is_of_slots => {
+        WorkerRecalled if only_slots => {
             format!("{worker} stops a job of {} to run its own", between(detail, " of ", " goes back: ")?)
         }
         WorkerRecalled => format!("{worker} is recalled from {borrower}"),
