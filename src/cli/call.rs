@@ -14,7 +14,7 @@ use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
 };
 
-use super::submit::work::{Target, parse_json};
+use super::submit::work::{ServiceMethod, parse_json};
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
@@ -91,7 +91,7 @@ impl CallArgs {
                 return Err(format!("unexpected argument '{more}'; expected PARAMS in one pair of quotes"));
             }
         };
-        let Target { service, method } =
+        let ServiceMethod { service, method } =
             target.parse().map_err(|why| format!("invalid SERVICE.METHOD '{target}': {why}"))?;
         let params =
             params.map_or(Ok(Json::null()), |text| parse_json(text)).map_err(|why| format!("invalid PARAMS: {why}"))?;

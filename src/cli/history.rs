@@ -55,7 +55,7 @@ fn parse_id(text: &str) -> Result<String, &'static str> {
 }
 
 fn parse_state(text: &str) -> Result<&'static str, String> {
-    HistoryQuery::state_of(text).ok_or_else(|| format!("expected {}", HistoryQuery::STATES))
+    HistoryQuery::parse_state(text).ok_or_else(|| format!("expected {}", HistoryQuery::STATES))
 }
 
 fn parse_kind(text: &str) -> Result<HistoryKind, String> {

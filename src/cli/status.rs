@@ -8,7 +8,7 @@ use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{WithLines, each_page, question};
 use mutirao_wire as wire;
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::{counted, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -170,7 +170,7 @@ impl NodeReport {
                     text += &format!("\n  agreement  {}", group_text(group));
                 }
                 let invited = neighbours.iter().filter(|view| view.circle.is_none());
-                text.extend(invited.map(|view| format!("\n  neighbour  {}", view.sentence())));
+                text.extend(invited.map(|view| format!("\n  neighbour  {}", view.describe())));
                 let circles = crate::cli::loan::guests::circles(neighbours);
                 text.extend(circles.iter().map(|sentence| format!("\n  circle     {sentence}")));
                 text += &extra_text(&hello.1);
@@ -196,7 +196,7 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
     let dialects: Vec<&str> = dialects
         .iter()
         .map(String::as_str)
-        .filter(|it| ![mutirao_wire::NEWER_JOBS, mutirao_wire::checkpoint::MARK].contains(it))
+        .filter(|it| ![mutirao_wire::NEWER_JOBS, mutirao_wire::checkpoint::HELLO_FLAG].contains(it))
         .collect();
     let percent = |share: Permille| format!("{:.1} %", share.get() as f64 / 10.0);
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
@@ -258,7 +258,7 @@ pub(crate) fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || shown::is_drained(node);
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || for_display::is_drained(node);
     let unavailable = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> =
         unavailable.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();

@@ -347,7 +347,7 @@ fn neighbours(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<Explan
         matches_neighbour(word, &view.name) || view.address.as_ref().is_some_and(|address| word == address.to_string())
     };
     let explanation = |view: &NeighbourView| {
-        let why = format!("{}; its jobs here: {}, our jobs there: {}", view.sentence(), view.running, view.borrowed);
+        let why = format!("{}; its jobs here: {}, our jobs there: {}", view.describe(), view.running, view.borrowed);
         Explanation { kind: "neighbour", line: lines.concat(), why: Some(why), decisions: Vec::new() }
     };
     Ok(answer.neighbours.iter().filter(is_named).map(explanation).collect())

@@ -3,7 +3,7 @@
 //! The published [`TokenRole`] cannot gain variants, and a program that reads [`Claims`] must not mistake a neighbour
 //! for another role. These tokens therefore have their own type, and the published API rejects them.
 
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::{Token, is_valid_name};
 use serde_json::Value;
 
@@ -73,7 +73,7 @@ impl AnyClaims {
     }
 
     /// The token's validity period, with an empty holder.
-    pub fn lifetime(&self) -> Lifetime {
+    pub fn lifetime(&self) -> CredentialLifetime {
         self.common().lifetime()
     }
 

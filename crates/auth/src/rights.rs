@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
 use super::{Claims, NeighbourClaims, TokenRole, UserClaims, forbidden, unauthorized};
@@ -45,7 +45,7 @@ impl Rights {
     }
 
     /// The validity period of the caller's token, with an empty holder.
-    pub fn lifetime(&self) -> Option<Lifetime> {
+    pub fn lifetime(&self) -> Option<CredentialLifetime> {
         self.any_claims().map(Claims::lifetime)
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
-use mutirao_wire::expiry::{CredentialKind, Lifetime};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -160,8 +160,12 @@ impl Claims {
         Err(TokenError(problem.to_owned()))
     }
 
-    pub(super) fn lifetime(&self) -> Lifetime {
-        Lifetime::new(CredentialKind::Token, Some(self.issued.max(self.not_before)).filter(|at| *at > 0), self.expires)
+    pub(super) fn lifetime(&self) -> CredentialLifetime {
+        CredentialLifetime::new(
+            CredentialKind::Token,
+            Some(self.issued.max(self.not_before)).filter(|at| *at > 0),
+            self.expires,
+        )
     }
 
     pub(super) fn with_id(mut self, token: &Token) -> Claims {

@@ -7,7 +7,7 @@
 //! contain the user's name.
 
 use mutirao_wire::files::is_optional;
-use mutirao_wire::shared::{is_valid_key, lease_of};
+use mutirao_wire::shared::{is_valid_key, lease_name_of};
 use mutirao_wire::{ErrorAnswer, ErrorCode, MAX_NAME_BYTES, MAX_QUOTE, ServiceName, Token, quote};
 
 use super::{Claims, Secret, TokenError, TokenRequest, TokenRole, forbidden};
@@ -79,7 +79,7 @@ impl UserClaims {
     /// Whether the user may use this shared value: one under the user's prefixes, or a record of one of their
     /// schedules.
     pub fn may_use_value(&self, key: &str) -> bool {
-        self.may_use_lease(lease_of(key).unwrap_or(key))
+        self.may_use_lease(lease_name_of(key).unwrap_or(key))
     }
 
     /// The error for a value key or lease name outside the user's prefixes.

@@ -57,7 +57,8 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 
 /// Reads the path of a checkpoint.
 pub fn parse_checkpoint(text: &str) -> Result<String, String> {
-    mutirao_wire::checkpoint::parse_path(text).ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH))
+    mutirao_wire::checkpoint::parse_path(text)
+        .ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH_FORM))
 }
 
 /// Formats a JSON error in three lines: the message with its position, the surrounding text, and a caret.

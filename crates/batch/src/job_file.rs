@@ -9,7 +9,7 @@ use memchr::{memchr, memchr_iter};
 use mutirao_client::engine::JobDraft;
 use mutirao_client::engine::command::CommandOptions;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::Target;
+use mutirao_wire::ServiceMethod;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
     After, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, quote,
@@ -83,7 +83,7 @@ impl<R: Read> Read for SpoolingReader<R> {
 /// The command-line settings that apply to all jobs of a file.
 pub struct JobFileDefaults<'a> {
     /// The defaults for the fields that a job's line omits.
-    pub defaults: &'a dyn Fn(&Target) -> Submit,
+    pub defaults: &'a dyn Fn(&ServiceMethod) -> Submit,
     /// The default job options.
     pub options: &'a JobOptions,
     /// The options that are added to each command.
@@ -344,20 +344,20 @@ impl<'de> Deserialize<'de> for OrderedFields {
 }
 
 /// Builds a job from the fields of a JSON object.
-fn job(fields: &JobFields, defaults: &dyn Fn(&Target) -> Submit) -> Result<Submit, String> {
+fn job(fields: &JobFields, defaults: &dyn Fn(&ServiceMethod) -> Submit) -> Result<Submit, String> {
     if fields.text("TASK")?.is_some_and(|task| task != "SUBMIT") {
         return Err("unexpected `TASK`; expected \"SUBMIT\", or no `TASK`".to_owned());
     }
     let service = fields.text("SERVICE")?.ok_or("`SERVICE` is missing; expected the name of a service")?;
     let target = match fields.text("METHOD")? {
         // Accept `sleep.run`, as on the command line.
-        None => service.parse::<Target>().map_err(|error| format!("`SERVICE`: {error}"))?,
+        None => service.parse::<ServiceMethod>().map_err(|error| format!("`SERVICE`: {error}"))?,
         Some(method) => {
             let name = |text: &str, field: &str| {
                 ServiceName::new(text)
                     .ok_or_else(|| format!("`{field}` is \"{text}\"; expected 1 to 64 letters, digits, _ and -"))
             };
-            Target { service: name(&service, "SERVICE")?, method: name(&method, "METHOD")? }
+            ServiceMethod { service: name(&service, "SERVICE")?, method: name(&method, "METHOD")? }
         }
     };
     let mut submit = defaults(&target);
@@ -488,7 +488,7 @@ impl JobFields {
 mod tests {
     use super::*;
 
-    fn defaults(target: &Target) -> Submit {
+    fn defaults(target: &ServiceMethod) -> Submit {
         Submit {
             service: target.service.clone(),
             method: target.method.clone(),

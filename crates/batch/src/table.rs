@@ -63,7 +63,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
     placed.order_by_key(|(order, _)| *order);
     let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
     // After an update, the jobs of several commands form a single list.
-    mutirao_wire::batch::sort_by_place(&mut jobs, |job| job.options.identity.as_ref().and(job.options.place()));
+    mutirao_wire::batch::sort_by_position(&mut jobs, |job| job.options.identity.as_ref().and(job.options.position()));
     jobs
 }
 

@@ -98,7 +98,7 @@ impl Member {
     /// Adds a master or member as a seed peer, given as `host:port`, before or after starting. One peer is enough to
     /// discover the rest.
     pub fn set(&mut self, peer: impl Display) -> Result<(), Error> {
-        let peer = Address::typed(&peer.to_string())?;
+        let peer = Address::parse_user_input(&peer.to_string())?;
         if !self.config.peers.contains(&peer) {
             self.config.peers.push(peer.clone());
         }

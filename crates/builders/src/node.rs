@@ -14,7 +14,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, WorkerConfig};
 use mutirao_store::SealKey;
 use mutirao_transport::{Certificates, TokenFile};
-use mutirao_wire::{Address, DISCOVERY_PORT, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Target, Token};
+use mutirao_wire::{Address, DISCOVERY_PORT, Event, MAX_SLOTS, Role, ServiceMethod, ServiceName, ServiceOffer, Token};
 use serde_json::Value;
 
 use super::setup::{Setup, StartError, StatePlace, listen};
@@ -147,7 +147,7 @@ macro_rules! builder {
                 target: &str,
                 method: impl Fn(&Value, &Context) -> Result<Value, Failure> + Send + Sync + 'static,
             ) -> $node {
-                if let Some(target) = self.0.read(target.parse::<Target>()) {
+                if let Some(target) = self.0.read(target.parse::<ServiceMethod>()) {
                     self.0.methods.entry(target.service).or_default().insert(target.method, Box::new(method));
                 }
                 self
@@ -221,7 +221,7 @@ impl Master {
 
     /// Another master to connect to, as `host:port`. Repeat it for more.
     pub fn peer(mut self, address: impl Display) -> Master {
-        let peer = self.0.read(Address::typed(&address.to_string()));
+        let peer = self.0.read(Address::parse_user_input(&address.to_string()));
         self.0.setup.config.peers.extend(peer);
         self
     }
@@ -273,7 +273,7 @@ impl Worker {
 
     /// Adds a master to connect to, as `host:port`. Call it again to add fallbacks, which are tried in order.
     pub fn master(mut self, address: impl Display) -> Worker {
-        let master = self.0.read(Address::typed(&address.to_string()));
+        let master = self.0.read(Address::parse_user_input(&address.to_string()));
         self.0.setup.discovery = None;
         self.settings().masters.extend(master);
         self

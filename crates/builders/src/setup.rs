@@ -337,7 +337,10 @@ impl Setup {
 }
 
 /// Adds the capabilities of every worker that runs commands, such as its Python versions.
-pub fn add_capabilities(resources: &mut mutirao_wire::needs::Stock, services: &[Box<dyn mutirao_service::Service>]) {
+pub fn add_capabilities(
+    resources: &mut mutirao_wire::needs::WorkerResources,
+    services: &[Box<dyn mutirao_service::Service>],
+) {
     let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
     let software = [mutirao_service::pythons::names(), mutirao_service::platform::names()].concat();
     for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(software).chain(newer) {

@@ -103,7 +103,7 @@ impl Percent {
 
 /// Parses an address to connect to, which must not be a wildcard.
 fn parse_remote_address(text: &str) -> Result<Address, String> {
-    let address = Address::typed(text).map_err(|error| error.to_string())?;
+    let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
     if address.is_wildcard() {
         return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
     }
@@ -174,7 +174,7 @@ impl FromStr for PeerListArg {
             for (at, part) in word.split(',').enumerate() {
                 // A part that is an address starts another peer. Any other part is a hint for the peer before it.
                 match peers.last_mut() {
-                    Some(peer) if at > 0 && Address::typed(part).is_err() => *peer += &format!(",{part}"),
+                    Some(peer) if at > 0 && Address::parse_user_input(part).is_err() => *peer += &format!(",{part}"),
                     _ => peers.push(part.to_owned()),
                 }
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_sorted::SortedSet;
-use mutirao_wire::software::Advice;
+use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{Body, JobId, JobRef, WhyAnswer, WhyQuery};
@@ -40,7 +40,7 @@ impl JobAdvisor {
             let mut backoff = POLL_BACKOFF;
             let mut is_last = false;
             while let Ok((lines, _)) = question::<WhyAnswer>(&mut master, query.clone(), Duration::ZERO) {
-                let Advice { notes, installing, ask_again } = Advice::in_line(&lines[0]);
+                let SoftwareAdvice { notes, installing, ask_again } = SoftwareAdvice::from_line(&lines[0]);
                 for note in notes.into_iter().chain(installing).filter(|note| shown.insert(note.clone())) {
                     notify(&format!("note: {}", printable(&note)));
                 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use mutirao_os::PROGRAM;
 use mutirao_wire as wire;
-use mutirao_wire::cause::{Cause, Facts};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
@@ -37,8 +37,8 @@ pub struct NodeReply {
 
 impl NodeReply {
     /// The cause codes of a job's reason or of an error. This works for nodes of any release.
-    pub fn cause_codes(&self) -> Facts {
-        Facts::of(&self.line, &self.message.body)
+    pub fn cause_codes(&self) -> CauseCodes {
+        CauseCodes::from_answer(&self.line, &self.message.body)
     }
 }
 
@@ -186,8 +186,8 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
         .iter()
         .fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, &PROGRAM.substitute(command)));
     let hint = match answer.code {
-        ErrorCode::Unauthorized if shown::demands_tls(answer) => "; add --tls-ca FILE",
-        ErrorCode::Unauthorized if shown::lacks_secret(answer) => "",
+        ErrorCode::Unauthorized if for_display::demands_tls(answer) => "; add --tls-ca FILE",
+        ErrorCode::Unauthorized if for_display::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => &format!("; `{PROGRAM} admin token` creates tokens with other rights"),
         // Do not suggest a retry: these errors persist until the user corrects a name or starts something, as the

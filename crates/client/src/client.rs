@@ -10,7 +10,7 @@ use mutirao_transport::Certificates;
 use mutirao_wire::files::{RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{
     Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,
-    JobView, JobsQuery, Json, Submit, Target, Token, Watch,
+    JobView, JobsQuery, Json, ServiceMethod, Submit, Token, Watch,
 };
 use serde_json::Value;
 use uuid::Uuid;
@@ -247,7 +247,7 @@ impl Client {
     /// Calls `SERVICE.METHOD` directly, without creating a job, so nothing is stored or retried. The node forwards the
     /// call to a worker or peer that offers the service.
     pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
-        let Target { service, method } = target.parse()?;
+        let ServiceMethod { service, method } = target.parse()?;
         let timeout = self.timeout;
         let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
         let patience = self.node.timeout();

@@ -7,7 +7,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, JobView};
 
 use super::ask::{AskError, NodeReply, RequestChannel, ask, decode, is_idempotent};
@@ -42,7 +42,7 @@ pub enum JobLocation {
 }
 
 /// Whether these codes describe a standby replica of a job that another master runs.
-pub fn is_standby(codes: &Facts) -> bool {
+pub fn is_standby(codes: &CauseCodes) -> bool {
     codes.cause() == Cause::Standby
 }
 
@@ -96,7 +96,7 @@ impl Connection {
         for (address, outcome) in self.query_all(query) {
             match outcome {
                 Ok((lines, JobAnswer { job, .. })) => {
-                    found.push((is_standby(&Facts::of_job(&lines[0], &job)), address, job))
+                    found.push((is_standby(&CauseCodes::from_job(&lines[0], &job)), address, job))
                 }
                 Err(error) if !error.retry() && !self.masters().is_unavailable(&address) => not_found_at.push(address),
                 Err(_) => {}
@@ -127,7 +127,7 @@ impl Connection {
                 match question::<JobAnswer>(connection, status_query(job.clone(), None), Duration::ZERO) {
                     Ok((lines, JobAnswer { job, .. })) => found.push((
                         nth,
-                        is_standby(&Facts::of_job(&lines[0], &job)),
+                        is_standby(&CauseCodes::from_job(&lines[0], &job)),
                         connection.address().clone(),
                         job.job_id,
                     )),

@@ -34,7 +34,7 @@ const MAX_REPORTED: usize = 32;
 /// empty.
 pub fn parse_addresses(text: &str) -> Result<Vec<Address>, AddressError> {
     let words: Vec<&str> = text.split([',', ' ']).filter(|word| !word.is_empty()).collect();
-    if words.is_empty() { Ok(vec![text.parse()?]) } else { words.into_iter().map(Address::typed).collect() }
+    if words.is_empty() { Ok(vec![text.parse()?]) } else { words.into_iter().map(Address::parse_user_input).collect() }
 }
 
 /// The masters of a cluster and their reachability. Clones share this state.

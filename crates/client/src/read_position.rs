@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use mutirao_wire::cause::Extra;
-use mutirao_wire::reader::Bookmark;
+use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::{JobOutput, JobRef};
 
 use crate::ask::ask;
@@ -30,7 +30,7 @@ pub(crate) struct PositionReporter {
 
 #[derive(Default)]
 struct PositionReporterState {
-    cursor: Bookmark,
+    cursor: OutputCursor,
     is_writing: bool,
     unreported: usize,
 }
@@ -46,7 +46,7 @@ impl PositionReporter {
     }
 
     /// Calls `print`, which may block. `cursor` is the position after this output.
-    pub(crate) fn print_output(&mut self, output: &JobOutput, cursor: Bookmark, print: &mut dyn FnMut(&JobOutput)) {
+    pub(crate) fn print_output(&mut self, output: &JobOutput, cursor: OutputCursor, print: &mut dyn FnMut(&JobOutput)) {
         if let Some(connection) = self.connection.take() {
             self.start(connection, JobRef::Id(output.job_id.clone()));
         }
@@ -70,7 +70,7 @@ impl PositionReporter {
                 let mut state = locked(&shared);
                 if state.is_writing || state.unreported >= MIN_REPORT_BYTES {
                     state.unreported = 0;
-                    let query = status_query(job.clone(), None).with(Extra::Bookmark(state.cursor.clone()));
+                    let query = status_query(job.clone(), None).with(ExtraKeys::Cursor(state.cursor.clone()));
                     drop(state);
                     // Ignore errors, because the main connection handles an unavailable master.
                     let _: Result<_, _> = ask(&mut connection, query, Duration::ZERO);

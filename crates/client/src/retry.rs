@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mutirao_wire::{Body, JobAnswer, JobId, JobRecord, JobRef, JobView, RecordsQuery, Retry, RetryOptions};
+use mutirao_wire::{Body, JobAnswer, JobId, JobRecord, JobRef, JobView, RecordsQuery, RetryOptions, RetryRequest};
 
 use crate::Client;
 use crate::ask::{AskError, NodeReply};
@@ -36,7 +36,7 @@ pub struct RetriedJob {
 }
 
 /// Builds the request: `KICK`, which all masters understand, or `RETRY` if the job is changed.
-pub fn request(retry: Retry) -> Body {
+pub fn request(retry: RetryRequest) -> Body {
     let is_unchanged = retry.options == RetryOptions::default() && retry.files.is_none();
     if is_unchanged { Body::Kick(retry.job) } else { Body::Retry(Box::new(retry)) }
 }
@@ -57,7 +57,7 @@ pub fn retry(
             record_of(master, &found.job_id, RecordsQuery::default())
         }
     };
-    let mut retry = Retry { job: job.clone(), options: options.clone(), files: None, tree: false };
+    let mut retry = RetryRequest { job: job.clone(), options: options.clone(), files: None, tree: false };
     let upload = || {
         let record =
             before.as_ref().ok_or_else(|| io::Error::other("the master does not tell the inputs of the job"))?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, JobAnswer, JobRef, JobStatus, JobView};
 
@@ -62,7 +62,7 @@ impl StallNotifier {
             question::<JobAnswer>(&mut connection.short_timeout_to(connection.address()), query, Duration::ZERO);
         self.queried_at = Instant::now();
         let Ok((lines, JobAnswer { job, .. })) = answer else { return };
-        if let Some(line) = stuck_job_note(&job, Facts::of_job(&lines[0], &job).cause(), connection.masters()) {
+        if let Some(line) = stuck_job_note(&job, CauseCodes::from_job(&lines[0], &job).cause(), connection.masters()) {
             (self.notify)(&line);
         }
     }
@@ -86,7 +86,7 @@ mod tests {
         ] {
             let job = JobView { reason: Some(reason.to_owned()), ..job(JobStatus::Queued) };
             assert_eq!(
-                stuck_job_note(&job, Facts::of_job("{}", &job).cause(), &masters).is_some(),
+                stuck_job_note(&job, CauseCodes::from_job("{}", &job).cause(), &masters).is_some(),
                 is_reported,
                 "{reason}"
             );

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use mutirao_wire::traffic::Traffic;
+use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{BatchName, BatchesAnswer, Body, NamesQuery};
 
 use crate::connection::Connection;
@@ -12,7 +12,7 @@ use crate::question::question;
 
 /// Calls `show` with the batch's traffic every second, until it returns false. The traffic is empty while the master
 /// does not answer.
-pub fn follow(master: &Connection, batch: &BatchName, show: impl Fn(Traffic) -> bool + Send + 'static) {
+pub fn follow(master: &Connection, batch: &BatchName, show: impl Fn(TransferProgress) -> bool + Send + 'static) {
     let mut master = master.pinned_to(master.address());
     let query = Body::Batches(Box::new(NamesQuery { name: Some(batch.clone()), after: None }));
     // Ignore a failure to start the thread, which only feeds the progress line.

@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_wire::cause::{Cause, Extra, Facts};
-use mutirao_wire::reader::Bookmark;
+use mutirao_wire::cause::{Cause, CauseCodes, ExtraKeys};
+use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobTask, JobView, MAX_WAIT, Message,
@@ -53,9 +53,9 @@ pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
     Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No }))
 }
 
-fn no_worker_note(job: &JobView, codes: &Facts) -> Option<String> {
+fn no_worker_note(job: &JobView, codes: &CauseCodes) -> Option<String> {
     let cause = codes.cause();
-    let fits_nowhere = cause.is_misfit() || cause == Cause::FailsHere;
+    let fits_nowhere = cause.is_unplaceable() || cause == Cause::FailsHere;
     let may_borrow = codes.help.contains(&Cause::MayBorrow) && !codes.help.contains(&Cause::StaysHere);
     let until = match may_borrow {
         _ if cause == Cause::AwaitsAllocation => "a worker comes",
@@ -120,7 +120,7 @@ impl JobWaiter<'_> {
                     let Body::JobAnswer(answer) = &reply.message.body else { return Ok(reply) };
                     if answer.job.status.is_ended() || self.is_expired() {
                         if let Some(cursor) = wait_state.cursor().filter(|cursor| cursor.attempt > 0) {
-                            let done = Extra::Bookmark(Bookmark { is_done: true, ..cursor });
+                            let done = ExtraKeys::Cursor(OutputCursor { is_done: true, ..cursor });
                             let query = status_query(JobRef::Id(answer.job.job_id.clone()), None).with(done);
                             // If this fails, the master keeps the output until it expires.
                             let _: Result<_, _> = ask(channel, query, Duration::ZERO);
@@ -218,7 +218,7 @@ impl JobWaiter<'_> {
         };
         let cursor = wait_state.cursor().zip(job.clone()).map(|(cursor, job)| Message {
             id: RequestId::new(CURSOR_ID),
-            body: status_query(job, None).with(Extra::Bookmark(Bookmark { is_here: true, ..cursor })),
+            body: status_query(job, None).with(ExtraKeys::Cursor(OutputCursor { is_here: true, ..cursor })),
         });
         // The master needs the cursor before the query, but a new job exists only after its SUBMIT.
         if (wait_state.has_sent || question.as_submit().is_none())
@@ -357,9 +357,9 @@ struct JobWaitState {
 }
 
 impl JobWaitState {
-    fn cursor(&self) -> Option<Bookmark> {
+    fn cursor(&self) -> Option<OutputCursor> {
         let (attempt, through) = self.printed;
-        Some(Bookmark { reader: self.reader.clone()?, attempt, through, ..Bookmark::default() })
+        Some(OutputCursor { reader: self.reader.clone()?, attempt, through, ..OutputCursor::default() })
     }
 
     /// The part of an output chunk that has not been forwarded yet. Some output arrives twice after a reconnection.

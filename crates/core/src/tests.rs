@@ -493,7 +493,7 @@ fn a_name_without_a_presence_is_shown_while_the_same_peer_answers() {
     let shown = |driver: &NodeDriver| driver.node.registry(driver.now).pop().map(|entry| (entry.name, entry.role));
     let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: None });
     let details = mutirao_wire::third_party::HeartbeatDetails { name: Some("beta".to_owned()), is_course: false };
-    driver.receive(link, answer.with(mutirao_wire::cause::Extra::Heartbeat(details)));
+    driver.receive(link, answer.with(mutirao_wire::cause::ExtraKeys::Heartbeat(details)));
     assert_eq!(shown(&driver), Some((Some("beta".to_owned()), None)));
     driver.until(2500);
     driver.answer_heartbeat(link, "b");

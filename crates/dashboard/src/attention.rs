@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mutirao_sorted::Order;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
-use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
+use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryUrgency};
 use mutirao_wire::guests::NeighbourView;
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::{bytes_text, counted};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
@@ -58,7 +58,7 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
         // Skip members of circles, because in a circle some lab is always offline.
         let missed = neighbours.filter(|view| !view.is_connected && view.circle.is_none());
         own.extend(missed.map(|view| (AlertKind::Worker, format!("~{}", view.name), absent_neighbour(view))));
-        for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= Urgency::Soon) {
+        for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= ExpiryUrgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((AlertKind::Credential, subject, expiry(lifetime, state.now)));
         }
@@ -87,9 +87,9 @@ fn alert(text: String, remedy: &str, command: String, link: String) -> OperatorA
 }
 
 fn absent_neighbour(neighbour: &NeighbourView) -> OperatorAlert {
-    let text = format!("Neighbour {}", neighbour.sentence());
+    let text = format!("Neighbour {}", neighbour.describe());
     // A neighbour that connects to this master may have left for good, so a viewer can dismiss the alert.
-    let occasion = if neighbour.is_called { "" } else { "gone" }.to_owned();
+    let occasion = if neighbour.is_outbound { "" } else { "gone" }.to_owned();
     OperatorAlert { occasion, ..alert(text, "See what helps", "doctor".into(), String::new()) }
 }
 
@@ -114,16 +114,16 @@ fn no_majority(group: &ElectAnswer, missing: &[(String, &str)]) -> OperatorAlert
 fn disk(master: &MasterOverview, findings: &SurveyFindings) -> Option<OperatorAlert> {
     let disk = findings.disk.as_ref()?;
     let (what, remedy) = match disk.free {
-        Some(..FULL_BELOW) => ("is full".to_owned(), "Free some space, then check"),
+        Some(..DISK_FULL_BYTES) => ("is full".to_owned(), "Free some space, then check"),
         _ if !disk.writes => ("fails or hangs, so it takes no jobs".to_owned(), "See why"),
         _ if disk.files_wait => ("has no room for files, so jobs wait".to_owned(), "Free some space, then check"),
-        Some(free @ ..LOW_BELOW) => {
+        Some(free @ ..DISK_LOW_BYTES) => {
             (format!("has only {} free, so it takes no files", bytes_text(free)), "Free some space, then check")
         }
         _ => return None,
     };
     let text = format!("The disk of {} {what}", master.name);
-    let urgent = !disk.writes || disk.files_wait || disk.free.is_some_and(|free| free < FULL_BELOW);
+    let urgent = !disk.writes || disk.files_wait || disk.free.is_some_and(|free| free < DISK_FULL_BYTES);
     Some(OperatorAlert { urgent, ..alert(text, remedy, "doctor".into(), String::new()) })
 }
 
@@ -132,7 +132,7 @@ fn failing_worker(FailingWorker { name, reason, .. }: &FailingWorker) -> Operato
     alert(text, "Repair it, then", command_for("member", "resume", name), String::new())
 }
 
-fn expiry(lifetime: &Lifetime, now: u64) -> OperatorAlert {
+fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
     let (what, remedy, command) = match lifetime.kind {
         CredentialKind::Token => ("token", "Write a new one to its token file; see", "admin token --help"),
         CredentialKind::Certificate => ("certificate", "Replace its certificate and key; see", "admin cert --help"),
@@ -145,7 +145,7 @@ fn expiry(lifetime: &Lifetime, now: u64) -> OperatorAlert {
     };
     let text = format!("The {what} of {} {when}", quote(&lifetime.holder, 100));
     OperatorAlert {
-        urgent: lifetime.urgency(now) >= Urgency::Imminent,
+        urgent: lifetime.urgency(now) >= ExpiryUrgency::Imminent,
         ..alert(text, remedy, command.into(), String::new())
     }
 }
@@ -154,13 +154,13 @@ fn expiry(lifetime: &Lifetime, now: u64) -> OperatorAlert {
 fn stuck_job(record: &JobRecord) -> Option<(String, OperatorAlert)> {
     let job = &record.view;
     let service = job.service.as_ref()?.to_string();
-    let (text, remedy) = match record.facts().cause() {
+    let (text, remedy) = match record.cause_codes().cause() {
         Cause::NotOffered => {
             (format!("No worker offers {service}, so its jobs wait"), "Start a worker that offers it, or")
         }
         Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or"),
         _ => {
-            let needs = quote(shown::unmet_needs(job.reason.as_deref()?)?, 100);
+            let needs = quote(for_display::unmet_needs(job.reason.as_deref()?)?, 100);
             (format!("A job of {service} fits nowhere: it needs {needs}"), "Start a worker that has this, or")
         }
     };

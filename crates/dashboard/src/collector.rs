@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::favours::{Favours, TotalsQuery};
+use mutirao_wire::credit::{CreditTotals, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
 use super::LabPresence;
@@ -25,7 +25,7 @@ pub(super) struct RoundResults {
     pub(super) load: Option<LoadAnswer>,
     pub(super) workers: Vec<WorkerView>,
     pub(super) loans: Vec<LoanView>,
-    pub(super) credit: Vec<Favours>,
+    pub(super) credit: Vec<CreditTotals>,
     pub(super) stats: Option<StatsAnswer>,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::guests::{AT_HOST, NOT_LENT};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, RoundResults};
@@ -108,7 +108,7 @@ impl ClusterCollector {
     fn add_lent(&self, state: &mut ClusterState, lender: &str, report: &RoundResults) {
         let lent =
             report.loans.iter().filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
-        for loan in lent.filter(|loan| !loan.is_of_slots()) {
+        for loan in lent.filter(|loan| !loan.is_slot_loan()) {
             let id = loan.worker.to_string();
             let key = key_of(loan.worker.as_str());
             if !state.workers.contains_key(&key) && state.workers.len() < MAX_WORKERS {
@@ -203,9 +203,9 @@ fn largest_credit_entries(report: &RoundResults) -> SortedMap<String, CreditOver
 
 /// Records who borrows slots on the workers of `lender`. Only the lender's report is used, because the lender decides.
 fn add_borrowers(state: &mut ClusterState, lender: &str, report: &RoundResults) {
-    for loan in report.loans.iter().filter(|loan| loan.out && loan.is_of_slots()) {
+    for loan in report.loans.iter().filter(|loan| loan.out && loan.is_slot_loan()) {
         if neighbours::is_neighbour(&loan.peer) {
-            let name = shown::user_of_slots(loan).unwrap_or(&loan.peer);
+            let name = for_display::slot_borrower(loan).unwrap_or(&loan.peer);
             state
                 .workers
                 .entry(key_of(loan.worker.as_str()))
@@ -245,8 +245,8 @@ fn add_workers(state: &mut ClusterState, at: &str, report: &RoundResults, away: 
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
-            not_lent: shown::remark(view, NOT_LENT).map(str::to_owned),
-            host: shown::remark(view, AT_HOST).map(str::to_owned),
+            not_lent: for_display::remark(view, NOT_LENT).map(str::to_owned),
+            host: for_display::remark(view, AT_HOST).map(str::to_owned),
             ..WorkerOverview::default()
         };
         state.workers.insert(key, worker);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::sentences::shown::{is_preliminary, without_counts};
+use mutirao_wire::message_text::for_display::{is_preliminary, without_counts};
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 
 use super::lost_workers::LostWorkers;

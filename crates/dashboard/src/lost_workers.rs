@@ -1,7 +1,7 @@
 //! Tracks lost workers. Their master forgets them, but the dashboard should still show that they are missing.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::{EventKind, HistoryEntry, quote};
 
 use super::events::KEPT_SECONDS;
@@ -34,7 +34,7 @@ impl LostWorkers {
         let key = key_of(&id);
         if self.transitions.get(&key).map_or(self.transitions.len() < MAX_REMEMBERED, |last| last.time <= time) {
             let at = key_of(entry.master.as_str());
-            let home = shown::owner(entry).map_or_else(|| at.clone(), key_of);
+            let home = for_display::lender(entry).map_or_else(|| at.clone(), key_of);
             let name = quote(entry.worker_name.as_deref().unwrap_or(&key), 64);
             let worker = WorkerOverview { id, name, home, at, status: LOST.into(), ..WorkerOverview::default() };
             self.transitions.insert(key, WorkerTransition { time, is_loss: kind == WorkerLost, worker });

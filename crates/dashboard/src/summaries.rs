@@ -5,7 +5,7 @@
 
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::incident::IncidentKind;
-use mutirao_wire::sentences::shown::{self, before, between, is_preliminary};
+use mutirao_wire::message_text::for_display::{self, before, between, is_preliminary};
 use mutirao_wire::{HistoryEntry, LoanView};
 
 use super::key_of;
@@ -17,7 +17,7 @@ pub(super) fn is_routine(kind: &str) -> bool {
 
 /// Whether an entry is about a loan of slots.
 pub(super) fn is_slot_loan(entry: &HistoryEntry) -> bool {
-    entry.loan.as_ref().is_some_and(|loan| loan.as_str().starts_with(LoanView::OF_SLOTS))
+    entry.loan.as_ref().is_some_and(|loan| loan.as_str().starts_with(LoanView::SLOT_LOAN_PREFIX))
 }
 
 pub(super) fn summarise(entry: &HistoryEntry) -> String {
@@ -49,7 +49,7 @@ pub(super) fn summarise(entry: &HistoryEntry) -> String {
         Some(StoreWell) => Some(format!("The disk of {master} works again")),
         Some(Leader) if is_preliminary(entry) => Some(format!("{master} has found the leader")),
         Some(Leader) => Some(format!("{} leads the group", before(before(detail, " leads at term"), " at "))),
-        Some(GroupJoined) if shown::is_founding(entry) => Some(format!("{master} has founded the group")),
+        Some(GroupJoined) if for_display::is_founding(entry) => Some(format!("{master} has founded the group")),
         Some(GroupJoined) if is_preliminary(entry) => Some(format!("{master} is admitted to the group")),
         Some(MemberAdmitted) => between(detail, "`", "`").map(|name| format!("{name} has joined the group")),
         Some(GroupLeft) => Some(format!("{master} has left the group")),
@@ -67,7 +67,7 @@ pub(super) fn summarise(entry: &HistoryEntry) -> String {
 fn summarise_loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
     let detail = entry.detail.as_str();
     let worker = worker(entry);
-    let borrower = key_of(shown::borrower(entry).unwrap_or(&entry.master_name));
+    let borrower = key_of(for_display::borrower(entry).unwrap_or(&entry.master_name));
     let only_slots = is_slot_loan(entry);
     Some(match kind {
         WorkerLent | WorkerBorrowed if only_slots => format!("{worker} helps {borrower}"),

@@ -12,7 +12,7 @@ use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, AppsQuery};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
-use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
+use mutirao_wire::expiry::{CredentialLifetime, ExpiryQuery};
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, TAG_PREFIX, Version};
 use mutirao_wire::{
@@ -46,7 +46,7 @@ pub(super) struct SurveyFindings {
     pub(super) disk: Option<DiskAnswer>,
     pub(super) guests: Option<GuestsAnswer>,
     pub(super) failing: Vec<FailingWorker>,
-    pub(super) credentials: Vec<Lifetime>,
+    pub(super) credentials: Vec<CredentialLifetime>,
     /// The apps as last reported. They cannot be queried without a majority.
     pub(super) apps: Option<Vec<AppView>>,
     /// The shared values about schedules, tags and drained members, by key.
@@ -203,10 +203,10 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
 }
 
 fn is_stuck(job: &JobRecord) -> bool {
-    let codes = job.facts();
+    let codes = job.cause_codes();
     let is_unoffered = codes.cause() == Cause::NotOffered && !codes.help.contains(&Cause::MayBorrow);
     // A busy lender may have a worker that fits.
-    let is_unfit = codes.cause().is_misfit() && !codes.help.contains(&Cause::Busy);
+    let is_unfit = codes.cause().is_unplaceable() && !codes.help.contains(&Cause::Busy);
     (is_unoffered || is_unfit) && job.view.age >= Some(STUCK_AFTER)
 }
 

@@ -5,7 +5,7 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind::{self, *};
-use mutirao_wire::sentences::shown::{self, after, before, between, without_counts};
+use mutirao_wire::message_text::for_display::{self, after, before, between, without_counts};
 use mutirao_wire::{Address, HistoryEntry};
 
 use super::summaries::{is_slot_loan, summarise};
@@ -40,10 +40,10 @@ impl EventFormatter {
         let detail = without_counts(&entry.detail);
         let about = entry.about.clone().unwrap_or_default();
         let has_returned = self.returned.take().as_ref() == Some(&about);
-        let is_borrowed = self.expects_borrowed && shown::owner(entry).is_some();
+        let is_borrowed = self.expects_borrowed && for_display::lender(entry).is_some();
         let Some(kind) = EventKind::parse(&entry.state) else { return vec![summarise(entry)] };
         let line = match kind {
-            _ if shown::is_preliminary(entry) => return Vec::new(),
+            _ if for_display::is_preliminary(entry) => return Vec::new(),
             PeerLearnt => return Vec::new(),
             WorkerJoined | WorkerLeft if has_returned || is_borrowed || self.on_loan.contains(&about) => {
                 return Vec::new();
@@ -56,7 +56,7 @@ impl EventFormatter {
             WorkerReturned | LoanEnded => {
                 self.returned = self.on_loan.remove(&about).then_some(about);
                 if kind == LoanEnded {
-                    format!("{}: {}", summarise(entry), shown::why_ended(detail))
+                    format!("{}: {}", summarise(entry), for_display::why_ended(detail))
                 } else {
                     summarise(entry)
                 }
@@ -67,7 +67,7 @@ impl EventFormatter {
                 format!("{}: {}", summarise(entry), before(detail, " for "))
             }
             Leader => format!("{} at term {}", summarise(entry), between(detail, " at term ", ";").unwrap_or("?")),
-            QuorumLost => match shown::missing_voters(detail) {
+            QuorumLost => match for_display::missing_voters(detail) {
                 Some(names) => format!("no majority without {}; see node status {address}", names.join(", ")),
                 None => detail.to_owned(),
             },
@@ -91,16 +91,16 @@ impl EventFormatter {
     }
 
     fn negotiation(&mut self, kind: EventKind, peer: String, own: &str, detail: &str) -> Vec<String> {
-        if let Some((lender, count)) = shown::request(detail) {
+        if let Some((lender, count)) = for_display::loan_request(detail) {
             let line = format!("{own} asks {lender} for {count}");
             let Some((_, pending)) = self.refusals.get_mut(&peer) else { return vec![line] };
             *pending = Some(line);
             return Vec::new();
         }
         let (last, request) = self.refusals.remove(&peer).unwrap_or_default();
-        let requester = shown::asker(detail);
+        let requester = for_display::requester(detail);
         let outcome = if kind == LoanRefused {
-            let reason = shown::plain_refusal(detail);
+            let reason = for_display::plain_refusal(detail);
             let line = match requester {
                 Some(requester) => format!("{own} refuses {requester}: {}", after(&reason, ": ")),
                 None => reason,

@@ -11,7 +11,7 @@ use mutirao_client::engine::record::SubmissionRecord;
 use mutirao_client::engine::submitter::{EncodedJob, JobSubmitter, SubmitVerdict};
 use mutirao_client::question::each_page_of_jobs;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::Target;
+use mutirao_wire::ServiceMethod;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
 
 /// The timeout for connecting and for each response.
@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Submits `count` sleep jobs. Each has an idempotency key, so resending it does not run it twice. With `local`, they
 /// only run on the master's own workers. Returns the number of accepted jobs.
 pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bool) -> Result<u32, String> {
-    let Target { service, method } = "sleep.run".parse().expect("it is a valid target");
+    let ServiceMethod { service, method } = "sleep.run".parse().expect("it is a valid target");
     let params = Json::new(format!("{{\"ms\":{}}}", job.as_millis())).expect("it is JSON");
     let submit = Submit::new(service, method, params);
     let mut options = JobOptions::default();

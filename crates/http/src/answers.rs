@@ -1,6 +1,6 @@
 //! Converts the core's answers to HTTP responses. Service results are passed through byte for byte.
 
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 use serde_json::json;
 
@@ -57,7 +57,7 @@ impl AnswerFormat {
                 Response::json(&json!({ "error": error.detail, "success": false }))
             }
             (_, Body::Error(error)) => match message.body.clone().take_extra() {
-                Some(Extra::Facts(codes)) => Response::from((**error).clone()).with_cause(codes.cause()),
+                Some(ExtraKeys::CauseCodes(codes)) => Response::from((**error).clone()).with_cause(codes.cause()),
                 _ => (**error).clone().into(),
             },
             (AnswerFormat::Broadcast, Body::BroadcastAnswer(answer)) => {

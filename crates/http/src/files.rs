@@ -7,9 +7,10 @@ use mutirao_auth::{Rights, forbidden, patterns_allow};
 use mutirao_core::{CoreView, DependencyJob};
 use mutirao_http_framing::{Head, Length};
 use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, attempt_of, folder_of, is_file_name, is_optional,
+    AFTER_FILE, AFTER_VERSION_FILE, APP_SET_PREFIX, FILE_NAME_FORM, INPUTS, attempt_of, folder_of, is_file_name,
+    is_optional,
 };
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, JobView, Permission, Role, ServiceName, SetName};
 
@@ -120,7 +121,7 @@ pub(super) fn handle_set(context: &mut RequestContext<'_>) -> HandlerResult {
         return Err(forbidden("only the worker that runs a job can read its inherited variables").into());
     }
     // These files are programs that workers run, so they need the same permission as changing an app.
-    let is_app_set = id.as_str().starts_with(OF_APP);
+    let is_app_set = id.as_str().starts_with(APP_SET_PREFIX);
     if is_app_set && !has_ticket(head, set, caller, view) {
         caller.rights.require(Permission::Admin)?;
         caller.rights.require_method("shell", "run")?;
@@ -158,7 +159,7 @@ fn handle_dependencies(context: &RequestContext<'_>, set: &SetName, folder: &str
         // Include the methods and patterns in the version, so that a worker does not reuse files fetched with other
         // rights or patterns.
         let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
-        let version = format!("{tag} {methods} {}", spelled("%", &[&after.take]).0);
+        let version = format!("{tag} {methods} {}", format_stable("%", &[&after.take]).0);
         return respond(Response::new("text/plain", version.into_bytes()));
     }
     let dependencies = dependencies_of(node, &job, now)?;
@@ -304,7 +305,7 @@ fn transfer(context: &RequestContext<'_>, set: &str, folder: &str) -> HandlerRes
             context.parse_parameter("hold", "true or false", |text| text.parse().ok())?.unwrap_or(true),
         ),
         _ if name.is_empty() => FileOperation::List,
-        _ if !is_file_name(&name) => return Err(invalid("name", &name, FILE_NAME)),
+        _ if !is_file_name(&name) => return Err(invalid("name", &name, FILE_NAME_FORM)),
         "PUT" => put(head)?,
         method => FileOperation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
     };

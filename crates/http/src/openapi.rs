@@ -2,7 +2,7 @@
 //! needs an entry in that file; a new task does not. `.ci/openapi` checks the document against a running node.
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
-use mutirao_wire::schema::{Form, TaskSchema, any_of, http_tasks};
+use mutirao_wire::schema::{ObjectForm, TaskSchema, any_of, http_tasks};
 use mutirao_wire::{JobTask, Permission};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -156,7 +156,7 @@ impl OpenApiBuilder<'_> {
     }
 
     /// Adds an answer's schema to the components, and returns a reference to it.
-    fn answer(&mut self, form: &Form) -> Value {
+    fn answer(&mut self, form: &ObjectForm) -> Value {
         self.components["schemas"][form.title] = form.json();
         reference("schemas", form.title)
     }
@@ -170,7 +170,7 @@ impl OpenApiBuilder<'_> {
     }
 
     /// The schema of a request body that matches any of `requests`.
-    fn body(&self, task: &str, requests: &[(Form, Permission)], mut example: Option<Value>) -> Value {
+    fn body(&self, task: &str, requests: &[(ObjectForm, Permission)], mut example: Option<Value>) -> Value {
         let schemas = requests.iter().map(|(form, needs)| {
             let mut schema = form.request_json();
             for field in &form.fields {

@@ -320,7 +320,7 @@ mod tests {
         let request = AdmissionRequest { proof: MemberProof::new("a", b"abc"), ..AdmissionRequest::default() };
         let (refusal, cause) =
             handle_request(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
-        assert_eq!([cause, mutirao_wire::sentences::of_admission(None, &refusal.detail)], [Cause::Revoked; 2]);
+        assert_eq!([cause, mutirao_wire::message_text::admission_cause(None, &refusal.detail)], [Cause::Revoked; 2]);
         assert_eq!(
             join(&home, "a", 2000 * DAY).err().unwrap().to_string(),
             "the lab has revoked this membership; joining again needs a new invitation"

@@ -14,7 +14,7 @@ use mutirao_transport::blocking::BlockingStream;
 use mutirao_transport::blocking::http::{ResponseInfo, request};
 use mutirao_transport::tls::{ANY_MASTER, TrustStore, client_config};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Address, quote, sentences};
+use mutirao_wire::{Address, message_text, quote};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{AdmissionAnswer, AdmissionRequest};
@@ -222,7 +222,7 @@ fn post(
     let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
         200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or("the answer is invalid")?)),
-        401 if sentences::of_admission(json["cause"].as_str(), &detail) == Cause::Revoked => {
+        401 if message_text::admission_cause(json["cause"].as_str(), &detail) == Cause::Revoked => {
             Ok(Err(CredentialError::Revoked))
         }
         401 => Ok(Err(CredentialError::Refused(detail))),

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use mutirao_wire::terminal::Mount;
+use mutirao_wire::terminal::MountKind;
 
 /// The directory for this user's state: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows. It need not exist.
@@ -30,7 +30,7 @@ fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Res
 
 /// Whether the path is on a network file system. It need not exist. Always false except on Linux.
 pub fn is_on_network(path: &Path) -> bool {
-    mount_kind(path) != Mount::Local
+    mount_kind(path) != MountKind::Local
 }
 
 /// The file system magic numbers of Weka, GFS2, OCFS2, PanFS and OrangeFS.
@@ -56,14 +56,14 @@ fn has_kerberos(mounts: &str, path: &Path) -> bool {
     innermost.is_some_and(|(_, options)| options.contains("sec=krb5"))
 }
 
-pub(crate) fn mount_kind(path: &Path) -> Mount {
+pub(crate) fn mount_kind(path: &Path) -> MountKind {
     match filesystem_type(path) {
-        found if CLUSTER_FILESYSTEMS.contains(&found) || AFS.contains(&found) => Mount::Network,
+        found if CLUSTER_FILESYSTEMS.contains(&found) || AFS.contains(&found) => MountKind::Network,
         // NFS, Ceph, Lustre, GPFS and BeeGFS.
-        0x6969 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => Mount::Network,
+        0x6969 | 0xc36400 | 0xbd00bd0 | 0x47504653 | 0x19830326 => MountKind::Network,
         // CIFS, SMB2, and FUSE for GlusterFS and sshfs.
-        0xff534d42 | 0xfe534d42 | 0x65735546 => Mount::Opaque,
-        _ => Mount::Local,
+        0xff534d42 | 0xfe534d42 | 0x65735546 => MountKind::Opaque,
+        _ => MountKind::Local,
     }
 }
 

@@ -122,7 +122,7 @@ impl BackendTarget {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", &url));
         let (_, port) = [("http", 80), ("https", 443)].into_iter().find(|it| it.0 == scheme).ok_or_else(invalid)?;
         let rest = rest.trim_end_matches('/');
-        let address = if url.contains("://") { rest.parse() } else { Address::typed(rest) };
+        let address = if url.contains("://") { rest.parse() } else { Address::parse_user_input(rest) };
         let address: Address = address.or_else(|_| format!("{rest}:{port}").parse()).map_err(|_| invalid())?;
         if !(1..=1000).contains(&weight) {
             return Err(format!("the weight of {url} is invalid; expected a whole number from 1 to 1000"));

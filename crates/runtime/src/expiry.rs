@@ -5,29 +5,31 @@ use std::collections::HashSet;
 
 use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
-use mutirao_wire::expiry::{Lifetime, Urgency};
+use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
 
 use crate::metrics::page::MetricValue::Gauge;
 use crate::metrics::page::MetricsPage;
 
 /// The metrics of these credentials, in the Prometheus text format. No two may have the same holder and kind.
-pub fn metrics(lifetimes: &[Lifetime]) -> String {
+pub fn metrics(lifetimes: &[CredentialLifetime]) -> String {
     let now = wall_clock().as_secs();
     let mut page = MetricsPage::default();
-    let mut add = |name, help, value: &dyn Fn(&Lifetime) -> u64| {
+    let mut add = |name, help, value: &dyn Fn(&CredentialLifetime) -> u64| {
         let metric = page.metric(name, help);
         for lifetime in lifetimes {
             metric.add(&[("kind", lifetime.kind.as_str()), ("holder", &lifetime.holder)], Gauge(value(lifetime)));
         }
     };
     add("credential_expiry_timestamp_seconds", "When a token or certificate expires.", &|it| it.expires);
-    add("credential_expires_soon", "1 if it should be renewed now.", &|it| (it.urgency(now) >= Urgency::Soon).into());
+    add("credential_expires_soon", "1 if it should be renewed now.", &|it| {
+        (it.urgency(now) >= ExpiryUrgency::Soon).into()
+    });
     page.into_text()
 }
 
 /// Keeps only the most urgent lifetime for each holder and kind, since holder names need not be unique. Sorts the
 /// result by urgency.
-pub fn most_urgent_of_each(mut all: Vec<Lifetime>) -> Vec<Lifetime> {
+pub fn most_urgent_of_each(mut all: Vec<CredentialLifetime>) -> Vec<CredentialLifetime> {
     let now = wall_clock().as_secs();
     let mut seen = HashSet::new();
     all.order_by_key(|it| (Reverse(it.urgency(now)), it.expires));

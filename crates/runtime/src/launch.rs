@@ -78,7 +78,7 @@ pub struct ProtocolConfig {
     pub(crate) slots: SlotConfig,
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
     /// The resources that a worker reports to its master. A memory of 0 stands for all that the process may use.
-    pub resources: mutirao_wire::needs::Stock,
+    pub resources: mutirao_wire::needs::WorkerResources,
     /// Whether the node belongs to a lab, where each user has their own batch names.
     pub is_lab: bool,
     /// The node's tag. An empty string clears the tag from a previous start, and `None` keeps it.

@@ -13,7 +13,7 @@ use mutirao_process::tree::ProcessTree;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::spoken;
-use mutirao_wire::{Call, Json, MAX_JOB_TIME, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
+use mutirao_wire::{AttemptProgress, Call, Json, MAX_JOB_TIME, MAX_OUTPUT_BYTES, Stream, Watch};
 use serde_json::Value;
 
 use super::cache::{CacheTicket, ResultCache};
@@ -84,7 +84,7 @@ pub(super) struct ActiveRun {
     pub(super) run: Run,
     pub(super) workspace: Option<Arc<Workspace>>,
     /// The resources granted to the run, if its job has needs.
-    pub(super) grant: Option<Arc<mutirao_wire::needs::Allotment>>,
+    pub(super) grant: Option<Arc<mutirao_wire::needs::ResourceGrant>>,
     /// The original deadline, before any extension for setup time or a raised limit.
     deadline: Instant,
     setup_time: Mutex<SetupTime>,
@@ -396,7 +396,7 @@ impl ActiveRun {
     /// Reports a provisional result, which is used if the job ends without a final one.
     pub(super) fn report_progress(&self, result: &Value) {
         if let Some(attempt) = self.run.attempt.clone() {
-            self.report.progress(Progress { attempt, result: Json::of(result) });
+            self.report.progress(AttemptProgress { attempt, result: Json::of(result) });
         }
     }
 

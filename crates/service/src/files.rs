@@ -10,10 +10,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mutirao_wire::Json;
-use mutirao_wire::checkpoint::{Unkept, time_to_stop};
+use mutirao_wire::checkpoint::{UnsavedOutput, max_stop_time};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
-use mutirao_wire::terminal::Variables;
+use mutirao_wire::terminal::InheritedVariables;
 
 use super::STOP_GRACE;
 use super::checkpoint::Checkpoint;
@@ -67,7 +67,7 @@ pub struct Workspace {
     pub checkpoint: Option<Arc<Checkpoint>>,
     /// For a run that resumes from a checkpoint, the output that earlier attempts wrote outside it.
     #[doc(hidden)]
-    pub unsaved_outputs: OnceLock<Unkept>,
+    pub unsaved_outputs: OnceLock<UnsavedOutput>,
     /// The `PARAMS` of the assignment and their parsed form, which is empty for services other than `shell`.
     #[doc(hidden)]
     pub command: Option<(Json, Arc<CommandSpec>)>,
@@ -79,7 +79,7 @@ pub struct Workspace {
     pub setups: Option<super::setup::SetupAccess>,
     /// Asks the master whether the command may still start.
     pub(super) start_check: OnceLock<MasterCallback<Result<(), crate::Failure>>>,
-    pub(super) variables: OnceLock<MasterCallback<io::Result<Variables>>>,
+    pub(super) variables: OnceLock<MasterCallback<io::Result<InheritedVariables>>>,
     /// The time between TERM and KILL, and the time from the request to stop until KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
@@ -121,7 +121,7 @@ impl Workspace {
     #[doc(hidden)]
     pub fn set_stop(&mut self, requested: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
         self.grace = requested.min(limit);
-        self.time_to_stop = time_to_stop(requested, checkpoint.is_some()).min(limit);
+        self.time_to_stop = max_stop_time(requested, checkpoint.is_some()).min(limit);
         self.checkpoint = checkpoint.map(|paths| Arc::new(Checkpoint::new(self.dir(), paths)));
     }
 
@@ -138,7 +138,7 @@ impl Workspace {
 
     /// Sets the function that fetches the variables of `--inherit-env`.
     #[doc(hidden)]
-    pub fn set_variables_source(&self, fetch: impl Fn() -> io::Result<Variables> + Send + Sync + 'static) {
+    pub fn set_variables_source(&self, fetch: impl Fn() -> io::Result<InheritedVariables> + Send + Sync + 'static) {
         self.variables.get_or_init(|| MasterCallback(AssertUnwindSafe(Box::new(fetch))));
     }
 

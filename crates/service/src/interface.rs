@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_state_machine::{Outcome, Run, RunId};
-use mutirao_wire::needs::Allotment;
+use mutirao_wire::needs::ResourceGrant;
 
 use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Service, Workspace};
 
@@ -44,7 +44,7 @@ pub trait Services: Send {
 
     /// Records the resources granted to a run, before it starts. Never blocks.
     #[doc(hidden)]
-    fn set_grant(&self, _run: RunId, _grant: &Arc<Allotment>) {}
+    fn set_grant(&self, _run: RunId, _grant: &Arc<ResourceGrant>) {}
 
     /// Raises the timeout and the memory limit (in bytes) of an active run. Never blocks.
     #[doc(hidden)]
@@ -114,7 +114,7 @@ impl Services for Executor {
         Executor::run_inline(self, run)
     }
 
-    fn set_grant(&self, run: RunId, grant: &Arc<Allotment>) {
+    fn set_grant(&self, run: RunId, grant: &Arc<ResourceGrant>) {
         self.runs.set_grant(run, grant);
     }
 

@@ -61,7 +61,7 @@ pub use mutirao_process::tree::use_guards;
 use mutirao_state_machine::Run;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
+use mutirao_wire::{AttemptProgress, Call, Json, MAX_JSON_BYTES, ServiceOffer, Stream, json_mistake};
 pub use program::{PYTHON_MODULE, manifest_help};
 pub use resources::{check_devices, usable_memory, variables as allotment_variables};
 use serde_json::Value;
@@ -185,7 +185,7 @@ pub trait Report: Send + Sync + 'static {
 
     /// Reports a job's output so far. The master keeps it in case the job gets no other result.
     #[doc(hidden)]
-    fn progress(&self, _progress: Progress) {}
+    fn progress(&self, _progress: AttemptProgress) {}
 
     /// Reports the cause of a run's imminent failure, for which the published [`Outcome`] has no field.
     #[doc(hidden)]

@@ -13,7 +13,7 @@ use std::sync::LazyLock;
 use std::{env, fs};
 
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::terminal::Variables;
+use mutirao_wire::terminal::InheritedVariables;
 use mutirao_wire::{Json, MAX_QUOTE, quote};
 use serde_json::json;
 
@@ -110,9 +110,9 @@ pub(crate) struct MissingLocale {
 }
 
 /// The time zone and locale variables for a command. `None` if it should keep the worker's.
-fn wanted_variables(spec: &CommandSpec, inherited: Option<&Variables>) -> Option<BTreeMap<String, String>> {
+fn wanted_variables(spec: &CommandSpec, inherited: Option<&InheritedVariables>) -> Option<BTreeMap<String, String>> {
     let mut wanted = match (inherited, &spec.locale) {
-        (Some(Variables(all)), _) => {
+        (Some(InheritedVariables(all)), _) => {
             let own = all.iter().filter(|(name, _)| is_locale_variable(name));
             own.map(|(name, value)| (name.clone(), value.to_string_lossy().into_owned())).collect()
         }
@@ -134,7 +134,11 @@ fn wanted_variables(spec: &CommandSpec, inherited: Option<&Variables>) -> Option
 }
 
 /// Gives a command the time zone and the locale of its job. Variables that it has already take precedence.
-pub(crate) fn apply(command: &mut Command, spec: &CommandSpec, inherited: Option<&Variables>) -> MissingLocale {
+pub(crate) fn apply(
+    command: &mut Command,
+    spec: &CommandSpec,
+    inherited: Option<&InheritedVariables>,
+) -> MissingLocale {
     let mut missing = MissingLocale::default();
     let (Some(wanted), false) = (wanted_variables(spec, inherited), cfg!(windows)) else { return missing };
     // Accept the worker's own value without checking it: it works as well here as in a terminal.

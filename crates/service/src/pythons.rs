@@ -12,7 +12,7 @@ use std::{env, fs, thread};
 
 use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_sorted::SortedSet;
-use mutirao_wire::setup::PYTHON;
+use mutirao_wire::setup::PYTHON_PREFIX;
 use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON};
 
 /// The oldest Python 3 minor version that the `mutirao` package supports.
@@ -36,7 +36,7 @@ static INTERPRETERS: LazyLock<Vec<(PythonMinor, PathBuf)>> = LazyLock::new(|| {
 /// The Python capabilities that a worker advertises, such as `python3-11` and `python3-14t`.
 pub fn names() -> Vec<String> {
     let versions = SortedSet::from_iter(INTERPRETERS.iter().map(|(minor, _)| *minor));
-    versions.iter().map(|(number, kind)| format!("{PYTHON}{number}{kind}")).collect()
+    versions.iter().map(|(number, kind)| format!("{PYTHON_PREFIX}{number}{kind}")).collect()
 }
 
 /// The capability names for the default `python3` of local commands, guests and circle members, each under its own

@@ -3,7 +3,7 @@
 use std::env;
 
 use mutirao_wire::ServiceName;
-use mutirao_wire::needs::{Allotment, Stock};
+use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use serde_json::{Map, Value};
 
 /// The resource name for the devices in [`DEVICES`].
@@ -35,7 +35,7 @@ pub(super) fn parse_devices(list: &str) -> Vec<String> {
 ///
 /// # Errors
 /// A message, if `CUDA_VISIBLE_DEVICES` lists fewer.
-pub fn check_devices(resources: &Stock) -> Result<(), String> {
+pub fn check_devices(resources: &WorkerResources) -> Result<(), String> {
     let claimed =
         resources.named.all().iter().find(|(name, _)| name.as_str() == GPU).map(|(_, count)| count.unwrap_or(1));
     match claimed.zip(visible_devices().map(|devices| devices.len())) {
@@ -47,7 +47,7 @@ pub fn check_devices(resources: &Stock) -> Result<(), String> {
 }
 
 /// The ids of the granted units of each counted resource. GPU ids are those of this process's environment.
-fn units(grant: &Allotment) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
+fn units(grant: &ResourceGrant) -> impl Iterator<Item = (&ServiceName, Vec<String>)> {
     grant.units.iter().map(|(name, units)| {
         let devices = if name.as_str() == GPU { visible_devices().unwrap_or_default() } else { Vec::new() };
         let device_id = |unit: &u32| devices.get(*unit as usize).cloned().unwrap_or_else(|| unit.to_string());
@@ -56,7 +56,7 @@ fn units(grant: &Allotment) -> impl Iterator<Item = (&ServiceName, Vec<String>)>
 }
 
 /// The environment variables that describe a resource grant to a job's command or an app instance.
-pub fn variables(grant: Option<&Allotment>) -> Vec<(String, String)> {
+pub fn variables(grant: Option<&ResourceGrant>) -> Vec<(String, String)> {
     let mut variables = vec![("JOB_SLOTS".to_owned(), grant.map_or(1, |it| it.needs.slots()).to_string())];
     if crate::SlurmAllocation::current().is_some() {
         variables.push(("SLURM_CPUS_PER_TASK".to_owned(), variables[0].1.clone()));
@@ -72,14 +72,14 @@ pub fn variables(grant: Option<&Allotment>) -> Vec<(String, String)> {
 
 /// The CUDA ids of a run's GPUs, if it needs any. The inner `None` means all GPUs of the machine, which applies if the
 /// worker neither counts them nor is limited to some.
-pub(super) fn gpus(grant: &Allotment) -> Option<Option<Vec<String>>> {
+pub(super) fn gpus(grant: &ResourceGrant) -> Option<Option<Vec<String>>> {
     let counted = units(grant).find(|(name, units)| name.as_str() == GPU && !units.is_empty());
     let is_needed = grant.needs.named().iter().any(|(name, _)| name.as_str() == GPU);
     is_needed.then(|| counted.map(|(_, units)| units).or_else(visible_devices))
 }
 
 /// The JSON fields that describe the grant in a request to a service program, each preceded by a comma.
-pub(super) fn json_fields(grant: &Allotment) -> String {
+pub(super) fn json_fields(grant: &ResourceGrant) -> String {
     let memory = grant.needs.memory().map(|bytes| format!(",\"MEMORY\":{bytes}")).unwrap_or_default();
     let named: Map<String, Value> = units(grant).map(|(name, units)| (name.to_string(), units.into())).collect();
     format!(",\"SLOTS\":{}{memory},\"NEEDS\":{}", grant.needs.slots(), Value::Object(named))

@@ -10,7 +10,7 @@ use std::{io, mem};
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Outcome, RunId};
-use mutirao_wire::needs::Allotment;
+use mutirao_wire::needs::ResourceGrant;
 
 use super::active_run::{ActiveRun, ExecutorStats, RunStopReason};
 use super::cache::ResultCache;
@@ -28,7 +28,7 @@ pub(super) struct RunTable {
     /// Threads for the runs of Rust services.
     pub(super) pool: ServicePool,
     /// The resource grants of runs that are about to start. The core drops a grant when its run has ended.
-    grants: Mutex<Vec<(RunId, Weak<Allotment>)>>,
+    grants: Mutex<Vec<(RunId, Weak<ResourceGrant>)>>,
     state: Mutex<RunTableState>,
     changed: Condvar,
 }
@@ -81,14 +81,14 @@ impl RunTable {
     }
 
     /// Records the resource grant of a run, which may start later or never.
-    pub(super) fn set_grant(&self, run: RunId, grant: &Arc<Allotment>) {
+    pub(super) fn set_grant(&self, run: RunId, grant: &Arc<ResourceGrant>) {
         let mut grants = self.grants.lock().expect("no holder of this lock panics");
         grants.retain(|(_, grant)| grant.strong_count() > 0);
         grants.push((run, Arc::downgrade(grant)));
     }
 
     /// Takes the resource grant of a run that is starting.
-    pub(super) fn take_grant(&self, run: RunId) -> Option<Arc<Allotment>> {
+    pub(super) fn take_grant(&self, run: RunId) -> Option<Arc<ResourceGrant>> {
         let mut grants = self.grants.lock().expect("no holder of this lock panics");
         let at = grants.iter().position(|(it, _)| *it == run)?;
         grants.swap_remove(at).1.upgrade()

@@ -12,7 +12,7 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::{Config, Identity, Input, QueueConfig, RestoreHistory, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
-use mutirao_wire::slots::{FEATURES, GUEST, ISOLATED};
+use mutirao_wire::slots::{FEATURES_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
@@ -80,7 +80,7 @@ pub(super) struct SimMachine {
     pub(super) pending_course_state: Option<CourseState>,
     /// The guest jobs that the master saved at its last shutdown. `None` if it returns them to the borrower instead of
     /// saving them.
-    pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
+    pub(super) guests: Option<Vec<mutirao_wire::slots::StoredGuest>>,
     /// The master last seen at each peer address.
     pub(super) expected_masters: Vec<(Address, ExpectedMaster)>,
     /// How often this master has archived a group.
@@ -299,8 +299,8 @@ fn offers(host: HostId, plan: &Plan) -> Input {
         None if plan.kind == super::Kind::Fleet => vec!["shell"],
         None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
-    let mark = plan.slots.lendable.contains(&host).then(|| offer("system", &[FEATURES]));
-    let methods: &[&str] = if plan.slots.isolates { &["run", GUEST, ISOLATED] } else { &["run"] };
+    let mark = plan.slots.lendable.contains(&host).then(|| offer("system", &[FEATURES_METHOD]));
+    let methods: &[&str] = if plan.slots.isolates { &["run", GUEST_METHOD, ISOLATED_METHOD] } else { &["run"] };
     Input::Offers(services.into_iter().map(|service| offer(service, methods)).chain(mark).collect())
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Run, RunId};
-use mutirao_wire::needs::Stock;
+use mutirao_wire::needs::WorkerResources;
 use serde_json::{Value, json};
 
 use crate::client::{ClientAction, ClientRequest, SentRequest, SimClient};
@@ -60,8 +60,8 @@ impl SimResources {
     }
 
     /// These resources as a worker reports them to its master.
-    pub(super) fn to_worker_resources(self) -> Stock {
-        let mut resources = Stock { memory: self.memory, ..Stock::default() };
+    pub(super) fn to_worker_resources(self) -> WorkerResources {
+        let mut resources = WorkerResources { memory: self.memory, ..WorkerResources::default() };
         for text in self.named().iter() {
             resources.named.add(text).expect("the name and its count are valid");
         }

@@ -2,28 +2,28 @@
 //! an app instance fits.
 
 use mutirao_wire::Needs;
-use mutirao_wire::needs::{MAX_STOCKED, Stock};
+use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
 use mutirao_wire::software::is_later_glibc;
 
 /// The free slots, memory and named resources of a worker.
 #[derive(Clone, Copy, Debug)]
 pub struct FreeResources<'a> {
     /// The worker's total resources. `None` for an older or third-party worker, which can only run jobs without needs.
-    total: Option<&'a Stock>,
+    total: Option<&'a WorkerResources>,
     slots: u32,
     memory: u64,
     /// The free amount of each named resource, in the order in which the worker lists them.
-    named: [u32; MAX_STOCKED],
+    named: [u32; MAX_WORKER_RESOURCES],
 }
 
 impl<'a> FreeResources<'a> {
     /// The free resources of an idle worker.
-    pub fn new(slots: u32, resources: Option<&'a Stock>) -> FreeResources<'a> {
+    pub fn new(slots: u32, resources: Option<&'a WorkerResources>) -> FreeResources<'a> {
         let mut remaining = FreeResources {
             total: resources,
             slots,
             memory: resources.map_or(0, |resources| resources.memory),
-            named: [0; MAX_STOCKED],
+            named: [0; MAX_WORKER_RESOURCES],
         };
         for (free, (_, count)) in
             remaining.named.iter_mut().zip(resources.into_iter().flat_map(|resources| resources.named.all()))
@@ -39,14 +39,18 @@ impl<'a> FreeResources<'a> {
     }
 
     /// The worker's total resources, if it reports them.
-    pub fn total_resources(&self) -> Option<&'a Stock> {
+    pub fn total_resources(&self) -> Option<&'a WorkerResources> {
         self.total
     }
 
     /// The free memory and named resources, if the worker reports its resources.
-    pub fn free_resources(&self) -> Option<Stock> {
+    pub fn free_resources(&self) -> Option<WorkerResources> {
         let resources = self.total?;
-        Some(Stock { memory: self.memory, named: resources.named.reduced_to(&self.named), ..resources.clone() })
+        Some(WorkerResources {
+            memory: self.memory,
+            named: resources.named.reduced_to(&self.named),
+            ..resources.clone()
+        })
     }
 
     /// For each named resource in `needs`, its index in the worker's list and the amount that the job takes. An item is
@@ -131,8 +135,8 @@ impl<'a> FreeResources<'a> {
 mod tests {
     use super::*;
 
-    fn worker_resources(memory: u64, named: &[&str]) -> Stock {
-        let mut resources = Stock { memory, ..Stock::default() };
+    fn worker_resources(memory: u64, named: &[&str]) -> WorkerResources {
+        let mut resources = WorkerResources { memory, ..WorkerResources::default() };
         for text in named.iter() {
             resources.named.add(text).unwrap();
         }
@@ -147,7 +151,7 @@ mod tests {
     fn a_checkpointing_job_takes_one_slot_of_a_supporting_worker() {
         let needs = Needs::default().with_checkpoints().unwrap();
         let older = worker_resources(1, &["gpu=1"]);
-        let newer = Stock { checkpoints: true, ..older.clone() };
+        let newer = WorkerResources { checkpoints: true, ..older.clone() };
         assert!(
             !needs.is_large()
                 && !FreeResources::new(1, None).fits(&needs)

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Dialect, Probe, RequestId, ServerId, Session, Turn};
+use mutirao_wire::{Dialect, PeerProbe, RequestId, ServerId, Session, Turn};
 
 use super::LinkId;
 
@@ -74,8 +74,8 @@ impl LinkOwner {
 /// Creates the session for an outbound link. `is_known_course` is set if the operator configured the peer as generation
 /// 2026/2.
 pub fn outbound_session(link: LinkId, dialect: Option<Dialect>, is_known_course: bool) -> Session {
-    let heartbeats = if is_known_course { Probe::CourseHeartbeats } else { Probe::Heartbeats };
-    let probes = [(LinkOwner::Registry, heartbeats), (LinkOwner::LoadPolls, Probe::Load)];
+    let heartbeats = if is_known_course { PeerProbe::CourseHeartbeats } else { PeerProbe::Heartbeats };
+    let probes = [(LinkOwner::Registry, heartbeats), (LinkOwner::LoadPolls, PeerProbe::Load)];
     let probe = probes.into_iter().find(|(owner, _)| owner.owns(link)).map(|(_, probe)| probe);
     Session::opened(dialect).with_probe(probe)
 }

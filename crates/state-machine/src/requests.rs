@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::sentences;
+use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
@@ -245,7 +245,7 @@ impl<P> RequestTracker<P> {
         let Some(connection) = self.connections.remove(&link) else { return };
         let failure = match connection.is_open {
             true => RequestFailure::Disconnected,
-            false if sentences::is_connection_refused(reason) => RequestFailure::Refused,
+            false if message_text::is_connection_refused(reason) => RequestFailure::Refused,
             false => RequestFailure::Failed,
         };
         self.retry_or_fail(connection, failure, reason, now);

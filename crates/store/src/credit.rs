@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;
@@ -49,7 +49,7 @@ pub struct CreditStore {
 
 impl CreditStore {
     /// Opens the store and loads its totals. Logs a warning and returns `None` if the file must not be overwritten.
-    pub fn open(dir: &DataDir) -> Option<(CreditStore, Vec<Favours>)> {
+    pub fn open(dir: &DataDir) -> Option<(CreditStore, Vec<CreditTotals>)> {
         match load(dir) {
             Ok(stored) => Some((CreditStore { dir: dir.clone(), writer: None }, stored)),
             Err(error) => {
@@ -61,7 +61,7 @@ impl CreditStore {
     }
 
     /// Queues the totals for writing without blocking. A failed write is logged and retried.
-    pub fn save(&mut self, totals: Vec<Favours>) {
+    pub fn save(&mut self, totals: Vec<CreditTotals>) {
         if self.writer.is_none() {
             let started = SnapshotWriter::start(self.dir.clone(), FILE, |dir, stored| dir.replace_json(FILE, stored));
             let warn = |error: &io::Error| log::warn!("state: cannot start a thread for {FILE}: {error}");
@@ -74,7 +74,7 @@ impl CreditStore {
 }
 
 /// The stored totals. A damaged file is renamed, with a warning, and counts as empty.
-pub(super) fn load(dir: &DataDir) -> io::Result<Vec<Favours>> {
+pub(super) fn load(dir: &DataDir) -> io::Result<Vec<CreditTotals>> {
     let damage = match dir.read(FILE).and_then(|bytes| bytes.map_or(Ok(Vec::new()), |bytes| parse(&bytes))) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
         other => return other,
@@ -87,7 +87,7 @@ pub(super) fn load(dir: &DataDir) -> io::Result<Vec<Favours>> {
 }
 
 /// Parses the file. Fails with `InvalidData` if it is corrupt.
-fn parse(bytes: &[u8]) -> io::Result<Vec<Favours>> {
+fn parse(bytes: &[u8]) -> io::Result<Vec<CreditTotals>> {
     let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let CreditFileHeader { format } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
     if format != FORMAT {
@@ -95,7 +95,7 @@ fn parse(bytes: &[u8]) -> io::Result<Vec<Favours>> {
     }
     let CreditFile { peers, .. } = serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
     let to_credit = |(peer, totals): (String, StoredCredit)| {
-        Ok(Favours {
+        Ok(CreditTotals {
             peer: ServerId::new(peer).ok_or_else(|| damaged("a key of `peers` is no id".to_owned()))?,
             name: totals.name,
             lent: Duration::from_millis(totals.lent_ms),
@@ -107,9 +107,9 @@ fn parse(bytes: &[u8]) -> io::Result<Vec<Favours>> {
     peers.into_iter().map(to_credit).collect()
 }
 
-fn to_stored(totals: Vec<Favours>) -> CreditFile {
+fn to_stored(totals: Vec<CreditTotals>) -> CreditFile {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let peers = totals.into_iter().map(|Favours { peer, name, lent, borrowed, .. }| {
+    let peers = totals.into_iter().map(|CreditTotals { peer, name, lent, borrowed, .. }| {
         (peer.to_string(), StoredCredit { name, lent_ms: millis(lent), borrowed_ms: millis(borrowed) })
     });
     CreditFile { format: FORMAT, peers: peers.collect() }

@@ -16,9 +16,9 @@ use std::time::{Duration, SystemTime};
 
 use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::doctor::LOW_BELOW;
-use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::doctor::DISK_LOW_BYTES;
+use mutirao_wire::files::{FolderListing, HOLD, MAX_FILES};
+use mutirao_wire::stable_text::format_stable;
 use uuid::Uuid;
 
 use super::disk::if_found;
@@ -161,28 +161,30 @@ impl FileStore {
     }
 
     /// Lists the files of one folder. The cost does not depend on the other folders.
-    pub fn list(&self, set: &str, folder: &str) -> io::Result<Listing> {
+    pub fn list(&self, set: &str, folder: &str) -> io::Result<FolderListing> {
         let dir = self.set_dir(set);
         let stems = self.stems(set, folder)?;
         // Check `.part` first, so that a file is not missed if it is completed concurrently.
         let names = stems.iter().flat_map(|stem| [format!("{stem}.part"), format!("{stem}.file")]);
         let candidates = names.filter_map(|name| SetDirEntry::parse(&dir, &name)).collect();
-        let mut listing = Listing { max_bytes: Some(self.max_bytes), ..Listing::default() };
+        let mut listing = FolderListing { max_bytes: Some(self.max_bytes), ..FolderListing::default() };
         let mut state = String::new();
         for (SetDirEntry { path, name, is_complete, .. }, bytes) in self.describe(&dir, candidates)? {
             if is_complete && let Some(metadata) = if_found(path.metadata())? {
                 let [created, modified] = [metadata.created(), metadata.modified()].map(|time| {
                     let time = time.ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
                     Some(match cfg!(windows) {
-                        true => {
-                            spelled("SystemTime { intervals: % }", &[&(WINDOWS_1970 + (time.as_nanos() / 100) as u64)])
-                        }
-                        false => {
-                            spelled("SystemTime { tv_sec: %, tv_nsec: % }", &[&time.as_secs(), &time.subsec_nanos()])
-                        }
+                        true => format_stable(
+                            "SystemTime { intervals: % }",
+                            &[&(WINDOWS_1970 + (time.as_nanos() / 100) as u64)],
+                        ),
+                        false => format_stable(
+                            "SystemTime { tv_sec: %, tv_nsec: % }",
+                            &[&time.as_secs(), &time.subsec_nanos()],
+                        ),
                     })
                 });
-                state += &spelled("(%, %, %, %)", &[&name, &bytes, &created, &modified]).0;
+                state += &format_stable("(%, %, %, %)", &[&name, &bytes, &created, &modified]).0;
             }
             if is_complete { &mut listing.files } else { &mut listing.partial }.insert(name, bytes);
         }
@@ -439,7 +441,7 @@ pub(super) fn convert(from: &DataDir, to: &DataDir) -> Result<(), StateError> {
 }
 
 fn available_bytes(dir: &Path, reserved: u64) -> u64 {
-    free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(LOW_BELOW).saturating_sub(reserved)
+    free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(DISK_LOW_BYTES).saturating_sub(reserved)
 }
 
 /// Fails with `StorageFull` unless the disk of `dir` can take `bytes` in addition to the `reserved` bytes.

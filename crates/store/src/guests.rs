@@ -5,7 +5,7 @@
 
 use std::{fs, io};
 
-use mutirao_wire::slots::KeptGuest;
+use mutirao_wire::slots::StoredGuest;
 use serde::{Deserialize, Serialize};
 
 use super::DataDir;
@@ -22,31 +22,31 @@ struct GuestsFile {
 }
 
 /// Reads the stored guests, and deletes the file.
-pub fn take(dir: &DataDir) -> Vec<KeptGuest> {
+pub fn take(dir: &DataDir) -> Vec<StoredGuest> {
     let stored = dir.read(FILE).ok().flatten().and_then(|bytes| serde_json::from_slice::<GuestsFile>(&bytes).ok());
     // A leftover file is harmless, because no worker will claim its guests again.
     let _: io::Result<()> = fs::remove_file(dir.join(FILE));
     let guests = stored.filter(|stored| stored.format == FORMAT).map(|stored| stored.guests).unwrap_or_default();
-    guests.iter().filter_map(|text| KeptGuest::parse(text)).collect()
+    guests.iter().filter_map(|text| StoredGuest::parse(text)).collect()
 }
 
 /// Durably replaces the stored guests.
-pub fn save(dir: &DataDir, guests: &[KeptGuest]) -> io::Result<()> {
+pub fn save(dir: &DataDir, guests: &[StoredGuest]) -> io::Result<()> {
     if guests.is_empty() && !dir.join(FILE).exists() {
         return Ok(());
     }
-    dir.replace_json(FILE, &GuestsFile { format: FORMAT, guests: guests.iter().map(KeptGuest::to_text).collect() })
+    dir.replace_json(FILE, &GuestsFile { format: FORMAT, guests: guests.iter().map(StoredGuest::to_text).collect() })
 }
 
 /// Stores guests on its own thread, which starts with the first guest.
 #[derive(Debug, Default)]
-pub struct GuestWriter(Option<SnapshotWriter<Vec<KeptGuest>>>);
+pub struct GuestWriter(Option<SnapshotWriter<Vec<StoredGuest>>>);
 
 impl GuestWriter {
     /// A non-blocking version of [`save`]. Failures are logged.
-    pub fn save(&mut self, dir: &DataDir, guests: Vec<KeptGuest>) {
+    pub fn save(&mut self, dir: &DataDir, guests: Vec<StoredGuest>) {
         if self.0.is_none() && !guests.is_empty() {
-            let started = SnapshotWriter::<Vec<KeptGuest>>::start(dir.clone(), FILE, |dir, guests| save(dir, guests));
+            let started = SnapshotWriter::<Vec<StoredGuest>>::start(dir.clone(), FILE, |dir, guests| save(dir, guests));
             self.0 = started.inspect_err(|error| log::warn!("state: cannot start a thread for {FILE}: {error}")).ok();
         }
         if let Some(writer) = &self.0 {

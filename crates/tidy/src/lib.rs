@@ -434,7 +434,7 @@ const MESSAGE_NAMES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal
 
 /// The code that may parse message text: a path prefix, and a substring of the line.
 const MESSAGE_PARSERS: &[(&str, &str)] = &[
-    ("crates/wire/src/sentences/", ""),
+    ("crates/wire/src/message_text/", ""),
     // These modules parse the output of other programs.
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
@@ -499,6 +499,6 @@ fn only_one_module_parses_message_text() {
         (file, "if error.to_string() == REVOKED {"),
     ];
     let good =
-        [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/sentences/mod.rs", bad[0].1)];
+        [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/message_text/mod.rs", bad[0].1)];
     assert_rule_holds(no_message_parsing, &["src", "crates"], &bad, &good);
 }

@@ -1,6 +1,6 @@
 //! Logs warnings about tokens and certificates that will expire soon.
 
-use mutirao_wire::expiry::{Lifetime, Urgency};
+use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
 
 /// The log target for credential renewal. Commands that have no log show only this target.
 pub const LOG: &str = "mutirao::expiry";
@@ -11,13 +11,13 @@ const MAX_REMEMBERED: usize = 8;
 
 /// The most recent warnings about one credential, each as its expiry time and urgency.
 #[derive(Default)]
-pub struct ExpiryWarnings(Vec<(u64, Urgency)>);
+pub struct ExpiryWarnings(Vec<(u64, ExpiryUrgency)>);
 
 impl ExpiryWarnings {
     /// Logs one warning per urgency level, so at most three per credential.
-    pub fn warn_if_due(&mut self, lifetime: &Lifetime, now: u64) {
+    pub fn warn_if_due(&mut self, lifetime: &CredentialLifetime, now: u64) {
         let warning = (lifetime.expires, lifetime.urgency(now));
-        if lifetime.urgency(now) >= Urgency::Soon && !self.0.contains(&warning) {
+        if lifetime.urgency(now) >= ExpiryUrgency::Soon && !self.0.contains(&warning) {
             self.0.insert(0, warning);
             self.0.truncate(MAX_REMEMBERED);
             log::warn!(target: LOG, "{}; {}", lifetime.describe(now), lifetime.remedy());

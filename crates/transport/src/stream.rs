@@ -5,7 +5,7 @@ use std::net::Shutdown;
 use std::ops::{Deref, DerefMut};
 
 use mio::net::TcpStream;
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 
 /// Edge-triggered epoll and kqueue report bytes that arrive after a short read. On Windows, mio rearms a socket only
 /// after it has returned `WouldBlock`.
@@ -33,7 +33,7 @@ pub trait Transport: Read + Write + Send {
     }
 
     /// The validity period of the peer's certificate.
-    fn peer_lifetime(&self) -> Option<Lifetime> {
+    fn peer_lifetime(&self) -> Option<CredentialLifetime> {
         None
     }
 }

@@ -10,7 +10,7 @@ use std::{fmt, io, thread};
 
 use mutirao_auth::{AnyClaims, TokenRole};
 use mutirao_os::wall_clock;
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::{Iso8601, Token, text};
 
 use crate::expiry::{ExpiryWarnings, LOG};
@@ -83,7 +83,7 @@ impl TokenFile {
     }
 
     /// The validity period of [`TokenFile::token`], with an empty holder.
-    pub fn lifetime(&self) -> Option<Lifetime> {
+    pub fn lifetime(&self) -> Option<CredentialLifetime> {
         AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
     }
 
@@ -170,7 +170,7 @@ fn watch(shared: &Weak<SharedToken>) {
         }
         let source = file.0.path.as_ref().map_or("which follows no token file".into(), |path| path.to_string_lossy());
         if let Some(lifetime) = file.lifetime() {
-            warned.warn_if_due(&lifetime.of(&format!("this process ({source})")), wall_clock().as_secs());
+            warned.warn_if_due(&lifetime.with_holder(&format!("this process ({source})")), wall_clock().as_secs());
         }
     }
 }

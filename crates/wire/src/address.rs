@@ -24,27 +24,27 @@ pub enum Host {
     Name(String),
 }
 
-/// Why a text is not a valid address.
+/// An error from parsing an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// The text does not end with `:port`.
-    #[error("`{0}` {reason}", reason = no_port(.0))]
+    #[error("`{0}` {reason}", reason = no_port_error_text(.0))]
     NoPort(String),
     /// The port is not a number from 1 to 65535.
-    #[error("`{0}` {reason}", reason = like_a_link(.0).unwrap_or_else(|| "has a bad port; expected a number from 1 to 65535, such as in 127.0.0.1:9102".to_owned()))]
+    #[error("`{0}` {reason}", reason = url_error_text(.0).unwrap_or_else(|| "has a bad port; expected a number from 1 to 65535, such as in 127.0.0.1:9102".to_owned()))]
     BadPort(String),
     /// The host is empty or has characters that are not allowed in a host.
-    #[error("`{0}` {reason}", reason = like_a_link(.0).unwrap_or_else(|| "has a bad host; expected a name, an IPv4 address, or an IPv6 address in brackets, such as lab-1:9102 or [::1]:9102".to_owned()))]
+    #[error("`{0}` {reason}", reason = url_error_text(.0).unwrap_or_else(|| "has a bad host; expected a name, an IPv4 address, or an IPv6 address in brackets, such as lab-1:9102 or [::1]:9102".to_owned()))]
     BadHost(String),
 }
 
-fn no_port(text: &str) -> String {
+fn no_port_error_text(text: &str) -> String {
     if is_number(text) {
         let port = text.parse().map_or(9102, std::num::NonZeroU16::get);
         return format!("has no host; expected host:port, such as 127.0.0.1:{port}");
     }
     let example = if text.parse::<Host>().is_ok() && !text.contains(':') { text } else { "127.0.0.1" };
-    like_a_link(text)
+    url_error_text(text)
         .unwrap_or_else(|| format!("has no port; expected host:port, such as {example}:9102 or [::1]:9102"))
 }
 
@@ -52,8 +52,8 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The error text for a URL, such as `http://lab:9102/`, where an address is expected. `None` if the text is no URL.
-fn like_a_link(text: &str) -> Option<String> {
+/// The error text for a URL, such as `http://lab:9102/`, where an address is expected. `None` if the text is not a URL.
+fn url_error_text(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
     let address = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let example =
@@ -62,14 +62,14 @@ fn like_a_link(text: &str) -> Option<String> {
 }
 
 impl Address {
-    /// The address of a socket.
+    /// Converts a socket address.
     pub fn of(socket: SocketAddr) -> Address {
         Address { host: Host::Ip(socket.ip().to_canonical()), port: socket.port() }
     }
 
-    /// Parses an address that a user has typed, where a port alone means 127.0.0.1. Messages always name the host.
+    /// Parses an address typed by a user. Unlike in protocol messages, a port alone is accepted, and implies 127.0.0.1.
     #[doc(hidden)]
-    pub fn typed(text: &str) -> Result<Address, AddressError> {
+    pub fn parse_user_input(text: &str) -> Result<Address, AddressError> {
         if !is_number(text) {
             return text.parse();
         }
@@ -84,7 +84,7 @@ impl Address {
         }
     }
 
-    /// Whether the address always means the caller's own machine.
+    /// Whether the host is a loopback address or `localhost`.
     pub fn is_loopback(&self) -> bool {
         match &self.host {
             Host::Ip(ip) => ip.to_canonical().is_loopback(),
@@ -97,7 +97,7 @@ impl Address {
         matches!(self.host, Host::Ip(ip) if ip.is_unspecified())
     }
 
-    /// The address that a user of this machine types: loopback instead of a wildcard.
+    /// Returns the address to connect to from this machine, replacing a wildcard with loopback.
     #[doc(hidden)]
     pub fn for_this_machine(&self) -> Address {
         match self.host {
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_addresses_read_back() {
+    fn valid_addresses_round_trip() {
         for text in ["127.0.0.1:9102", "[::1]:9102", "node-b.lab:1", "localhost:65535"] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
@@ -189,11 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn a_port_alone_is_this_machine_only_where_it_is_typed() {
-        assert_eq!(Address::typed("9102"), "127.0.0.1:9102".parse());
-        assert_eq!(Address::typed("lab:1"), "lab:1".parse());
+    fn a_bare_port_means_localhost_only_in_user_input() {
+        assert_eq!(Address::parse_user_input("9102"), "127.0.0.1:9102".parse());
+        assert_eq!(Address::parse_user_input("lab:1"), "lab:1".parse());
         for text in ["0", "65536"] {
-            assert_eq!(Address::typed(text), Err(AddressError::BadPort(text.to_owned())));
+            assert_eq!(Address::parse_user_input(text), Err(AddressError::BadPort(text.to_owned())));
         }
         let error = "9103".parse::<Address>().unwrap_err().to_string();
         assert_eq!(error, "`9103` has no host; expected host:port, such as 127.0.0.1:9103");

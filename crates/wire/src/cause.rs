@@ -1,107 +1,109 @@
-//! The code beside a sentence. The sentence is for people, and programs decide by the code.
+//! Machine-readable cause codes that accompany message texts. The text is for users; programs decide by the code.
 //!
-//! Whoever writes the sentence states the code. If a line has none, [`crate::sentences`] supplies it.
+//! The code that writes a message text also sets its cause. If a received line has no cause, [`crate::message_text`]
+//! derives it from the text.
 //!
-//! Most published messages cannot get another field. A node therefore sends them as [`Body::Explained`], and a client
-//! reads the further keys with [`Facts::of`]. Programs that use the library never see that variant.
+//! Most published message structs cannot gain fields. A node therefore wraps them in [`Body::Explained`], and a client
+//! reads the extra keys with [`CauseCodes::from_answer`]. Users of the library never see that variant.
 
-use crate::declaration::declare::{Sparse, Value, declare, words};
-use crate::needs::Stock;
-use crate::{BatchView, Body, JobRecord, Message, decode, encode, sentences};
+use crate::declaration::declare::{FieldValue, Sparse, declare, words};
+use crate::needs::WorkerResources;
+use crate::{BatchView, Body, JobRecord, Message, decode, encode, message_text};
 
 words! {
-    /// Why something is refused, has failed, or waits.
+    /// Why a request or job was refused, failed or is waiting.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
     pub enum Cause of "the code of a cause" else Other {
-        /// Nothing that has a code, such as the error of a service. An unknown code means the same.
+        /// A cause without a code of its own, such as a service's error. Unknown codes are treated as this one.
         #[default]
         Other = "OTHER",
 
-        /// The worker has not started the job, or has given it back.
+        /// The worker did not start the job, or handed it back.
         HandedBack = "HANDED_BACK",
-        /// The same, because its owner does not lend it now.
+        /// The worker handed the job back because its owner is not lending it at the moment.
         NoGuests = "NO_GUESTS",
-        /// The worker has given the job back, because its time is up.
+        /// The worker handed the job back because the worker reached its time limit.
         TimeUp = "TIME_UP",
-        /// The same, and the job has had at least half of that time. Of a job: that has happened too often.
+        /// The worker reached its time limit, and the job had run for at least half of that time. On a job: this has
+        /// happened too often.
         Outlasted = "OUTLASTED",
-        /// The disk of the worker has no room for the inputs. Of a job: that of its master is full.
+        /// The worker's disk has no space for the inputs. On a job: the master's disk is full.
         DiskFull = "DISK_FULL",
         /// The worker cannot exchange files with the master of a guest job.
         FilesOutOfReach = "FILES_OUT_OF_REACH",
-        /// SIGTERM has ended the process.
+        /// The process was terminated by SIGTERM.
         Terminated = "TERMINATED",
-        /// The setup has failed, so the command has not run.
+        /// The setup failed, so the command did not run.
         SetupFailed = "SETUP_FAILED",
-        /// A resident command says that the job itself has caused its failure.
+        /// A resident (long-lived) command reported that the job itself caused the failure.
         Raised = "RAISED",
-        /// The worker lacks the directory of the command.
+        /// The command's directory does not exist on the worker.
         NoDirectory = "NO_DIRECTORY",
-        /// The worker does not see a dataset that stays in place, so the command has not run.
+        /// The worker cannot see an in-place dataset, so the command did not run.
         NoDataset = "NO_DATASET",
-        /// The worker lacks a variable or the active environment of the user's terminal, so the command has not run.
+        /// The worker lacks a variable or the active environment of the user's terminal, so the command did not run.
         NoEnvironment = "NO_ENVIRONMENT",
-        /// The command has failed while it ran confined.
-        Confined = "CONFINED",
-        /// The lender has stopped the job for one of its own.
+        /// The command failed while running in a sandbox.
+        Sandboxed = "CONFINED",
+        /// The lender preempted the job for one of its own.
         Recalled = "RECALLED",
-        /// Somebody has buried the job.
+        /// A user buried the job.
         BuriedOnRequest = "BURIED_ON_REQUEST",
 
-        /// A worker runs the job.
+        /// The job is running on a worker.
         Running = "RUNNING",
-        /// The job is about to go to a worker.
+        /// The job is about to be dispatched to a worker.
         Starting = "STARTING",
         /// The workers that can run the job are busy, or its queue is at its limit.
         Busy = "BUSY",
         /// No worker offers the service.
         NotOffered = "NOT_OFFERED",
-        /// The workers are too old for the options of the job.
+        /// The workers' versions are too old for the job's options.
         TooOld = "TOO_OLD",
         /// No worker has the Python that the job needs.
         NoPython = "NO_PYTHON",
-        /// No worker has what else the job needs.
+        /// No worker meets the job's other resource requirements.
         NeedsUnmet = "NEEDS_UNMET",
-        /// The workers that could run the job end too soon.
+        /// The workers that could run the job will reach their time limits too soon.
         NoTime = "NO_TIME",
-        /// Such jobs have failed on all workers that could run it.
+        /// Similar jobs have failed on every worker that could run this one.
         FailsHere = "FAILS_HERE",
-        /// No present worker can run it, but one that a login node asks Slurm for.
+        /// No connected worker can run the job, but a worker that a login node is requesting from Slurm can.
         AwaitsAllocation = "AWAITS_ALLOCATION",
-        /// Predecessors of the job have not ended.
+        /// The job's dependencies have not finished.
         AwaitsOthers = "AWAITS_OTHERS",
-        /// A predecessor has failed or is missing, so somebody must act.
+        /// A dependency has failed or is missing, so a user must intervene.
         AwaitsRetry = "AWAITS_RETRY",
-        /// This is a copy, and another master runs the job.
+        /// This is a replica; another master runs the job.
         Standby = "STANDBY",
 
         /// Other masters may have a worker for the job.
         MayBorrow = "MAY_BORROW",
-        /// No slot is borrowed, because the job is local or the threshold rule applies.
+        /// No slot will be borrowed for the job, because it is local-only or the threshold rule applies.
         StaysHere = "STAYS_HERE",
-        /// A lender pauses, or is not connected.
+        /// A lender has paused lending, or is not connected.
         LenderAway = "LENDER_AWAY",
 
-        /// The master stops or is drained, and has not accepted the job.
+        /// The master did not accept the job, because it is shutting down or drained.
         NotAccepted = "NOT_ACCEPTED",
-        /// The job is still on its way to its second master.
+        /// The job is still being replicated to its second master.
         BeingCopied = "BEING_COPIED",
-        /// The job exists and goes on, but may have no second copy.
+        /// The job was accepted and continues, but may have no replica.
         NeverCopied = "NEVER_COPIED",
-        /// The set has plain files already, and keeps them in that form.
+        /// The file set already has plain files, and keeps them in that form.
         HasPlainInputs = "HAS_PLAIN_INPUTS",
         /// The lab has revoked the membership.
         Revoked = "REVOKED",
 
-        /// The program of an instance cannot be started.
+        /// The program of an app instance cannot be started.
         CannotStart = "CANNOT_START",
         /// The instance fails its health check.
         Unhealthy = "UNHEALTHY",
-        /// The instance went to the background.
+        /// The instance detached into the background.
         Detached = "DETACHED",
-        /// The worker lacks a script that the command of the instance names.
+        /// The instance's command refers to a script that is missing on the worker.
         NoScript = "NO_SCRIPT",
-        /// The instance has used more than its memory. Of an attempt: the OOM killer has, or may have, hit it.
+        /// The instance exceeded its memory limit. On an attempt: it was, or may have been, killed by the OOM killer.
         OutOfMemory = "OUT_OF_MEMORY",
     }
 }
@@ -112,103 +114,106 @@ impl Cause {
         matches!(self, Cause::HandedBack | Cause::NoGuests | Cause::TimeUp | Cause::Outlasted)
     }
 
-    /// Whether workers offer the service, but none fits the job.
-    pub fn is_misfit(self) -> bool {
+    /// Whether workers offer the service, but none meets the job's requirements.
+    pub fn is_unplaceable(self) -> bool {
         matches!(self, Cause::TooOld | Cause::NoPython | Cause::NeedsUnmet | Cause::NoTime)
     }
 }
 
 declare! {
-    /// What a sentence says, for programs.
+    /// The machine-readable codes for a message text.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Facts {
-        /// `CAUSE`: the code for the sentence. Earlier releases leave it out.
+    pub struct CauseCodes {
+        /// `CAUSE`: the code for the message text. Earlier releases omit it.
         pub stated: Option<Cause> = "CAUSE",
-        /// `HELP`, of a job that waits for a worker: codes for what it can expect of other masters.
+        /// `HELP`: for a job that is waiting for a worker, codes for whether other masters can provide one.
         pub help: Vec<Cause> = "HELP" as Sparse,
         /// `EXACT_CAUSE`: the real code, where `CAUSE` must be one that earlier releases know.
         pub exact: Option<Cause> = "EXACT_CAUSE",
     }
 }
 
-impl Facts {
-    /// The facts of an answer about a job, or of an error, from any release. `body` is what `line` decodes to.
-    pub fn of(line: &str, body: &Body) -> Facts {
+impl CauseCodes {
+    /// The cause codes of a job answer or an error, from any release. `body` is the decoded `line`.
+    pub fn from_answer(line: &str, body: &Body) -> CauseCodes {
         match body {
-            Body::JobAnswer(answer) => Facts::of_job(line, &answer.job),
-            Body::Error(error) => Facts::in_line(line).unwrap_or_else(|| sentences::of_error(error).into()),
-            _ => Facts::default(),
+            Body::JobAnswer(answer) => CauseCodes::from_job(line, &answer.job),
+            Body::Error(error) => {
+                CauseCodes::from_line(line).unwrap_or_else(|| message_text::error_cause(error).into())
+            }
+            _ => CauseCodes::default(),
         }
     }
 
-    /// The same for a job that was taken out of its answer. The line is read only if the job has a reason.
-    pub fn of_job(line: &str, job: &crate::JobView) -> Facts {
+    /// The cause codes of a job that was extracted from its answer `line`. The line is parsed only if the job has a
+    /// reason.
+    pub fn from_job(line: &str, job: &crate::JobView) -> CauseCodes {
         if job.reason.is_none() {
-            return Facts::default();
+            return CauseCodes::default();
         }
-        Facts::in_line(line).unwrap_or_else(|| sentences::of_job(job))
+        CauseCodes::from_line(line).unwrap_or_else(|| message_text::job_causes(job))
     }
 
-    pub(crate) fn in_line(line: &str) -> Option<Facts> {
-        Facts::read_json(line).filter(|facts| facts.stated.is_some())
+    pub(crate) fn from_line(line: &str) -> Option<CauseCodes> {
+        CauseCodes::read_json(line).filter(|codes| codes.stated.is_some())
     }
 
-    /// The code.
+    /// The most specific known cause.
     pub fn cause(&self) -> Cause {
         self.exact.filter(|exact| *exact != Cause::Other).or(self.stated).unwrap_or_default()
     }
 }
 
-impl From<Cause> for Facts {
-    fn from(cause: Cause) -> Facts {
-        Facts { stated: Some(cause), ..Facts::default() }
+impl From<Cause> for CauseCodes {
+    fn from(cause: Cause) -> CauseCodes {
+        CauseCodes { stated: Some(cause), ..CauseCodes::default() }
     }
 }
 
-/// The further keys of a [`Body::Explained`].
+/// The extra keys of a [`Body::Explained`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Extra {
-    /// Of a failed attempt, a job or an error.
-    Facts(Facts),
+pub enum ExtraKeys {
+    /// The cause of a failed attempt, a job's state or an error.
+    CauseCodes(CauseCodes),
     /// `JOB_ID` of an event.
     Job(crate::JobId),
-    /// Of `CANCEL`.
-    Sender(crate::people::Sender),
-    /// Of `RESULT`.
-    Bookmark(crate::reader::Bookmark),
+    /// The sender of a `CANCEL`.
+    Sender(crate::batch_names::CancelledBy),
+    /// The output cursor in a `RESULT`.
+    Cursor(crate::output_cursor::OutputCursor),
     /// `LOAN_ID` of an event.
     Loan(crate::LoanId),
-    /// `HAS` of each worker of a page, in its order.
-    Stocks(Vec<Option<Stock>>),
-    /// Of the explanation of a job.
-    Advice(crate::software::Advice),
-    /// Of the answer to `ELECT`.
+    /// The resources (`HAS`) of each worker in a page, in page order.
+    Resources(Vec<Option<WorkerResources>>),
+    /// Advice that accompanies the explanation of a job.
+    Advice(crate::software::SoftwareAdvice),
+    /// The non-voting peers in the answer to `ELECT`.
     NonVoters(crate::non_voters::NonVoters),
-    /// Of an answer to a heartbeat that has no presence.
+    /// Details from a heartbeat answer that lacks the native presence fields.
     Heartbeat(crate::third_party::HeartbeatDetails),
 }
 
 #[doc(hidden)]
 impl Body {
-    /// This message with further keys.
-    pub fn with(self, extra: Extra) -> Body {
+    /// Attaches extra keys to this message.
+    pub fn with(self, extra: ExtraKeys) -> Body {
         Body::Explained(Box::new((self, extra)))
     }
 
-    /// This message with its cause.
-    pub fn because(self, facts: impl Into<Facts>) -> Body {
-        self.with(Extra::Facts(facts.into()))
+    /// Attaches a cause to this message.
+    pub fn with_cause(self, codes: impl Into<CauseCodes>) -> Body {
+        self.with(ExtraKeys::CauseCodes(codes.into()))
     }
 
-    /// This message without further keys.
+    /// This message without its extra keys.
     #[inline]
     pub fn bare(&self) -> &Body {
         if let Body::Explained(explained) = self { &explained.0 } else { self }
     }
 
-    /// Removes the further keys, and returns them.
+    /// Removes and returns the extra keys.
     #[inline]
-    pub fn take_extra(&mut self) -> Option<Extra> {
+    pub fn take_extra(&mut self) -> Option<ExtraKeys> {
         let Body::Explained(explained) = self else { return None };
         let (body, extra) = (**explained).clone();
         *self = body;
@@ -217,44 +222,44 @@ impl Body {
 }
 
 impl JobRecord {
-    /// What its reason says, from a master of any release.
+    /// The cause codes for the job's reason, from a master of any release.
     #[doc(hidden)]
-    pub fn facts(&self) -> Facts {
-        if self.sent_facts.stated.is_some() { self.sent_facts.clone() } else { sentences::of_job(&self.view) }
+    pub fn cause_codes(&self) -> CauseCodes {
+        if self.sent_codes.stated.is_some() { self.sent_codes.clone() } else { message_text::job_causes(&self.view) }
     }
 }
 
 impl BatchView {
-    /// Why jobs of it are held, from a master of any release. `None` if none is.
+    /// Why jobs of this batch are held back, from a master of any release. `None` if no job is held.
     #[doc(hidden)]
     pub fn cause(&self) -> Option<Cause> {
-        self.sent_cause.or_else(|| self.held.as_deref().map(sentences::of_delay))
+        self.sent_cause.or_else(|| self.held.as_deref().map(message_text::delay_cause))
     }
 }
 
-/// An answer of an earlier release with the keys that it lacks, for a reader in another language. The result ends with
-/// a newline. `None` if the line lacks nothing.
-pub fn completed(line: &str) -> Option<Vec<u8>> {
-    // Inside a string, these quotes would be escaped.
-    if !line.contains("\"REASON\":") || Facts::in_line(line).is_some() {
+/// Adds the missing keys to an answer from an earlier release, for clients in other languages. The result ends with a
+/// newline. `None` if no key is missing.
+pub fn upgrade_legacy_answer(line: &str) -> Option<Vec<u8>> {
+    // A substring search is safe, because these quotes would be escaped inside a JSON string.
+    if !line.contains("\"REASON\":") || CauseCodes::from_line(line).is_some() {
         return None;
     }
     let Message { id, mut body } = decode(line.as_bytes()).ok()?;
     match &mut body {
         Body::JobAnswer(answer) if answer.job.reason.is_some() => {
-            let facts = sentences::of_job(&answer.job);
-            body = body.because(facts);
+            let codes = message_text::job_causes(&answer.job);
+            body = body.with_cause(codes);
         }
         Body::WorkersAnswer(page) if !line.contains("\"HAS\":") => {
-            let stocks = page.workers.iter().map(sentences::stock_of).collect();
-            body = body.with(Extra::Stocks(stocks));
+            let resources = page.workers.iter().map(message_text::resources_of).collect();
+            body = body.with(ExtraKeys::Resources(resources));
         }
         Body::RecordsAnswer(page) if !line.contains("\"CAUSE\":") => {
-            page.jobs.iter_mut().for_each(|job| job.sent_facts = job.facts());
+            page.jobs.iter_mut().for_each(|job| job.sent_codes = job.cause_codes());
         }
         _ => return None,
     }
-    let mut completed = Vec::new();
-    encode(&Message { id, body }, &mut completed);
-    Some(completed)
+    let mut upgraded = Vec::new();
+    encode(&Message { id, body }, &mut upgraded);
+    Some(upgraded)
 }

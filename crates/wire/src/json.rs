@@ -1,4 +1,4 @@
-//! A JSON value that passes through the node: stored as text and not parsed.
+//! An opaque JSON value, which a node stores and forwards as text without parsing it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,20 +6,19 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 
 /// The text of one JSON value, such as `{"n":1}`. It is always valid JSON on one line.
-// An `Arc`, because values go from message to job to message and never change.
+// An `Arc` makes it cheap to share this immutable text between messages and jobs.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Json(Arc<str>);
 
 impl Json {
-    /// Makes a value from JSON text. `None` if the text is not exactly one JSON value. Line breaks between tokens
-    /// become blanks.
+    /// Validates JSON text, replacing line breaks with spaces. Returns `None` unless it is exactly one JSON value.
     pub fn new(text: impl Into<Arc<str>>) -> Option<Json> {
         let text: Arc<str> = text.into();
         serde_json::from_str::<serde::de::IgnoredAny>(&text).ok()?;
         Some(Json::trusted(text))
     }
 
-    /// Makes a value from text that a parser has already accepted as one JSON value.
+    /// Wraps text that is already known to be one valid JSON value.
     #[doc(hidden)]
     pub fn trusted(text: impl Into<Arc<str>>) -> Json {
         let text: Arc<str> = text.into();
@@ -31,11 +30,11 @@ impl Json {
     }
 
     /// Like [`Json::trusted`], for text that is known to have no line breaks.
-    pub(super) fn on_one_line(text: &str) -> Json {
+    pub(super) fn from_single_line(text: &str) -> Json {
         Json(text.into())
     }
 
-    /// Like [`Json::trusted`], but removes blanks between tokens.
+    /// Like [`Json::trusted`], but removes whitespace between tokens.
     #[doc(hidden)]
     pub fn compact(text: &str) -> Json {
         let mut in_string = false;
@@ -54,12 +53,12 @@ impl Json {
         Json(serde_json::to_string(text).expect("a string becomes JSON").into())
     }
 
-    /// A parsed value as text.
+    /// Serialises a JSON value.
     pub fn of(value: &serde_json::Value) -> Json {
         Json(value.to_string().into())
     }
 
-    /// The parsed value.
+    /// Parses the text.
     pub fn value(&self) -> serde_json::Value {
         serde_json::from_str(&self.0).unwrap_or_default()
     }
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_has_every_digit() {
+    fn a_member_keeps_its_numeric_precision() {
         let json = Json::new(r#"{"A":123456789012345678901,"B":null,"A":0.30000000000000004}"#).unwrap();
         assert_eq!(json.member("A"), Json::new("0.30000000000000004"));
         assert_eq!((json.member("B"), json.member("C")), (Some(Json::null()), None));
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_on_one_line() {
+    fn json_text_stays_on_one_line() {
         assert_eq!(Json::new("{\r\n\"a\":\n1}").unwrap().as_str(), "{  \"a\": 1}");
     }
 }

@@ -3,11 +3,10 @@
 //! [`Message`] documents the protocol: each line that a node reads or writes is one of its variants. `protocol.md`
 //! describes the same protocol for people who write clients or type lines into netcat.
 //!
-//! A [`Session`] turns bytes into messages and back. There is one for each connection. It does no I/O: it maps
-//! `(bytes, now)` to messages and a deadline. It keeps answers in the order of their requests, and says when the
-//! connection must not be read because too many of them wait. Its [`Edge`] splits the bytes into lines, recognises
-//! other protocols by their first bytes, and writes answers in the dialect that the other side speaks. The code behind
-//! them never handles bytes or dialects.
+//! Each connection has a [`Session`], which converts between bytes and messages. It does no I/O: it maps `(bytes, now)`
+//! to messages and a deadline. It keeps answers in request order, and signals when to stop reading because too many are
+//! pending. Its [`Edge`] splits the bytes into lines, detects other protocols from their first bytes, and writes
+//! answers in the peer's dialect. The rest of the node never deals with bytes or dialects.
 //!
 //! ```text
 //!   socket bytes ──> Session ──> Message, Turn ──> core ──> Turn, Message ──> Session ──> socket bytes
@@ -16,10 +15,10 @@
 //! ```
 
 mod address;
-mod agreement;
 pub mod cause;
 mod classroom;
 mod cluster;
+mod consensus;
 pub mod course;
 mod declaration;
 mod decode;
@@ -30,17 +29,12 @@ mod framing;
 mod jobs;
 mod json;
 mod message;
+pub mod message_text;
 mod names;
-pub mod sentences;
-pub mod spelling;
+pub mod stable_text;
 mod workers;
 
 pub use address::{Address, AddressError, Host};
-pub use agreement::group::*;
-pub use agreement::ledger::*;
-pub use agreement::ledger_json::{group_id, raft_ids};
-pub use agreement::settings::SettingName;
-pub use agreement::{exercise, non_voters};
 pub use classroom::piggyback::Piggyback;
 pub use classroom::report::{
     BorrowedWorker, Iso8601, MachineReport, MasterReport, NeighbourReport, Report, TasksReport, ThresholdsReport,
@@ -52,32 +46,37 @@ pub use cluster::event::*;
 pub use cluster::nodes::*;
 pub use cluster::why::*;
 pub use cluster::{doctor, expiry, gossip, incident, shared, third_party};
+pub use consensus::group::*;
+pub use consensus::ledger::*;
+pub use consensus::ledger_json::{group_id, raft_ids};
+pub use consensus::settings::SettingName;
+pub use consensus::{exercise, non_voters};
 pub use declaration::json_object::{JsonReader, push_object};
 pub use declaration::literal::{HasTwin, Twin};
 pub use declaration::schema;
 pub use declaration::schema::{http_task, is_text_field};
 pub use decode::guess::is_error;
 pub use decode::{Undecoded, decode};
-pub use dialect::Probe;
-pub use dialect::opening::judge;
-pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, ErrorCounts, Opening, Prepared};
-pub use encode::{Object, ReportNames, encode, encode_named_report, encode_report, push_number};
+pub use dialect::PeerProbe;
+pub use dialect::sniff::detect_protocol;
+pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, ErrorCounts, Prepared, SniffedProtocol};
+pub use encode::{ObjectWriter, ReportNames, encode, encode_named_report, encode_report, push_number};
 pub use error::{ErrorAnswer, ErrorCode};
 pub use framing::datagram::{DISCOVERY_PORT, Undecodable, decode_datagram, encode_datagram};
 pub use framing::session::{MAX_WAITING, Session, Turn};
 pub use jobs::after::*;
-pub use jobs::copies::*;
 pub use jobs::history::*;
 pub use jobs::job::*;
 pub use jobs::job_options::*;
 pub use jobs::needs::Needs;
 pub use jobs::records::*;
+pub use jobs::replication::*;
 pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{
-    batch, checkpoint, command, conda, datasets, files, needs, people, reader, schedule, setup, software, terminal,
-    time_left, timeline, traffic, usage,
+    batch, batch_names, checkpoint, command, conda, datasets, files, needs, output_cursor, schedule, setup, software,
+    terminal, time_left, timeline, traffic, usage,
 };
 pub use json::Json;
 pub use message::*;
@@ -88,4 +87,4 @@ pub use workers::control::*;
 pub use workers::farm::*;
 pub use workers::loan::*;
 pub use workers::service::*;
-pub use workers::{apps, favours, guests, inner_call, slots};
+pub use workers::{apps, credit, guests, inner_call, slots};

@@ -1,4 +1,4 @@
-//! The messages of the protocol: one enum, and the table of the tasks.
+//! The protocol's messages: the `Body` enum of all message types, and the table that maps them to tasks.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::declaration::tasks::tasks;
 /// gets its answers in the order of its requests. The answer to a request with an `ID` repeats that `ID`.
 ///
 /// ```text
-///   asker                         node
+///   client                        node
 ///     │ {"TASK":"LOAD","ID":"7"}    │
 ///     │ ──────────────────────────> │   Message { id: Some("7"), body: Body::Load }
 ///     │ {"TASK":"LOAD","RESPONSE":  │
@@ -32,7 +32,8 @@ use crate::declaration::tasks::tasks;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {
-    /// `ID`: a mark that the asker chooses, at most 128 bytes. The answer repeats it. `None` if the asker gave none.
+    /// `ID`: a request id of at most 128 bytes, chosen by the requester and echoed in the answer. `None` if the request
+    /// had none.
     pub id: Option<RequestId>,
     /// The content.
     pub body: Body,
@@ -48,35 +49,36 @@ impl Message {
 cloned_once! {
     /// The content of a [`Message`].
     #[derive(Debug, PartialEq, Eq, Hash)]
-    // With a tag of one byte, messages are moved in pieces at odd addresses, and each move stalls on the one before it.
+    // The tag is eight bytes wide. With a one-byte tag, messages would be copied in unaligned pieces, and each copy
+    // would stall on the previous one.
     #[repr(u64)]
     pub enum Body {
-        /// `HEARTBEAT`: are you alive? The receiver answers [`Body::HeartbeatAnswer`].
+        /// `HEARTBEAT`: a liveness check. The receiver answers [`Body::HeartbeatAnswer`].
         Heartbeat(Heartbeat),
-        /// `HEARTBEAT` / `ALIVE`: yes, and this is my id. The asker notes the time; nobody answers.
+        /// `HEARTBEAT` / `ALIVE`: confirms liveness, and gives the responder's id. It gets no reply.
         HeartbeatAnswer(HeartbeatAnswer),
-        /// `GOSSIP`: a packet over TCP, or a request for members.
+        /// `GOSSIP`: a gossip packet sent over TCP, or a request for the member list.
         Gossip(Box<crate::cluster::gossip::Request>),
         /// `GOSSIP` / `OK`: the answer to a packet.
         GossipAck(Box<crate::cluster::gossip::Packet>),
         /// `GOSSIP` / `OK`: a page of members.
         GossipPage(Box<crate::cluster::gossip::MemberPage>),
-        /// `HELLO`: who are you? The receiver answers [`Body::HelloAnswer`].
+        /// `HELLO`: requests the node's identity and capabilities. The receiver answers [`Body::HelloAnswer`].
         Hello,
-        /// `HELLO` / `OK`: identity, version, dialects and limits of the speaker.
+        /// `HELLO` / `OK`: identity, version, dialects and limits of the responding node.
         HelloAnswer(Box<HelloAnswer>),
-        /// `NODES`: the registry, or selected nodes of it. The receiver answers [`Body::NodesAnswer`], or an error
-        /// `NOT_FOUND` if the registry does not have the node that was asked for.
+        /// `NODES`: lists the peer registry, optionally filtered. The receiver answers [`Body::NodesAnswer`], or
+        /// `NOT_FOUND` if the requested node is not in the registry.
         Nodes(Box<NodesQuery>),
         /// `NODES` with `SERVICE`: like [`Body::Nodes`], for the masters that offer a service.
         NodesOffering(Box<super::NodesOffering>),
         /// `NODES` / `OK`: a page of the registry.
         NodesAnswer(Box<NodesAnswer>),
-        /// `LOAD`: how busy are you? The receiver answers [`Body::LoadAnswer`].
+        /// `LOAD`: requests the node's load. The receiver answers [`Body::LoadAnswer`].
         Load,
-        /// `LOAD` / `OK`: the load and the thresholds of the speaker.
+        /// `LOAD` / `OK`: the load and the thresholds of the responding node.
         LoadAnswer(Box<LoadAnswer>),
-        /// `EVENTS`: tell me what happens from now on. The receiver answers [`Body::EventsAnswer`] once, and then a
+        /// `EVENTS`: subscribes to cluster events. The receiver answers [`Body::EventsAnswer`] once, and then sends a
         /// [`Body::Event`] for each event until the link closes.
         Events,
         /// `EVENTS` / `OK`: the stream of events begins.
@@ -84,130 +86,130 @@ cloned_once! {
             /// `SEQ` of the last event before the stream; 0 if there was none.
             seq: u64,
         },
-        /// `EVENTS` with `EVENT`: one event of the stream. Nobody answers.
+        /// `EVENTS` with `EVENT`: one event of the stream. It gets no reply.
         Event(Box<Event>),
-        /// An event about a service. It is only written: `decode` ignores it, like any unknown kind of event.
+        /// An event about an app. It is only ever written: `decode` ignores it, like any unknown kind of event.
         #[doc(hidden)]
         Incident(Box<crate::incident::Incident>),
-        /// `LEAVE`: a native peer says goodbye on its own connection. The receiver marks the peer as LEFT; nobody
-        /// answers.
+        /// `LEAVE`: a native peer announces on its own connection that it is leaving. The receiver marks it as LEFT,
+        /// and does not reply.
         Leave {
-            /// `SERVER_ID` of the peer that leaves. The receiver believes it only on a connection whose speaker has
-            /// that id.
+            /// `SERVER_ID` of the peer that is leaving. The receiver accepts it only on that peer's own connection.
             server_id: ServerId,
         },
-        /// `SUBMIT` with `SERVICE`: do this job. The receiver answers [`Body::JobAnswer`] once it has stored the job as
-        /// its `--durability` demands. With `WAIT_MS` it answers once the job has ended. An error means that the job
-        /// was not accepted. An asker that says `FOLLOW` may get [`Body::Redirect`].
+        /// `SUBMIT` with `SERVICE`: submits a job. The receiver answers [`Body::JobAnswer`] once it has stored the job
+        /// as its `--durability` requires or, with `WAIT_MS`, once the job has ended. An error means that the job was
+        /// not accepted. A requester that sets `FOLLOW` may get [`Body::Redirect`].
         Submit(Box<Submit>),
         /// `SUBMIT` with a batch, a queue or other options: like [`Body::Submit`].
         SubmitWith(Box<super::SubmitWith>),
-        /// `RESULT` with a job: what became of it? The receiver answers [`Body::JobAnswer`]. With `WAIT_MS` it answers
-        /// when the job has ended or the time is over. Until then it sends [`Body::JobOutput`] if `OUTPUT` was asked
-        /// for.
+        /// `RESULT` with a job: requests its state and result. The receiver answers [`Body::JobAnswer`]. With `WAIT_MS`
+        /// it answers when the job has ended or the wait has timed out. Until then it sends [`Body::JobOutput`] if
+        /// `OUTPUT` was requested.
         Result(Box<ResultQuery>),
-        /// `CANCEL` with a job: do not do it. The receiver answers [`Body::JobAnswer`] with the resulting status:
+        /// `CANCEL` with a job: cancels the job. The receiver answers [`Body::JobAnswer`] with the resulting status:
         /// CANCELLED, or the status with which the job had already ended.
         Cancel(JobRef),
-        /// `BURY` with a job: put it aside until somebody kicks it. Only a waiting job can be buried. The receiver
-        /// answers [`Body::JobAnswer`].
+        /// `BURY` with a job: sets the job aside until it is retried with `KICK`. Only a waiting job can be buried. The
+        /// receiver answers [`Body::JobAnswer`].
         Bury(JobRef),
-        /// `KICK` with a job: queue a BURIED or NOK job again. The receiver answers
-        /// [`Body::JobAnswer`].
+        /// `KICK` with a job: requeues a BURIED or NOK job. The receiver answers [`Body::JobAnswer`].
         Kick(JobRef),
-        /// `RETRY`: queue an ended job again, with changes. The receiver answers [`Body::RetryAnswer`].
+        /// `RETRY`: requeues a finished job with changes. The receiver answers [`Body::RetryAnswer`].
         #[doc(hidden)]
-        Retry(Box<crate::Retry>),
-        /// `RETRY` / `OK`: the current state of the job. Nobody answers.
+        Retry(Box<crate::RetryRequest>),
+        /// `RETRY` / `OK`: the current state of the job. It gets no reply.
         #[doc(hidden)]
         RetryAnswer(Box<crate::JobView>),
-        /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: how is this request used? The receiver
+        /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: requests usage help. The receiver
         /// answers [`Body::UsageAnswer`].
         Usage(JobTask),
-        /// The answer to [`Body::Usage`]: `USAGE`, one sentence, and `EXAMPLE`, a line to type. Nobody answers.
+        /// The answer to [`Body::Usage`]: `USAGE`, one sentence, and `EXAMPLE`, a line to type. It gets no reply.
         UsageAnswer(JobTask),
-        /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` / `OK`: the current state of one job. Nobody answers.
+        /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` / `OK`: the current state of one job. It gets no reply.
         JobAnswer(Box<JobAnswer>),
-        /// `RESULT` with `EVENT` `OUTPUT`: what a job printed. Nobody answers.
+        /// `RESULT` with `EVENT` `OUTPUT`: a piece of a job's output. It gets no reply.
         JobOutput(Box<JobOutput>),
-        /// `RESULT` with `EVENT` `TAKEN`: the clients that watch a job have received its output up to some byte. Nobody
-        /// answers.
+        /// `RESULT` with `EVENT` `TAKEN`: the clients that watch a job have received its output up to some byte. It
+        /// gets no reply.
         OutputTaken(Box<OutputTaken>),
-        /// `RESULT` with `EVENT` `PROGRESS`: what a job has printed so far. Nobody answers.
+        /// `RESULT` with `EVENT` `PROGRESS`: what a job has printed so far. It gets no reply.
         #[doc(hidden)]
-        Progress(Box<crate::Progress>),
-        /// `JOBS`: the queue. The receiver answers [`Body::JobsAnswer`].
+        Progress(Box<crate::AttemptProgress>),
+        /// `JOBS`: requests the state of the queue. The receiver answers [`Body::JobsAnswer`].
         Jobs(Box<JobsQuery>),
         /// `JOBS` / `OK`: the number of jobs of each status, and a page of jobs if one was asked for.
         JobsAnswer(Box<JobsAnswer>),
-        /// `RECORDS`: what have these jobs run, and when? A master answers [`Body::RecordsAnswer`].
+        /// `RECORDS`: requests detailed records of the matching jobs. A master answers [`Body::RecordsAnswer`].
         Records(Box<super::RecordsQuery>),
         /// `RECORDS` / `OK`: a page of the jobs.
         RecordsAnswer(Box<super::RecordsAnswer>),
-        /// `BATCHES`: how far have the batches come? A master answers [`Body::BatchesAnswer`].
+        /// `BATCHES`: requests the progress of the batches. A master answers [`Body::BatchesAnswer`].
         Batches(Box<super::NamesQuery>),
         /// `BATCHES` / `OK`: a page of the batches.
         BatchesAnswer(Box<super::BatchesAnswer>),
-        /// `BATCH`: which jobs has this batch, or how large is it? A master answers [`Body::BatchAnswer`].
+        /// `BATCH`: requests the jobs or the size of a batch. A master answers [`Body::BatchAnswer`].
         #[doc(hidden)]
         Batch(Box<crate::batch::BatchQuery>),
-        /// `BATCH` with `ACTION`: change this batch. A master answers [`Body::BatchAnswer`] when that is stored.
+        /// `BATCH` with `ACTION`: changes a batch. A master answers [`Body::BatchAnswer`] once the change is stored.
         #[doc(hidden)]
         BatchChange(Box<crate::batch::BatchChange>),
-        /// `BATCH` / `OK`.
+        /// `BATCH` / `OK`: the result of a batch query or change.
         #[doc(hidden)]
         BatchAnswer(Box<crate::batch::BatchAnswer>),
-        /// `QUEUES`: how are the workers shared? A master answers [`Body::QueuesAnswer`].
+        /// `QUEUES`: lists the queues and their shares of the workers. A master answers [`Body::QueuesAnswer`].
         Queues(Box<super::NamesQuery>),
         /// `QUEUES` / `OK`: a page of the queues.
         QueuesAnswer(Box<super::QueuesAnswer>),
-        /// `STATS`: jobs by service, and the throughput. The receiver answers [`Body::StatsAnswer`].
+        /// `STATS`: requests job counts by service, and the throughput. The receiver answers [`Body::StatsAnswer`].
         Stats,
-        /// `STATS` / `OK`: these figures.
+        /// `STATS` / `OK`: the job counts by service, and the throughput.
         StatsAnswer(Box<StatsAnswer>),
-        /// `STATS` with `FAILING`: on which workers do jobs fail? The receiver answers [`Body::FailingAnswer`].
+        /// `STATS` with `FAILING`: lists the workers on which jobs are failing. The receiver answers
+        /// [`Body::FailingAnswer`].
         #[doc(hidden)]
         Failing(Box<crate::FailingQuery>),
-        /// `STATS` / `OK`: these workers. Nobody answers.
+        /// `STATS` / `OK`: the workers on which jobs fail. It gets no reply.
         #[doc(hidden)]
         FailingAnswer(Box<crate::FailingAnswer>),
-        /// `TIMELINE`: when did attempts run, and where? A master answers [`Body::TimelineAnswer`].
+        /// `TIMELINE`: lists when and where attempts ran. A master answers [`Body::TimelineAnswer`].
         #[doc(hidden)]
         Timeline(Box<crate::timeline::TimelineQuery>),
         /// `TIMELINE` / `OK`: a page of the attempts.
         #[doc(hidden)]
         TimelineAnswer(Box<crate::timeline::TimelineAnswer>),
 
-        /// `CALL` with `SERVICE`: do this now. The receiver answers [`Body::CallAnswer`], an error, or
-        /// [`Body::Redirect`]. `RETRY` of the error says whether calling again is safe and may help.
+        /// `CALL` with `SERVICE`: invokes a method immediately. The receiver answers [`Body::CallAnswer`], an error, or
+        /// [`Body::Redirect`]. The error's `RETRY` says whether calling again is safe and may help.
         Call(Box<Call>),
         /// `CALL` with `CALL_DEPTH`: a service calls another one. A master answers [`Body::CallAnswer`] or an error.
         #[doc(hidden)]
         InnerCall(Box<crate::inner_call::InnerCall>),
-        /// `CALL` with `WITHDRAW`: stop a call. Only that call is answered.
+        /// `CALL` with `WITHDRAW`: cancels a call. The call is answered, but the withdrawal is not.
         #[doc(hidden)]
-        Withdrawal(Box<crate::inner_call::Withdrawal>),
-        /// `CALL` / `OK` with `RESULT`: the result of the call. Nobody answers.
+        Withdrawal(Box<crate::inner_call::CallWithdrawal>),
+        /// `CALL` / `OK` with `RESULT`: the result of the call. It gets no reply.
         CallAnswer(Box<CallAnswer>),
-        /// `CALL` without other fields: who offers which services? The receiver answers [`Body::CallsAnswer`].
+        /// `CALL` without other fields: lists the available services and who offers them. The receiver answers
+        /// [`Body::CallsAnswer`].
         Calls,
         /// `CALL` / `OK` with `INSTANCES`: the services of this node, of its workers and of its native peers.
         CallsAnswer {
-            /// `SERVER_ID` of the speaker.
+            /// `SERVER_ID` of the responding node.
             server_id: ServerId,
             /// `INSTANCES`, at most [`super::INSTANCES_PAGE`].
             instances: Vec<Instance>,
         },
-        /// `REDIRECT` without an address: where should a new client go? The receiver answers [`Body::Redirect`], which
-        /// names itself or a better peer.
+        /// `REDIRECT` without an address: asks which node a new client should use. The receiver answers
+        /// [`Body::Redirect`], naming itself or a better peer.
         WhereTo {
-            /// `HOPS`: redirects that the asker has followed so far. Default 0.
+            /// `HOPS`: redirects that the requester has followed so far. Default 0.
             hops: u32,
         },
-        /// `RESPONSE` `REDIRECT`: ask another node instead. The asker follows; nobody answers.
+        /// `RESPONSE` `REDIRECT`: ask another node instead. The requester follows, and does not reply.
         Redirect(Box<Redirect>),
 
-        /// `WORKERS`: which workers does this master have? The receiver answers [`Body::WorkersAnswer`].
+        /// `WORKERS`: lists a master's workers. The receiver answers [`Body::WorkersAnswer`].
         Workers {
             /// `AFTER`: list only workers after this one, for the next page.
             after: Option<ServerId>,
@@ -216,51 +218,51 @@ cloned_once! {
         WorkersAnswer(Box<WorkersAnswer>),
         /// `CONTROL`: drain, resume or release a node. The receiver answers [`Body::ControlAnswer`].
         Control(Box<Control>),
-        /// `CONTROL` / `OK`: what happens to the worker.
+        /// `CONTROL` / `OK`: the effect of the command on the node.
         ControlAnswer(Box<ControlAnswer>),
         /// `WORKER` `ALIVE`: a worker asks for work. A master answers a native worker with [`Body::WorkerWelcome`]. It
         /// answers any other worker with [`Body::Query`] or [`Body::NoTask`]. In one family of classroom programs the
         /// answer is [`Body::StatusAck`].
         WorkerAlive(Box<WorkerAlive>),
-        /// `WORKER` / `OK`: a native master has accepted a native worker. Nobody answers.
+        /// `WORKER` / `OK`: a native master has accepted a native worker. It gets no reply.
         WorkerWelcome(Box<WorkerWelcome>),
         /// `{"TASK":"REQUEST","WORKER_UUID":...}`: a worker of one family of classroom programs asks for a task after
         /// it got `ACK`. The master answers [`Body::Query`] or [`Body::NoTask`].
         TaskRequest {
-            /// `WORKER_UUID`, if the worker says it.
+            /// `WORKER_UUID`, if the worker sent one.
             worker: Option<ServerId>,
         },
-        /// `{"TASK":"QUERY","USER":...}`: on the connection of a worker to its master, a task; the worker answers
-        /// [`Body::WorkerStatus`]. On any other connection, a client submits a job for the service `query`; the master
-        /// answers [`Body::JobAnswer`].
+        /// `{"TASK":"QUERY","USER":...}`: on a worker's connection to its master, assigns a task, which the worker
+        /// answers with [`Body::WorkerStatus`]. On any other connection, submits a job for the `query` service, which
+        /// the master answers with [`Body::JobAnswer`].
         Query {
             /// `USER`: any JSON value. Some programs send a list.
             user: super::Json,
         },
-        /// Like [`Body::Query`], from a master: these parameters of a job have `USER` and other keys. It is read as a
-        /// plain one.
+        /// A [`Body::Query`] from a master, for a job whose parameters have other keys besides `USER`. It decodes as a
+        /// plain query.
         #[doc(hidden)]
         QueryWith(super::Json),
         /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
         NoTask,
         /// `{"TASK":"JOB",...}`: a job or a call for a native worker. The worker answers [`Body::WorkerStatus`].
-        // An `Arc`, because the farm also keeps the order until the worker has finished.
+        // An `Arc`, because the farm also keeps the assignment until the worker has finished.
         Job(Arc<JobOrder>),
-        /// `{"TASK":"STOP",...}`: a master no longer wants this attempt. Nobody answers.
+        /// `{"TASK":"STOP",...}`: a master no longer wants this attempt. It gets no reply.
         JobStop(Box<JobStop>),
-        /// `{"TASK":"NEEDS",...}`: what the next [`Body::Job`] takes of the worker. Nobody answers.
+        /// `{"TASK":"NEEDS",...}`: the resources that the next [`Body::Job`] takes on the worker. It gets no reply.
         #[doc(hidden)]
-        JobNeeds(Box<crate::needs::JobNeeds>),
-        /// `STATUS` `OK` or `NOK`: a worker has finished. A master answers [`Body::StatusAck`].
+        JobNeeds(Box<crate::needs::AttemptNeeds>),
+        /// `STATUS` `OK` or `NOK`: a worker reports a result. A master answers [`Body::StatusAck`].
         WorkerStatus(Box<WorkerStatus>),
-        /// `STATUS` `ACK`: a master has noted the message of a worker. Nobody answers.
+        /// `STATUS` `ACK`: a master acknowledges a worker's message. It gets no reply.
         StatusAck(Box<StatusAck>),
         /// `{"TASK":"KEEPALIVE"}`: a master checks whether an idle worker is still there. The worker answers
         /// [`Body::Pong`].
         KeepAlive,
-        /// `{"STATUS":"PONG","WORKER_UUID":...}`: the worker is still there. Nobody answers.
+        /// `{"STATUS":"PONG","WORKER_UUID":...}`: the worker is still there. It gets no reply.
         Pong {
-            /// `WORKER_UUID`, if the worker says it.
+            /// `WORKER_UUID`, if the worker sent one.
             worker: Option<ServerId>,
         },
         /// `{"TYPE":"ELECTION_ACK","WORKER_UUID":...,"SELECTED_MASTER":...}`: a worker has chosen this master. The
@@ -271,60 +273,61 @@ cloned_once! {
             /// `SELECTED_MASTER`: the name of the chosen master.
             selected: String,
         },
-        /// `{"TYPE":"ELECTION_ACK","STATUS":"ACCEPTED","MASTER_NAME":...}`: the master accepts the worker's choice.
-        /// Nobody answers.
+        /// `{"TYPE":"ELECTION_ACK","STATUS":"ACCEPTED","MASTER_NAME":...}`: the master accepts the worker's choice. It
+        /// gets no reply.
         ElectionAccepted {
             /// `MASTER_NAME`.
             master: String,
         },
 
-        /// `ELECT` without `KIND`: who leads? The receiver answers [`Body::ElectAnswer`].
+        /// `ELECT` without `KIND`: asks for the group's leader. The receiver answers [`Body::ElectAnswer`].
         ElectQuestion,
-        /// `ELECT` / `OK`: who leads the speaker's group, and whether the group can make decisions. Nobody answers.
+        /// `ELECT` / `OK`: who leads the responding node's group, and whether the group can make decisions. It gets no
+        /// reply.
         ElectAnswer(Box<ElectAnswer>),
-        /// `ELECT` with `KIND`: an election message between members of a group. The receiver answers
-        /// [`Body::ElectVote`], except to `NOW`, which it only obeys. It answers an error `NOT_A_MEMBER` if the
-        /// connection has not proved the group key.
+        /// `ELECT` with `KIND`: an election message between group members. The receiver answers [`Body::ElectVote`],
+        /// except for `NOW`, which has no answer. It answers `NOT_A_MEMBER` if the connection is not authenticated with
+        /// the group key.
         Elect(Box<Elect>),
-        /// `ELECT` / `OK` with `VOTE_GRANTED`: the vote of one member. The candidate counts it; nobody answers.
+        /// `ELECT` / `OK` with `VOTE_GRANTED`: the vote of one member. The candidate counts it, and does not reply.
         ElectVote(Box<ElectVote>),
-        /// `AGREE` without `KIND`: what is in the ledger? The receiver answers [`Body::LedgerAnswer`].
+        /// `AGREE` without `KIND`: requests the state of the ledger. The receiver answers [`Body::LedgerAnswer`].
         LedgerQuestion,
-        /// `AGREE` / `OK`: how far the speaker's ledger has come, with descriptions of its last entries. Nobody
-        /// answers.
+        /// `AGREE` / `OK`: the state of the responding node's ledger, with descriptions of its last entries. It gets no
+        /// reply.
         LedgerAnswer(Box<LedgerAnswer>),
-        /// `AGREE` with `KIND`: a leader replicates the ledger to a member. The receiver answers [`Body::AgreeAnswer`]
-        /// once it has stored durably what its answer confirms. It answers an error `NOT_A_MEMBER` if the connection
-        /// has not proved the group key.
+        /// `AGREE` with `KIND`: the leader replicates the ledger to a member. The receiver persists the data, then
+        /// answers [`Body::AgreeAnswer`]. It answers `NOT_A_MEMBER` if the connection is not authenticated with the
+        /// group key.
         Agree(Box<Agree>),
-        /// `AGREE` / `OK` with `KIND`: how much of the ledger a member has. The leader notes it; nobody answers.
+        /// `AGREE` / `OK` with `KIND`: how much of the ledger a member has. The leader notes it, and does not reply.
         AgreeAnswer(Box<AgreeAnswer>),
         /// `HELLO` with `CHALLENGE` or `PROOF`, and the answers to them. [`Proof`] describes the exchange.
         Proof(Box<Proof>),
-        /// `MEMBERS` without `ACTION`: who belongs to the group? The receiver answers [`Body::MembersAnswer`].
+        /// `MEMBERS` without `ACTION`: lists the group's members. The receiver answers [`Body::MembersAnswer`].
         MembersQuestion,
-        /// `MEMBERS` with `EXERCISE`: did you ever have a secret or user data? A master answers
+        /// `MEMBERS` with `EXERCISE`: asks whether the master has ever had a secret or user data. A master answers
         /// [`Body::ExerciseAnswer`].
         #[doc(hidden)]
         Exercise(Box<crate::exercise::ExerciseQuery>),
-        /// `MEMBERS` / `OK`: whether the master has only been used for exercises. Nobody answers.
+        /// `MEMBERS` / `OK`: whether the master has only been used for exercises. It gets no reply.
         #[doc(hidden)]
         ExerciseAnswer(Box<crate::exercise::ExerciseAnswer>),
-        /// `MEMBERS` / `OK`: the members of the group. Nobody answers.
+        /// `MEMBERS` / `OK`: the members of the group. It gets no reply.
         MembersAnswer(Box<MembersAnswer>),
         /// `MEMBERS` with `ACTION`: change the membership of the group. Once the group has agreed, the receiver answers
         /// [`Body::Admission`] to `ADMIT` and [`Body::MembersDone`] to any other action. An error means that nothing
         /// has changed, as far as the receiver knows.
         Members(Box<MembersAction>),
-        /// `MEMBERS` / `OK` with `GROUP_KEY`: the group has admitted the asker. Nobody answers.
+        /// `MEMBERS` / `OK` with `GROUP_KEY`: the group has admitted the requester. It gets no reply.
         Admission(Box<Admission>),
-        /// `MEMBERS` / `OK` with `ACTION`: the change is done. Nobody answers.
+        /// `MEMBERS` / `OK` with `ACTION`: the change is done. It gets no reply.
         MembersDone(Box<MembersDone>),
         /// `SETTINGS`: show the settings of the group, or change one. The receiver answers [`Body::SettingsAnswer`].
         Settings(Box<SettingsQuery>),
-        /// `SETTINGS` / `OK`: settings of the group. Nobody answers.
+        /// `SETTINGS` / `OK`: settings of the group. It gets no reply.
         SettingsAnswer(Box<SettingsAnswer>),
-        /// `LEASE` without `ACTION`: who holds which leases? The receiver answers [`Body::LeasesAnswer`].
+        /// `LEASE` without `ACTION`: lists the leases and their holders. The receiver answers [`Body::LeasesAnswer`].
         LeaseQuestion {
             /// `LOCAL`: answer from the receiver's own copy, which may be out of date, instead of asking the majority.
             /// Default false.
@@ -332,123 +335,126 @@ cloned_once! {
             /// `AFTER`: list only leases after the one with this name, for the next page.
             after: Option<String>,
         },
-        /// `LEASE` / `OK` with `LEASES`: a page of the leases. Nobody answers.
+        /// `LEASE` / `OK` with `LEASES`: a page of the leases. It gets no reply.
         LeasesAnswer(Box<LeasesAnswer>),
-        /// `LEASE` with `ACTION`: acquire a lease, or do something with a lease that the asker holds. The receiver
+        /// `LEASE` with `ACTION`: acquire a lease, or do something with a lease that the requester holds. The receiver
         /// answers [`Body::LeaseAnswer`] once the group has agreed, or an error.
         Lease(Box<LeaseRequest>),
-        /// `LEASE` / `OK` with `NAME`: the state of the lease after the requested action. Nobody answers.
+        /// `LEASE` / `OK` with `NAME`: the state of the lease after the requested action. It gets no reply.
         LeaseAnswer(Box<Lease>),
 
         /// `request_help`, `WORKER_REQUEST`: a saturated master asks for workers. The receiver answers
         /// [`Body::LoanAnswer`] within five seconds.
         LoanRequest(Box<LoanRequest>),
-        /// `response_accepted`, `response_rejected`, `AVAILABLE`, `UNAVAILABLE`: whether the asker gets workers. After
-        /// a refusal it asks the next master. Nobody answers.
+        /// `response_accepted`, `response_rejected`, `AVAILABLE`, `UNAVAILABLE`: whether the requester gets workers.
+        /// After a refusal it asks the next master. It gets no reply.
         LoanAnswer(Box<LoanAnswer>),
-        /// `command_redirect`, `REDIRECT`, `command_release`, `RETURN`: a master tells a worker which master to go to.
-        /// A worker that got the order on a port where it listens for its masters answers [`Body::StatusAck`]. Other
-        /// workers go without an answer.
+        /// `command_redirect`, `REDIRECT`, `command_release`, `RETURN`: a master tells a worker which master to move
+        /// to. A worker that received the command on its own listening port answers [`Body::StatusAck`]. Other workers
+        /// move without answering.
         Move(Box<WorkerMove>),
-        /// `register_temporary_worker`: a borrowed worker has arrived. The edge waits briefly for an ALIVE that may
+        /// `register_temporary_worker`: a borrowed worker has arrived. The codec waits briefly for an ALIVE that may
         /// follow. The receiver answers [`Body::StatusAck`], [`Body::Query`] or [`Body::NoTask`].
         Register(Box<Registration>),
-        /// `COMMAND_RELEASE`: a borrower that speaks the 2025/2 dialect gives workers back. The owner answers
+        /// `COMMAND_RELEASE`: a borrower that uses the 2025/2 dialect returns workers. The lender answers
         /// [`Body::ReleaseAnswer`].
         Release(Box<Release>),
-        /// `RELEASE_ACK`, `RELEASE_COMPLETED`: the owner answers a release. The borrower sends the workers home when it
-        /// gets `RELEASE_ACK`. Nobody answers.
+        /// `RELEASE_ACK`, `RELEASE_COMPLETED`: the lender's answer to a release. The borrower sends the workers back
+        /// when it gets `RELEASE_ACK`. It gets no reply.
         ReleaseAnswer(Box<ReleaseAnswer>),
-        /// `notify_worker_returned`: a borrower has sent a worker home. The owner notes it, and answers a native
+        /// `notify_worker_returned`: a borrower has sent a worker back. The lender records that, and answers a native
         /// borrower with [`Body::StatusAck`].
         Returned(Box<Returned>),
-        /// `LOANS` without `ACTION`: which workers are lent, and to whom? The receiver answers [`Body::LoansAnswer`].
+        /// `LOANS` without `ACTION`: lists the loans of workers. The receiver answers [`Body::LoansAnswer`].
         Loans {
             /// `AFTER`: list only loans after this one, for the next page.
             after: Option<LoanId>,
         },
-        /// `LOANS` / `OK` with `LOANS`: a page of the loans. Nobody answers.
+        /// `LOANS` / `OK` with `LOANS`: a page of the loans. It gets no reply.
         LoansAnswer(Box<LoansAnswer>),
         /// `LOANS` with `ACTION`: a native master asks another one to renew, recall or record a loan, or to have
         /// workers adopted. The receiver answers [`Body::LoanDone`], or an error.
         LoanAction(Box<LoanAction>),
-        /// `LOANS` / `OK` with `ACTION`: the action is done. Nobody answers.
+        /// `LOANS` / `OK` with `ACTION`: the action is done. It gets no reply.
         LoanDone(Box<LoanDone>),
-        /// `LOANS` with `TOTALS`: how much slot time was lent and borrowed? The receiver answers with a page of its
-        /// account.
+        /// `LOANS` with `TOTALS`: requests the slot time lent and borrowed. The receiver answers with a page of its
+        /// lending credit.
         #[doc(hidden)]
-        Totals(Box<crate::favours::TotalsQuery>),
-        /// `LOANS` / `OK` with `TOTALS`: a page of the account of favours. Nobody answers.
+        Totals(Box<crate::credit::TotalsQuery>),
+        /// `LOANS` / `OK` with `TOTALS`: a page of the lending credit. It gets no reply.
         #[doc(hidden)]
-        TotalsAnswer(Box<crate::favours::TotalsAnswer>),
-        /// `LOANS` with `GUESTS`: who are the neighbours, and what do they run here? A master answers with a page.
+        TotalsAnswer(Box<crate::credit::TotalsAnswer>),
+        /// `LOANS` with `GUESTS`: lists the neighbours and the guest jobs that they run here. A master answers with one
+        /// page.
         #[doc(hidden)]
         Guests(Box<crate::guests::GuestsQuery>),
-        /// `LOANS` / `OK` with `GUESTS`: the neighbours, and a page of their jobs. Nobody answers.
+        /// `LOANS` / `OK` with `GUESTS`: the neighbours, and a page of their jobs. It gets no reply.
         #[doc(hidden)]
         GuestsAnswer(Box<crate::guests::GuestsAnswer>),
 
-        /// `SLOTS`: a message between two masters about lent slots. Nobody answers.
+        /// `SLOTS`: a message between two masters about lent slots. It gets no reply.
         #[doc(hidden)]
         Slots(Box<crate::slots::SlotMessage>),
-        /// `WHY`: why is something in its current state, or what were the latest decisions? The receiver answers
-        /// [`Body::WhyAnswer`], or an error `NOT_FOUND`.
+        /// `WHY`: requests an explanation of a state, or the latest decisions. The receiver answers
+        /// [`Body::WhyAnswer`], or `NOT_FOUND`.
         Why(Box<WhyQuery>),
-        /// `WHY` / `OK`: the explanation or the decisions. Nobody answers.
+        /// `WHY` / `OK`: the explanation or the decisions. It gets no reply.
         WhyAnswer(Box<WhyAnswer>),
-        /// `DOCTOR`: which address, time and secrets do you use? The receiver answers [`Body::DoctorAnswer`].
+        /// `DOCTOR`: requests the node's address, clock and secret fingerprints. The receiver answers
+        /// [`Body::DoctorAnswer`].
         Doctor,
-        /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. Nobody answers.
+        /// `DOCTOR` / `OK`: what `node doctor` compares between nodes. It gets no reply.
         DoctorAnswer(Box<crate::cluster::doctor::DoctorAnswer>),
-        /// `DOCTOR` with `DISK`: does your disk work? The receiver answers [`Body::DiskAnswer`].
+        /// `DOCTOR` with `DISK`: requests the disk's status. The receiver answers [`Body::DiskAnswer`].
         #[doc(hidden)]
         Disk(Box<crate::cluster::doctor::DiskQuery>),
-        /// `DOCTOR` / `OK`: the state of the disk. Nobody answers.
+        /// `DOCTOR` / `OK`: the state of the disk. It gets no reply.
         #[doc(hidden)]
         DiskAnswer(Box<crate::cluster::doctor::DiskAnswer>),
-        /// `DOCTOR` with `EXPIRY`: when do tokens and certificates expire? The receiver answers [`Body::ExpiryAnswer`].
+        /// `DOCTOR` with `EXPIRY`: requests the expiry times of tokens and certificates. The receiver answers
+        /// [`Body::ExpiryAnswer`].
         #[doc(hidden)]
         Expiry(Box<crate::cluster::expiry::ExpiryQuery>),
-        /// `DOCTOR` / `OK`: the lifetimes of tokens and certificates. Nobody answers.
+        /// `DOCTOR` / `OK`: the lifetimes of tokens and certificates. It gets no reply.
         #[doc(hidden)]
         ExpiryAnswer(Box<crate::cluster::expiry::ExpiryAnswer>),
         /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
         History(Box<HistoryQuery>),
-        /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
+        /// `HISTORY` / `OK`: a page of the entries that were found. It gets no reply.
         HistoryAnswer(Box<HistoryAnswer>),
 
         /// `PUBLISH`: set or delete a shared value. A master answers [`Body::PublishAnswer`] once that is durable.
         Publish(Box<crate::cluster::shared::Publish>),
-        /// `PUBLISH` / `OK`: the value is stored, or its next piece may come.
+        /// `PUBLISH` / `OK`: the value is stored, or the master is ready for its next piece.
         PublishAnswer(Box<crate::cluster::shared::Published>),
-        /// `READ`: what is this shared value? A master answers [`Body::ReadAnswer`], or an error `NOT_FOUND`.
+        /// `READ`: reads a shared value. A master answers [`Body::ReadAnswer`], or `NOT_FOUND`.
         Read(Box<crate::cluster::shared::Read>),
         /// `READ` / `OK`: the value, or a piece of it.
         ReadAnswer(Box<crate::cluster::shared::Entry>),
-        /// `KEYS`: which shared values exist? A master answers [`Body::KeysAnswer`].
+        /// `KEYS`: lists the keys of the shared values. A master answers [`Body::KeysAnswer`].
         Keys(Box<crate::cluster::shared::Keys>),
         /// `KEYS` / `OK`: a page of the keys.
         KeysAnswer(Box<crate::cluster::shared::KeyPage>),
-        /// `WATCH`: tell me the shared values and their changes. A master answers [`Body::WatchAnswer`] once, and then
-        /// sends [`Body::Change`] until the link closes.
+        /// `WATCH`: subscribes to the shared values and their changes. A master answers [`Body::WatchAnswer`] once, and
+        /// then sends [`Body::Change`] until the link closes.
         Watch {
             /// `PREFIX`: only keys that begin with this.
             prefix: String,
         },
         /// `WATCH` / `OK`: the stream begins.
         WatchAnswer,
-        /// `WATCH` / `OK` with `EVENT`: one line of the stream. Nobody answers.
+        /// `WATCH` / `OK` with `EVENT`: one line of the stream. It gets no reply.
         Change(Box<crate::cluster::shared::Change>),
-        /// `COPY`: the states of jobs that two masters store. The receiver answers [`Body::CopyAnswer`].
+        /// `COPY`: replicates the states of jobs to a second master. The receiver answers [`Body::CopyAnswer`].
         Copy(Box<super::CopyRequest>),
-        /// `COPY` / `OK`: the jobs are stored, or why not.
+        /// `COPY` / `OK`: confirms that the replicas are stored, or says why they are not.
         CopyAnswer(Box<super::CopyAnswer>),
         /// `REPLICATE`: a master fetches or compares shared values. The receiver answers [`Body::ReplicateAnswer`].
         Replicate(Box<crate::cluster::shared::Replicate>),
         /// `REPLICATE` / `OK`: values, or the next step of the comparison.
         ReplicateAnswer(Box<crate::cluster::shared::Replicated>),
 
-        /// `FLEET`: which apps run? A master answers [`Body::FleetAnswer`].
+        /// `FLEET`: lists the apps. A master answers [`Body::FleetAnswer`].
         Fleet(Box<crate::workers::apps::AppsQuery>),
         /// `FLEET` / `OK` with `SERVICES`: a page of the apps.
         FleetAnswer(Box<crate::workers::apps::AppsAnswer>),
@@ -456,30 +462,30 @@ cloned_once! {
         FleetChange(Box<crate::workers::apps::AppChange>),
         /// `FLEET` / `OK` with `CHANGES`: the change is stored.
         FleetChanged(Box<crate::workers::apps::AppChanged>),
-        /// `FLEET` with `LOGS`: what has this app printed? A master answers [`Body::FleetLines`].
+        /// `FLEET` with `LOGS`: requests an app's log output. A master answers [`Body::FleetLines`].
         FleetLogs(Box<crate::workers::apps::AppLogs>),
-        /// `FLEET` / `OK` with `LINES`: the next lines.
+        /// `FLEET` / `OK` with `LINES`: the next log lines of an app.
         FleetLines(Box<crate::workers::apps::AppLines>),
         /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::FleetOrders`].
         FleetSync(Box<crate::workers::apps::AppSync>),
         /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
         FleetOrders(Box<crate::workers::apps::AppOrders>),
 
-        /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers
-        /// [`Body::HelloAnswer`], or an error `UNAUTHORIZED`.
+        /// `HELLO` with `TOKEN`: authenticates the connection with a token. The receiver answers [`Body::HelloAnswer`],
+        /// or `UNAUTHORIZED`.
         Login(Token),
-        /// `AUTH` without `ACTION`: what may this connection do? The receiver answers [`Body::AuthAnswer`].
+        /// `AUTH` without `ACTION`: requests the connection's permissions. The receiver answers [`Body::AuthAnswer`].
         AuthQuestion,
         /// `AUTH` with `ACTION`: revoke a token, or a step in the authentication of two nodes.
         Auth(Box<Auth>),
-        /// `AUTH` / `OK` with `PROOF`: the called node proves that it knows the secret.
+        /// `AUTH` / `OK` with `PROOF`: the node that accepted the connection proves that it knows the secret.
         AuthProof(Box<AuthProof>),
-        /// `AUTH` / `OK`: the permissions of the connection. Nobody answers.
+        /// `AUTH` / `OK`: the permissions of the connection. It gets no reply.
         AuthAnswer(Box<AuthAnswer>),
 
         /// `BROADCAST`: call a method on every node that offers it. A master answers [`Body::BroadcastAnswer`].
         Broadcast(Box<Broadcast>),
-        /// `BROADCAST` / `OK`: the result or the error of each node. Nobody answers.
+        /// `BROADCAST` / `OK`: the result or the error of each node. It gets no reply.
         BroadcastAnswer(Box<BroadcastAnswer>),
 
         /// Any message of generation 2026/2 of the course.
@@ -489,20 +495,21 @@ cloned_once! {
         /// Any line of the variant in which tasks come with the answers to heartbeats.
         Piggyback(Box<super::Piggyback>),
 
-        /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to
-        /// try again. Nobody answers.
+        /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the requester
+        /// whether to try again. It gets no reply.
         Error(Box<ErrorAnswer>),
-        /// A third-party program's answer to `LOAD`, or the mistake in it. Only a session that polls the load reads it.
+        /// A third-party program's answer to `LOAD`, or the reason why it is invalid. Only decoded by sessions that
+        /// poll the load.
         #[doc(hidden)]
         PeerLoad(Box<Result<crate::third_party::PeerLoad, String>>),
-        /// Another message, with keys for which its published type has no field.
+        /// A message together with extra keys for which its published type has no field.
         #[doc(hidden)]
-        Explained(Box<(Body, crate::cause::Extra)>),
+        Explained(Box<(Body, crate::cause::ExtraKeys)>),
     }
 }
 
-// The order is that of the error for an unknown task. HEARTBEAT and QUERY have several dialects, so no message of
-// theirs is declared here. Messages of one job, and the proof in HELLO, are read and written in `decode` and `encode`.
+// HEARTBEAT and QUERY have several dialects, so their messages are not declared here. They are handled directly in
+// `decode` and `encode`, as are `JobAnswer` and the proof in HELLO.
 tasks! {
     "HEARTBEAT" Exact upper {}
     "HELLO" Quoted {

@@ -1,4 +1,4 @@
-//! Ids and names in messages, and the quoting of text that comes from outside.
+//! The id and name types used in messages, and safe quoting of untrusted text.
 
 use std::sync::Arc;
 
@@ -6,18 +6,18 @@ use smol_str::SmolStr;
 
 use super::{MAX_ID_BYTES, MAX_NAME_BYTES};
 
-/// `ID` of a request: any string of at most 128 bytes, chosen by the asker.
+/// `ID` of a request: any string of at most 128 bytes, chosen by the requester.
 // A `SmolStr` stores up to 23 bytes without a heap allocation. Request ids, job ids and names are mostly that short,
 // and each job copies them about a dozen times.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(SmolStr);
 
 impl RequestId {
-    /// Makes a request id. `None` if `text` is longer than 128 bytes.
+    /// Returns `None` if `text` is longer than 128 bytes.
     #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<RequestId> {
         let text = text.as_ref();
-        (text.len() <= MAX_ID_BYTES).then(|| RequestId(small(text)))
+        (text.len() <= MAX_ID_BYTES).then(|| RequestId(inline_str(text)))
     }
 
     /// The text of the id.
@@ -27,9 +27,9 @@ impl RequestId {
     }
 }
 
-/// Like [`SmolStr::new`], which cannot be inlined and so copies a short text twice.
+/// Like [`SmolStr::new`], but inlinable, which avoids copying a short string twice.
 #[inline(always)]
-pub(super) fn small(text: &str) -> SmolStr {
+pub(super) fn inline_str(text: &str) -> SmolStr {
     if text.len() <= SmolStr::INLINE_CAP { SmolStr::new_inline(text) } else { SmolStr::new(text) }
 }
 
@@ -39,10 +39,10 @@ pub(super) fn small(text: &str) -> SmolStr {
 pub struct ServerId(Arc<str>);
 
 impl ServerId {
-    /// Makes an id. `None` if `text` is empty, longer than 128 bytes, or has control or invisible characters.
+    /// Returns `None` if `text` is empty, longer than 128 bytes, or has control or invisible characters.
     pub fn new(text: impl Into<Arc<str>>) -> Option<ServerId> {
         let text: Arc<str> = text.into();
-        let fits = !text.is_empty() && text.len() <= MAX_ID_BYTES && !is_steering(&text);
+        let fits = !text.is_empty() && text.len() <= MAX_ID_BYTES && !has_unsafe_char(&text);
         fits.then_some(ServerId(text))
     }
 
@@ -57,8 +57,7 @@ impl ServerId {
         &self.0[..end]
     }
 
-    /// A short form for text that people read: the first eight characters of a uuid, which are enough to recognise it.
-    /// Any other id stays whole.
+    /// A short form for display: the first eight characters of a UUID, or any other id in full.
     pub fn tag(&self) -> &str {
         let hyphen = |at: usize| matches!(at, 8 | 13 | 18 | 23);
         let fits = |(at, byte): (usize, u8)| if hyphen(at) { byte == b'-' } else { byte.is_ascii_hexdigit() };
@@ -69,37 +68,37 @@ impl ServerId {
 
 /// Whether `text` is valid as a `NAME` or a `GROUP`: 1 to 64 bytes without control or invisible characters.
 pub fn is_valid_name(text: &str) -> bool {
-    !text.is_empty() && text.len() <= MAX_NAME_BYTES && !is_steering(text)
+    !text.is_empty() && text.len() <= MAX_NAME_BYTES && !has_unsafe_char(text)
 }
 
-/// Whether a text has a character for which [`steers`] is true.
-fn is_steering(text: &str) -> bool {
+/// Whether a text has a character for which [`is_unsafe_char`] is true.
+fn has_unsafe_char(text: &str) -> bool {
     // Fast path: nearly every text is printable ASCII. A loop without an early exit checks that without decoding
     // characters.
     let plain = text.bytes().fold(true, |plain, byte| plain & (b' '..0x7f).contains(&byte));
-    !plain && text.chars().any(steers)
+    !plain && text.chars().any(is_unsafe_char)
 }
 
 /// Whether a character could control a terminal or change how text is displayed. These are control characters and
 /// invisible characters, such as zero-width characters and bidirectional marks.
-fn steers(c: char) -> bool {
+fn is_unsafe_char(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// The first `most` characters of a text from outside, without characters that could control a terminal. The result is
-/// one line for people.
+/// The first `most` characters of an untrusted text, without characters that could control a terminal. The result is
+/// one displayable line.
 pub fn quote(text: &str, most: usize) -> String {
-    text.chars().filter(|c| !steers(*c)).take(most).collect()
+    text.chars().filter(|c| !is_unsafe_char(*c)).take(most).collect()
 }
 
-/// Like [`quote`], but leaves out the middle, because an error ends with its cause.
+/// Like [`quote`], but elides the middle instead of the end, because an error message ends with its cause.
 pub fn abridge(text: &str, most: usize) -> String {
-    let mut letters: Vec<char> = text.chars().filter(|c| !steers(*c)).collect();
-    if letters.len() > most {
-        letters.splice(most.saturating_sub(1) / 2..letters.len() - most / 2, ['…']);
+    let mut chars: Vec<char> = text.chars().filter(|c| !is_unsafe_char(*c)).collect();
+    if chars.len() > most {
+        chars.splice(most.saturating_sub(1) / 2..chars.len() - most / 2, ['…']);
     }
-    letters.into_iter().collect()
+    chars.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_state_machine::{Output, RunId, StateMachine};
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::Stock;
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::Time;
 
 use super::phases::WorkerMachine;
@@ -18,7 +18,7 @@ pub(super) const SHORT_GRACE: Duration = Duration::from_secs(2);
 pub enum WorkerAdjustment {
     /// New resource limits. Running jobs continue, even if they exceed them. Only the amounts, the lendable slots and
     /// the trusted circles are taken from `resources`.
-    Limits { slots: u32, resources: Box<Stock>, grace: Duration },
+    Limits { slots: u32, resources: Box<WorkerResources>, grace: Duration },
     /// Whether the worker refuses new jobs. Unlike a drain, this has no deadline and can be undone.
     Closed(bool),
     /// Stop these runs. Their jobs are requeued, and the attempts do not count.

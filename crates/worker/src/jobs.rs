@@ -20,8 +20,8 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unacked_output::UnackedOutput;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
-use mutirao_wire::cause::{Cause, Facts};
-use mutirao_wire::needs::Allotment;
+use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::needs::ResourceGrant;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName,
@@ -68,9 +68,9 @@ impl RunReport {
         let body = Body::WorkerStatus(Box::new(self.status));
         if matches!(self.cause, Cause::TimeUp | Cause::Outlasted) {
             // A master of an earlier release would count the attempt as failed if it did not know the cause.
-            return body.because(Facts { exact: Some(self.cause), ..Cause::HandedBack.into() });
+            return body.with_cause(CauseCodes { exact: Some(self.cause), ..Cause::HandedBack.into() });
         }
-        if has_cause { body.because(self.cause) } else { body }
+        if has_cause { body.with_cause(self.cause) } else { body }
     }
 }
 
@@ -242,7 +242,7 @@ impl WorkerJobs {
     }
 
     /// An app instance's resource grant, once jobs have freed enough for it.
-    pub(super) fn grant_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
+    pub(super) fn grant_instance(&mut self, fence: u64) -> Option<Arc<ResourceGrant>> {
         self.reservations.grant_instance(fence, self.slots, self.slot_holders())
     }
 
@@ -605,7 +605,7 @@ mod tests {
         let mut jobs = jobs(4);
         jobs.reservations.resources.get_or_insert_default().named.add("gpu=2").unwrap();
         let take = |jobs: &mut WorkerJobs, job| {
-            let needs = mutirao_wire::needs::JobNeeds {
+            let needs = mutirao_wire::needs::AttemptNeeds {
                 attempt: attempt(job, 1),
                 is_guest: false,
                 circle: None,
@@ -625,7 +625,7 @@ mod tests {
             assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
         }
         assert!(
-            matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if mutirao_wire::sentences::of_status(&report.status).is_refusal())
+            matches!(take(&mut jobs, 2), AcceptResult::Reply(report) if mutirao_wire::message_text::status_cause(&report.status).is_refusal())
         );
         let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
         assert_eq!(take(&mut jobs, 3), AcceptResult::Reserved);

@@ -13,9 +13,9 @@ use std::time::Duration;
 use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
 use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::FileOrder;
-use mutirao_wire::needs::{Allotment, JobNeeds};
-use mutirao_wire::slots::{CIRCLE, GUEST, is_open_to_circles};
+use mutirao_wire::files::FileInstructions;
+use mutirao_wire::needs::{AttemptNeeds, ResourceGrant};
+use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, is_open_to_circles};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, ServiceName};
 
@@ -68,7 +68,8 @@ impl WorkerMachine {
     /// Reports to the master how many cores the machine owner's programs leave free for sandboxed guests, if this
     /// worker can run any. `None` means all cores.
     pub fn set_free_cores(&mut self, cores: Option<u32>, now: Time) {
-        let can_sandbox = self.services.iter().flat_map(|offer| &offer.methods).any(|method| method.as_str() == GUEST);
+        let can_sandbox =
+            self.services.iter().flat_map(|offer| &offer.methods).any(|method| method.as_str() == GUEST_METHOD);
         if can_sandbox && let Some(resources) = &mut self.jobs.reservations.resources {
             resources.free_cores = cores;
             if let Some(session) = self.session_mut() {
@@ -114,7 +115,7 @@ impl WorkerMachine {
     }
 
     /// Handles the master's announcement of the needs of the next job, or an update for a running one.
-    pub(super) fn on_job_needs(&mut self, needs: Box<JobNeeds>) {
+    pub(super) fn on_job_needs(&mut self, needs: Box<AttemptNeeds>) {
         if let Some(timeout) = needs.timeout {
             if let Some(run) = self.jobs.run_of(&needs.attempt) {
                 self.jobs.reservations.raise(run, timeout, needs.needs.memory());
@@ -138,7 +139,7 @@ impl WorkerMachine {
     pub(super) fn record_origin(&mut self, attempt: &Attempt, guest: Option<GuestKind>, user: Option<String>) {
         let Some(run) = self.jobs.run_of(attempt) else { return };
         if self.is_desktop() && self.policy_covers(guest.is_some(), user.as_deref()) {
-            let grant = Allotment { yields: true, ..Allotment::default() };
+            let grant = ResourceGrant { is_low_priority: true, ..ResourceGrant::default() };
             self.jobs.reservations.low_priority.entry(run).or_insert(Arc::new(grant));
         }
         self.jobs.guests.extend(guest.map(|guest| (run, guest)));
@@ -184,9 +185,9 @@ impl WorkerMachine {
         let announced = reservations.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
         let Some(circle) = announced.and_then(|needs| needs.circle.as_deref()) else { return true };
         let is_trusted = reservations.resources.as_ref().is_some_and(|resources| resources.trusts(circle));
-        let service = FileOrder::service_of(order);
+        let service = FileInstructions::service_of(order);
         if is_trusted && service == "shell" {
-            order.method = ServiceName::new(GUEST).expect("a name of letters");
+            order.method = ServiceName::new(GUEST_METHOD).expect("a name of letters");
         }
         is_trusted || is_open_to_circles(&service)
     }
@@ -196,11 +197,14 @@ impl WorkerMachine {
         let reservations = &self.jobs.reservations;
         reservations.resources.as_ref().filter(|resources| resources.terms && !order.call)?;
         if reservations.announced.as_ref().is_some_and(|it| it.is_guest && it.attempt == order.attempt) {
-            return Some(GuestKind::Marked { is_sandboxed: matches!(order.method.as_str(), GUEST | CIRCLE) });
+            return Some(GuestKind::Marked {
+                is_sandboxed: matches!(order.method.as_str(), GUEST_METHOD | CIRCLE_METHOD),
+            });
         }
         // The substring search avoids parsing the parameters of most jobs.
         let has_borrower = order.params.as_str().contains("\"SCOPE\"")
-            && FileOrder::of(&order.service, &order.params).is_some_and(|(files, _)| files.scope.is_some());
+            && FileInstructions::from_params(&order.service, &order.params)
+                .is_some_and(|(files, _)| files.scope.is_some());
         (has_borrower || self.is_at_borrower()).then_some(GuestKind::Inferred)
     }
 

@@ -15,8 +15,8 @@ use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::{LogLevel, Outcome, Output, RunId};
 use mutirao_wire::JobOrder;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::checkpoint::time_to_stop;
-use mutirao_wire::files::FileOrder;
+use mutirao_wire::checkpoint::max_stop_time;
+use mutirao_wire::files::FileInstructions;
 use mutirao_wire::time::{Time, spoken};
 use mutirao_wire::time_left::{TimeLeft, time_for_jobs};
 
@@ -113,9 +113,9 @@ impl LifetimeState {
 
     /// The timing to record for a job that has just arrived.
     pub(super) fn timing(&self, order: &JobOrder, now: Time) -> RunTiming {
-        let stop_duration = FileOrder::of(&order.service, &order.params).and_then(|(files, _)| {
+        let stop_duration = FileInstructions::from_params(&order.service, &order.params).and_then(|(files, _)| {
             let after_term = Duration::from_millis(files.stop_within_ms?).min(self.limits.max_stop_within);
-            Some(time_to_stop(after_term, files.checkpoint.is_some()))
+            Some(max_stop_time(after_term, files.checkpoint.is_some()))
         });
         RunTiming { started_at: now, stop_duration }
     }

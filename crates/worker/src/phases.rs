@@ -346,7 +346,7 @@ impl WorkerMachine {
     }
 
     /// Sends a job's progress report to the master, even if the job has since been stopped.
-    pub fn progress(&mut self, progress: Box<mutirao_wire::Progress>) {
+    pub fn progress(&mut self, progress: Box<mutirao_wire::AttemptProgress>) {
         if let Some(link) = self.native_link() {
             self.send(link, Body::Progress(progress));
         }

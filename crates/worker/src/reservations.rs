@@ -14,10 +14,10 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Run, RunId};
-use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
+use mutirao_wire::needs::{AttemptNeeds, ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::traffic::SLOTS_RELEASED;
-use mutirao_wire::{Attempt, Json, Needs, Progress};
+use mutirao_wire::{Attempt, AttemptProgress, Json, Needs};
 
 use super::phases::WorkerMachine;
 
@@ -25,30 +25,30 @@ use super::phases::WorkerMachine;
 enum RunReservation {
     /// The run is waiting for stopped runs to end.
     Waiting(Needs, Box<Run>),
-    Started(Arc<Allotment>),
+    Started(Arc<ResourceGrant>),
     /// The run was told to stop, and still holds this grant. `None` if it had no needs.
-    Stopped(Option<Arc<Allotment>>),
+    Stopped(Option<Arc<ResourceGrant>>),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct ResourceReservations {
     /// The worker's resources. `None` if it does not report any, and so gets no jobs with needs.
-    pub(super) resources: Option<Stock>,
+    pub(super) resources: Option<WorkerResources>,
     /// The needs that the master announced for the next job.
-    pub(super) announced: Option<Box<JobNeeds>>,
+    pub(super) announced: Option<Box<AttemptNeeds>>,
     /// The reservation of each run. Running jobs without needs have none.
     runs: SortedMap<RunId, RunReservation>,
     /// The user of each run, if the master named one. A stopped run keeps its entry until it has ended.
     pub(super) users: SortedMap<RunId, String>,
     /// The runs with the lowest priority, each with the grant to use if it has no needs.
-    pub(super) low_priority: SortedMap<RunId, Arc<Allotment>>,
+    pub(super) low_priority: SortedMap<RunId, Arc<ResourceGrant>>,
     /// Keeps alive the original grants of runs whose memory was raised. The executor has only a weak reference until a
     /// run starts.
-    replaced: SortedMap<RunId, Arc<Allotment>>,
+    replaced: SortedMap<RunId, Arc<ResourceGrant>>,
     /// Raised time limits that have not been passed to the executor yet.
     raised: SortedMap<RunId, Duration>,
     /// The app instances with needs, by fencing token, each with its grant unless it is still waiting.
-    instances: SortedMap<u64, (Needs, Option<Arc<Allotment>>)>,
+    instances: SortedMap<u64, (Needs, Option<Arc<ResourceGrant>>)>,
 }
 
 impl ResourceReservations {
@@ -108,7 +108,7 @@ impl ResourceReservations {
             .collect()
     }
 
-    fn grants(&self) -> impl Iterator<Item = &Allotment> {
+    fn grants(&self) -> impl Iterator<Item = &ResourceGrant> {
         let run_grants = self.runs.values().filter_map(|reservation| match reservation {
             RunReservation::Started(grant) | RunReservation::Stopped(Some(grant)) => Some(&**grant),
             _ => None,
@@ -145,7 +145,7 @@ impl ResourceReservations {
     }
 
     /// Returns an instance's grant, creating it if the resources are free now.
-    pub(super) fn grant_instance(&mut self, fencing_token: u64, slots: u32, held: usize) -> Option<Arc<Allotment>> {
+    pub(super) fn grant_instance(&mut self, fencing_token: u64, slots: u32, held: usize) -> Option<Arc<ResourceGrant>> {
         let (needs, mut grant) = self.instances.get(&fencing_token)?.clone();
         if grant.is_none() && self.unused(slots, held).fits(&needs) {
             grant = Some(Arc::new(self.new_grant(needs.clone())));
@@ -166,14 +166,14 @@ impl ResourceReservations {
         let id = *self.runs.iter().find(|(_, reservation)| fits(reservation))?.0;
         let Some(RunReservation::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
         if needs.is_large() {
-            let grant = Allotment { yields: self.low_priority.contains_key(&id), ..self.new_grant(needs) };
+            let grant = ResourceGrant { is_low_priority: self.low_priority.contains_key(&id), ..self.new_grant(needs) };
             self.runs.insert(id, RunReservation::Started(Arc::new(grant)));
         }
         Some(run)
     }
 
     /// Creates a grant with the lowest free unit numbers of each counted resource.
-    fn new_grant(&self, needs: Needs) -> Allotment {
+    fn new_grant(&self, needs: Needs) -> ResourceGrant {
         let counts = FreeResources::new(0, self.resources.as_ref())
             .demands(&needs)
             .map(|demand| demand.map_or(0, |(_, count)| count));
@@ -182,11 +182,11 @@ impl ResourceReservations {
             let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();
             (name.clone(), (0..).filter(|unit| !taken.contains(unit)).take(count as usize).collect())
         });
-        Allotment { units: units.collect(), needs, yields: false }
+        ResourceGrant { units: units.collect(), needs, is_low_priority: false }
     }
 
     /// A run's resource grant, if it has needs or runs at low priority.
-    pub(super) fn grant(&self, run: RunId) -> Option<&Arc<Allotment>> {
+    pub(super) fn grant(&self, run: RunId) -> Option<&Arc<ResourceGrant>> {
         if let Some(RunReservation::Started(grant)) = self.runs.get(&run) {
             Some(grant)
         } else {
@@ -209,7 +209,8 @@ impl ResourceReservations {
             && (1..=free).contains(&new.saturating_sub(old))
         {
             let needs = grant.needs.clone().with_memory(new);
-            let larger = Arc::new(Allotment { needs, units: grant.units.clone(), yields: grant.yields });
+            let larger =
+                Arc::new(ResourceGrant { needs, units: grant.units.clone(), is_low_priority: grant.is_low_priority });
             self.replaced.entry(run).or_insert(std::mem::replace(grant, larger));
         }
     }
@@ -246,7 +247,7 @@ impl ResourceReservations {
 
 impl WorkerMachine {
     /// Sets this worker's resources other than slots. Must be called before the first input.
-    pub fn set_resources(&mut self, resources: Stock) {
+    pub fn set_resources(&mut self, resources: WorkerResources) {
         self.jobs.reservations.resources = Some(resources);
     }
 
@@ -254,18 +255,18 @@ impl WorkerMachine {
     /// are delivering.
     pub fn release_slots(&mut self, run: RunId) {
         if let Some(attempt) = self.jobs.release_slots(run) {
-            self.progress(Box::new(Progress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
+            self.progress(Box::new(AttemptProgress { attempt, result: Json::trusted(SLOTS_RELEASED) }));
             self.start_waiting_runs();
         }
     }
 
     /// The worker's slots and other resources.
-    pub fn capacity(&self) -> (u32, Option<&Stock>) {
+    pub fn capacity(&self) -> (u32, Option<&WorkerResources>) {
         (self.jobs.slots, self.jobs.reservations.resources.as_ref())
     }
 
     /// A run's resource grant, if its job has needs.
-    pub fn grant(&self, run: RunId) -> Option<&Arc<Allotment>> {
+    pub fn grant(&self, run: RunId) -> Option<&Arc<ResourceGrant>> {
         self.jobs.reservations.grant(run)
     }
 
@@ -277,7 +278,11 @@ impl WorkerMachine {
 
     /// Reserves resources for these app instances, keyed by fencing token. Returns the grants of those that have got
     /// theirs.
-    pub fn reserve_for_instances(&mut self, wanted: &SortedMap<u64, Needs>, now: Time) -> Vec<(u64, Arc<Allotment>)> {
+    pub fn reserve_for_instances(
+        &mut self,
+        wanted: &SortedMap<u64, Needs>,
+        now: Time,
+    ) -> Vec<(u64, Arc<ResourceGrant>)> {
         if self.jobs.reservations.set_instances(wanted) {
             // If a welcome is still pending, the new amounts are sent after it arrives.
             if let Some(session) = self.session_mut() {

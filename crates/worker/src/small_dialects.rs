@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::{LinkId, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::version1::{Line, Said, Sender};
+use mutirao_wire::version1::{Line, Version1Message, Version1Peer};
 use mutirao_wire::{Address, Body, Json, Piggyback, WorkerStatus};
 use serde_json::json;
 
@@ -25,7 +25,7 @@ const MAX_MISSED: u64 = 3;
 /// The protocol dialect detected for the current master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum MasterDialect {
-    Version1(Box<Sender>),
+    Version1(Box<Version1Peer>),
     Piggyback,
 }
 
@@ -67,31 +67,31 @@ impl WorkerMachine {
         self.record_activity(now);
         match (stage, message) {
             // An orphaned or lent worker must not register here: its owner would lose it to a master that has no tasks.
-            (SessionStage::AliveSent { .. }, Said::Refused(_))
+            (SessionStage::AliveSent { .. }, Version1Message::Refused(_))
                 if self.ownership.owner.is_some() || self.ownership.loan.is_some() =>
             {
                 self.give_up("speaks version 1.0, and this worker belongs to another master", now)
             }
-            (SessionStage::AliveSent { .. }, Said::Refused(_)) => {
+            (SessionStage::AliveSent { .. }, Version1Message::Refused(_)) => {
                 let mut master = Box::new(master);
                 master.request_id = None;
                 self.set_dialect(MasterDialect::Version1(master));
                 self.send_version1(link, Version1Heartbeat { seq: 0, sent: now, acked: 0 });
             }
-            (SessionStage::Version1(Version1Heartbeat { seq: 0, .. }), Said::Registered) => {
+            (SessionStage::Version1(Version1Heartbeat { seq: 0, .. }), Version1Message::Registered) => {
                 self.join_third_party();
                 self.send_version1(link, Version1Heartbeat { seq: 1, sent: now, acked: 0 });
             }
-            (SessionStage::Version1(beat), Said::HeartbeatAck { seq })
+            (SessionStage::Version1(beat), Version1Message::HeartbeatAck { seq })
                 if seq == beat.seq && now <= beat.sent + ACK_TIMEOUT =>
             {
                 self.set_stage(SessionStage::Version1(Version1Heartbeat { acked: seq, ..beat }))
             }
-            (SessionStage::Version1(Version1Heartbeat { seq: 0, .. }), Said::Refused(why)) => {
+            (SessionStage::Version1(Version1Heartbeat { seq: 0, .. }), Version1Message::Refused(why)) => {
                 self.give_up(&format!("refuses this worker: {why}"), now)
             }
             // The master may have lost this worker's registration, so register again on a new link.
-            (SessionStage::Version1(_), Said::Refused(why)) => {
+            (SessionStage::Version1(_), Version1Message::Refused(why)) => {
                 self.out.push(WorkerEffect::Close { link });
                 self.on_closed(link, &why, now);
             }

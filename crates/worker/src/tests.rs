@@ -6,8 +6,8 @@ use mutirao_state_machine::worker_timing::{
     ANSWER_TIMEOUT, CONNECT_TIMEOUT, RECONNECT_BACKOFF, keepalive_interval, lost_after,
 };
 use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
-use mutirao_wire::cause::{Cause, Extra};
-use mutirao_wire::sentences;
+use mutirao_wire::cause::{Cause, ExtraKeys};
+use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 
@@ -89,11 +89,15 @@ impl WorkerHarness {
         self.worker.check_invariants();
         while let Some(mut effect) = self.worker.poll_effect() {
             if let WorkerEffect::Output(Output::Send { message, .. }) = &mut effect
-                && let (Some(Extra::Facts(codes)), Body::WorkerStatus(status)) =
+                && let (Some(ExtraKeys::CauseCodes(codes)), Body::WorkerStatus(status)) =
                     (message.body.take_extra(), &message.body)
                 && codes.cause().is_refusal()
             {
-                assert_eq!(Some(sentences::of_status(status)), codes.stated, "earlier releases look for the words");
+                assert_eq!(
+                    Some(message_text::status_cause(status)),
+                    codes.stated,
+                    "earlier releases look for the words"
+                );
             }
             self.seen.push(effect);
         }
@@ -827,13 +831,16 @@ fn many_named_resources_are_sent_only_after_the_welcome() {
     let line = serde_json::json!({"WORKER": "ALIVE", "WORKER_UUID": "W", "SLOTS": 1, "SERVICES": [], "HAS": has});
     let resources_in = |body: &Body| {
         let Body::WorkerAlive(alive) = body else { panic!("{body:?}") };
-        alive.native.clone().unwrap().take_stock().unwrap()
+        alive.native.clone().unwrap().take_resources().unwrap()
     };
     let resources = resources_in(&decode(line.to_string().as_bytes()).unwrap().body);
     let mut harness = WorkerHarness::new(&[1]);
     harness.worker.set_resources(resources.clone());
     let link = harness.open();
-    assert_eq!(resources_in(&harness.sent()[0]), needs::Stock { named: Default::default(), ..resources.clone() });
+    assert_eq!(
+        resources_in(&harness.sent()[0]),
+        needs::WorkerResources { named: Default::default(), ..resources.clone() }
+    );
     harness.deliver(link, welcome("M1", Vec::new()));
     assert_eq!(resources_in(&harness.sent()[0]), resources);
 }

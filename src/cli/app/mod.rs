@@ -235,7 +235,9 @@ fn apply(declarations: Vec<PreparedApp>, dry_run: bool, prune: bool, args: &AppC
 /// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
 fn check_versions(master: &mut Connection, changes: &[AppChange]) -> Result<(), Box<dyn Error>> {
     for change in changes {
-        let Some(declaration) = change.wish().filter(|declaration| declaration.is_newer()) else { continue };
+        let Some(declaration) = change.declaration().filter(|declaration| declaration.has_newer_option()) else {
+            continue;
+        };
         let check = literal!(Declaration { dry_run: true, ..declaration.clone() });
         let is_update = matches!(change, AppChange::Update(_));
         if !send_change(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {

@@ -62,7 +62,7 @@ pub(crate) fn records(
     for (nth, part) in all.found.iter().enumerate() {
         for record @ JobRecord { view: job, .. } in &part.answer {
             let progress =
-                (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(&record.facts()));
+                (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(&record.cause_codes()));
             let best = furthest.entry(job.job_id.clone()).or_insert((progress, nth));
             if progress > best.0 {
                 *best = (progress, nth);
@@ -78,7 +78,7 @@ pub(crate) fn records(
 /// A note about a queued job that no worker can run, unless the reason has already been shown.
 pub(super) fn queued_job_note(connection: &Connection, name: &ServiceName) -> Option<String> {
     newest(connection, name, JobStatus::Queued)
-        .find_map(|job| stuck_job_note(&job.view, job.facts().cause(), connection.masters()))
+        .find_map(|job| stuck_job_note(&job.view, job.cause_codes().cause(), connection.masters()))
 }
 
 /// The newest job of the batch with this status at each master.

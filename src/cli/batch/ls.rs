@@ -69,7 +69,7 @@ pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
 /// The total size of each batch in bytes, if all of its masters report one.
 fn sizes(summary: &BatchSummary) -> BTreeMap<BatchName, u64> {
     let size = |(batch, holders): (BatchView, Vec<&MasterBatches>)| {
-        let request = Body::Batch(Box::new(BatchQuery { wants_size: true, ..BatchQuery::of(&batch.name) }));
+        let request = Body::Batch(Box::new(BatchQuery { wants_size: true, ..BatchQuery::first_page(&batch.name) }));
         let add =
             |sum: u64, holder: &&MasterBatches| sum.checked_add(summary.ask(&holder.address, &request).ok()?.bytes?);
         Some((batch.name, holders.iter().try_fold(0, add)?))

@@ -91,7 +91,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 /// Resolves an address, treating a bare port as loopback. IPv4 is preferred, because few student programs listen on
 /// IPv6.
 fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
-    let address = Address::typed(text).map_err(|error| error.to_string())?;
+    let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
     let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
 }

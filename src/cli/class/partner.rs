@@ -21,7 +21,7 @@ pub(crate) struct PartnerArgs {
     #[arg(long, value_name = "NAME", hide_possible_values = true)]
     generation: CheckedGeneration,
     /// Be a worker of this master [default: be a master]
-    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["port", "host", "peer", "tasks"], value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["port", "host", "peer", "tasks"], value_parser = Address::parse_user_input)]
     master: Option<Address>,
     /// TCP port to listen on; 0 picks a free port
     #[arg(long, default_value = "9101", value_parser = parse_port)]
@@ -30,7 +30,7 @@ pub(crate) struct PartnerArgs {
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     host: BindHost,
     /// A master that gets heartbeats and requests for help; can be repeated
-    #[arg(long, value_name = "HOST:PORT", value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
     peer: Vec<Address>,
     /// Tasks at the start, at most 10000. The master borrows above 10 and lends at 3 or fewer
     #[arg(long, value_name = "COUNT", default_value = "10", value_parser = value_parser!(u32).range(..=10_000))]

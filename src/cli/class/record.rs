@@ -24,7 +24,7 @@ const MAX_KEPT_BYTES: usize = 32 << 20;
   node class record --read talk.ndjson --diagram svg > talk.svg")]
 pub(crate) struct ListenArgs {
     /// The server to which connections are passed on
-    #[arg(long, value_name = "HOST:PORT", required_unless_present = "read", value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "read", value_parser = Address::parse_user_input)]
     to: Option<Address>,
     /// TCP port that clients call instead of the server; 0 picks a free port
     #[arg(long, default_value = "0", value_parser = parse_port)]

@@ -24,7 +24,7 @@ pub(crate) struct ReplayArgs {
     #[arg(value_parser = path::parser())]
     file: PathBuf,
     /// Play the client, against this server
-    #[arg(long, value_name = "HOST:PORT", value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
     to: Option<Address>,
     /// Play the server, on this TCP port; 0 picks a free port
     #[arg(long, value_parser = parse_port)]

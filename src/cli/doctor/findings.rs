@@ -6,8 +6,8 @@ use mutirao_client::ask::AskError;
 use mutirao_dashboard::LabPresence;
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
-use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
-use mutirao_wire::expiry::{Lifetime, Urgency};
+use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES, DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::non_voters::{NonVoter, NonVoterCause};
@@ -73,7 +73,7 @@ pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFin
 /// Reports whether a neighbour is connected, and whether its jobs should be sandboxed. It may just be switched off, so
 /// its absence is only a warning.
 pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
-    let (reconnect, sandbox_advice) = match view.is_called {
+    let (reconnect, sandbox_advice) = match view.is_outbound {
         true => (
             "check that it runs and can be reached; if it refuses this master, ask its owner for a new invitation or token",
             "add `,confined=yes` to its --neighbour",
@@ -83,10 +83,10 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFind
             "give it a token from `node admin token --role neighbour --confined`, and revoke the old one",
         ),
     };
-    let state = format!("neighbour {}", view.sentence());
+    let state = format!("neighbour {}", view.describe());
     let rights = format!("commands of neighbour {} can read and change all that the workers' users can", view.name);
     let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
-    [link].into_iter().chain(view.is_unconfined.then(|| warning(rights, sandbox_advice)))
+    [link].into_iter().chain(view.is_unsandboxed.then(|| warning(rights, sandbox_advice)))
 }
 
 /// Reports lab members that are absent or run a different version, each with the name of its check. Machines may be
@@ -246,7 +246,7 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFindin
 pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
     let free_space = "free space on the disk of its state directory; the node goes on by itself";
     Some(match disk.free {
-        Some(free) if free < FULL_BELOW => {
+        Some(free) if free < DISK_FULL_BYTES => {
             problem(format!("the disk is full: {} KiB are free", free >> 10), free_space)
         }
         _ if !disk.writes => problem(
@@ -254,7 +254,7 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
             "see `node job ls --summary` and its log for the error, then free space or repair the disk",
         ),
         _ if disk.files_wait => problem("jobs wait, because the disk has no room for their files", free_space),
-        Some(free) if free < LOW_BELOW => {
+        Some(free) if free < DISK_LOW_BYTES => {
             warning(format!("only {} MiB are free, so it takes no files of jobs", free >> 20), free_space)
         }
         Some(_) => ok("it has room, and no write fails"),
@@ -292,11 +292,11 @@ pub(super) fn failing_worker(reason: String) -> DoctorFinding {
 
 /// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is
 /// in Unix seconds.
-pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<DoctorFinding> {
-    let judge = |it: &Lifetime| match it.urgency(now) {
-        Urgency::Distant => None,
-        Urgency::Soon | Urgency::Imminent => Some(warning(it.describe(now), it.remedy())),
-        Urgency::Expired => Some(problem(it.describe(now), it.remedy())),
+pub(super) fn expiry(lifetimes: &[CredentialLifetime], now: u64) -> Vec<DoctorFinding> {
+    let judge = |it: &CredentialLifetime| match it.urgency(now) {
+        ExpiryUrgency::Distant => None,
+        ExpiryUrgency::Soon | ExpiryUrgency::Imminent => Some(warning(it.describe(now), it.remedy())),
+        ExpiryUrgency::Expired => Some(problem(it.describe(now), it.remedy())),
     };
     let urgent: Vec<_> = lifetimes.iter().filter_map(judge).collect();
     match lifetimes.first() {

@@ -231,7 +231,7 @@ impl Doctor {
 
     /// Reports live peers of the master `target` that do not vote in its consensus group.
     fn check_voters(&self, target: &Address) {
-        for peer in NonVoters::in_line(&self.query_via(target, None, "elect").unwrap_or_default()) {
+        for peer in NonVoters::from_line(&self.query_via(target, None, "elect").unwrap_or_default()) {
             self.report(target, "voters", findings::non_voter(&peer));
         }
     }

@@ -6,7 +6,7 @@ use mutirao_client::engine::command::CommandOptions;
 use mutirao_client::engine::written_twice::WrittenTwice;
 use mutirao_client::engine::{BatchPlan, JobDraft};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::setup::Setup;
+use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::{BatchName, JobOptions, MAX_JSON_BYTES, Submit};
 use uuid::Uuid;
 
@@ -142,7 +142,7 @@ impl<'a> JobTemplate<'a> {
         (draft, key_suffix, (input.number, input.line, outputs, tag))
     }
 
-    fn setup(&self) -> Result<Option<Setup>, String> {
+    fn setup(&self) -> Result<Option<SetupSpec>, String> {
         self.args.job.setup(self.args.shell())
     }
 

@@ -10,7 +10,7 @@ use mutirao_batch::inputs::{EachInput, Shell};
 use mutirao_client::batches::supports_batch;
 use mutirao_client::engine::{BatchPlan, Error};
 use mutirao_wire::batch::digest;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{After, JobOptions, Submit};
 use uuid::Uuid;
 
@@ -110,13 +110,13 @@ pub(super) fn resume(
 /// The key that identifies equivalent runs. `content` is the digest of the shared input files.
 fn run_key(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<String>, content: &String) -> String {
     let shell = shell.map(|shell| match shell {
-        Shell::Sh => spelled("Sh", &[]),
-        Shell::Bash => spelled("Bash", &[]),
-        Shell::Cmd => spelled("Cmd", &[]),
+        Shell::Sh => format_stable("Sh", &[]),
+        Shell::Bash => format_stable("Bash", &[]),
+        Shell::Cmd => format_stable("Cmd", &[]),
     });
     let template = "FileArgs { input: %, exclude: ExcludeArgs { exclude: % }, output: % }";
-    let files = spelled(template, &[&files.input, &files.exclude.exclude, &files.output]);
-    spelled("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.run_key_text(), &files, content]).0
+    let files = format_stable(template, &[&files.input, &files.exclude.exclude, &files.output]);
+    format_stable("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.run_key_text(), &files, content]).0
 }
 
 /// The run key used by earlier releases, whose masters and records identify inputs only by position.
@@ -124,12 +124,12 @@ fn legacy_run_key(plan: &mut BatchPlan, first: &Submit) -> String {
     let Submit { params, priority, delay, timeout, attempts, .. } = first;
     let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;
     let after = &plan.options.after.as_deref().map(|After { names, take, any, .. }| {
-        let newer = spelled(if any.is_empty() { "" } else { ", any: %, seen: None" }, &[any]);
-        spelled("After { names: %, jobs: 0, methods: None, take: %% }", &[names, take, &newer])
+        let newer = format_stable(if any.is_empty() { "" } else { ", any: %, seen: None" }, &[any]);
+        format_stable("After { names: %, jobs: 0, methods: None, take: %% }", &[names, take, &newer])
     });
     let newer = if checkpoint.is_some() || stop_within.is_some() { ", checkpoint: %, stop_within: %" } else { "" };
-    let newer = &spelled(newer, &[checkpoint, stop_within]);
-    let work = spelled(
+    let newer = &format_stable(newer, &[checkpoint, stop_within]);
+    let work = format_stable(
         "each Submit { service: shell, method: run, params: %, priority: %, delay: %, timeout: %, attempts: %, key: None, \
          wait: None, output: No, follow: false, hops: 0, ignored: None } JobOptions { batch: %, queue: %, \
          retry_on_exit: %, copies: %, files: None, tree: false, local: %, needs: %, row: None, after: %, owner: None% }",

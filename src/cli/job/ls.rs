@@ -201,7 +201,7 @@ fn show_all(
     if all.unreachable.is_empty() {
         // Drop standby replicas: all masters have answered, so the filter must have excluded the job itself.
         for part in &mut all.found {
-            part.answer.retain(|job| !is_standby(&job.facts()));
+            part.answer.retain(|job| !is_standby(&job.cause_codes()));
         }
     }
     let parts = all.report_unreachable();

@@ -10,9 +10,9 @@ use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
 use mutirao_client::retry::{RetriedJob, request, retry};
-use mutirao_wire::command::Summary;
-use mutirao_wire::sentences::shown;
-use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
+use mutirao_wire::command::CommandSummary;
+use mutirao_wire::message_text::for_display;
+use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, RetryOptions, RetryRequest, literal};
 
 use super::change::{BulkChange, change_at};
 use crate::cli::batch::retried::note_unsaved;
@@ -70,7 +70,7 @@ impl RetryArgs {
                 self.note_unchanged_files(before.iter());
                 CommandOutput::answer(Ok((vec![line], &job)), request.style(), job_line)
             }
-            Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if shown::is_cancelled(answer) => {
+            Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if for_display::is_cancelled(answer) => {
                 CommandOutput::error(format!("{error}; --cancelled retries it"))
             }
             Err(error) => CommandOutput::error(error),
@@ -91,7 +91,7 @@ impl RetryArgs {
         if self.input.iter().any(|path| is_dash(path)) {
             return Err("--input - is only for a single job; expected a file or a directory".to_owned());
         }
-        let mut retries = Vec::from_iter(jobs.iter().map(|job| Retry {
+        let mut retries = Vec::from_iter(jobs.iter().map(|job| RetryRequest {
             job: JobRef::Id(job.view.job_id.clone()),
             options: self.options(is_cancelled(job)),
             files: None,
@@ -109,9 +109,9 @@ impl RetryArgs {
         if self.input.is_empty() {
             // Records do not say whether a job has input files, so assume that it does unless it is a command with
             // `dir`.
-            if jobs
-                .any(|job| !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !Summary::of(it).states_dir))
-            {
+            if jobs.any(|job| {
+                !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| !CommandSummary::of(it).specifies_dir)
+            }) {
                 eprintln!(
                     "note: the files that were sent before are used, if any; --input PATH sends one that you have changed"
                 );

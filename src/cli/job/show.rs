@@ -173,7 +173,7 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
         let mut has_hinted = false;
         while let Some(printed) = printed.upgrade() {
             let record = record_of(&mut connection, &job.job_id, query.clone());
-            if record.as_ref().is_none_or(|record| is_standby(&record.facts())) {
+            if record.as_ref().is_none_or(|record| is_standby(&record.cause_codes())) {
                 connection.find_job(&JobRef::Id(job.job_id.clone()));
             }
             let hint = record.as_ref().and_then(buffering_hint);

@@ -22,7 +22,7 @@ use mutirao_supervisor::machine::MachineConfig;
 use mutirao_supervisor::readiness::{self, NotReady};
 use mutirao_supervisor::{SUPERVISOR, autostart, clones, launch, lifetime, local_disk, slurm, variables, waiting};
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 
 use super::options::{self, GivenNodeOptions};
 use super::{CLI, login_node, usage};
@@ -137,7 +137,7 @@ impl MachineChange {
         machine.is_up = true;
         machine.program = env::current_exe()?;
         let (size, modified) = mutirao_os::FileStamp::at(&machine.program)?.size_and_time();
-        machine.build = spelled("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
+        machine.build = format_stable("% %", &[&size, &modified.duration_since(std::time::UNIX_EPOCH).ok()]).0;
         if !home.is_running(SUPERVISOR) {
             variables::capture_account(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();

@@ -17,7 +17,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
 use mutirao_client::question::{WithLines, list_workers, question};
 use mutirao_wire::guests::NOT_LENT;
-use mutirao_wire::sentences::shown::{self, without_counts};
+use mutirao_wire::message_text::for_display::{self, without_counts};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -115,8 +115,9 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
 fn footer(connection: &mut dyn RequestChannel, style: OutputStyle) -> String {
     let guests = guests::list(connection, false);
     let workers = list_workers(connection).map(|(_, workers)| workers).unwrap_or_default();
-    let not_lent =
-        workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, shown::remark(it, NOT_LENT)?)));
+    let not_lent = workers
+        .iter()
+        .filter_map(|it| Some(format!("{} is not lent: {}", it.name, for_display::remark(it, NOT_LENT)?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, style)));
     not_lent.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }
@@ -193,7 +194,7 @@ fn row(loan: &LoanView) -> [String; 10] {
     let peer = ServerId::new(loan.peer.as_str()).map_or_else(|| loan.peer.clone(), |id| id.tag().to_owned());
     let lease = match loan.lease {
         Some(lease) => age_text(lease),
-        None if loan.status == LoanState::Ended || loan.is_of_slots() => String::new(),
+        None if loan.status == LoanState::Ended || loan.is_slot_loan() => String::new(),
         None => "open".to_owned(),
     };
     // Only loans under the course's 2026/2 protocol have a UUID as their id, and their epoch is a single number.

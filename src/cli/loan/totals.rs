@@ -7,7 +7,7 @@ use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
 use mutirao_sorted::Order;
 use mutirao_wire::Body;
-use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
+use mutirao_wire::credit::{CreditTotals, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;
 
 /// A master's reply to a query for its totals.
@@ -28,9 +28,9 @@ impl mutirao_client::question::TypedAnswer for TotalsReply {
 }
 
 /// Fetches all pages. Returns `None` if the master is too old to track lending credit.
-pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<Option<WithLines<Vec<Favours>>>, AskError> {
+pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<Option<WithLines<Vec<CreditTotals>>>, AskError> {
     let mut replies = Vec::new();
-    let mut all: Vec<Favours> = Vec::new();
+    let mut all: Vec<CreditTotals> = Vec::new();
     loop {
         let after = all.last().map(|last| last.peer.clone());
         let request = Body::Totals(Box::new(TotalsQuery::after(after.clone())));
@@ -47,12 +47,12 @@ pub(crate) fn fetch_all(connection: &mut dyn RequestChannel) -> Result<Option<Wi
 }
 
 /// Formats one line per lending partner, sorted by descending slot time.
-pub(super) fn listing(mut account: Vec<Favours>) -> String {
+pub(super) fn listing(mut account: Vec<CreditTotals>) -> String {
     if account.is_empty() {
         return "nothing lent or borrowed yet".to_owned();
     }
     account.order_by_key(|credit| Reverse(credit.exchanged()));
-    let line = |Favours { peer, name, lent, borrowed, .. }: &Favours| {
+    let line = |CreditTotals { peer, name, lent, borrowed, .. }: &CreditTotals| {
         let is_ambiguous = name.is_empty() || account.iter().any(|other| other.name == *name && other.peer != *peer);
         let who = if is_ambiguous { format!("{name} {}", peer.tag()) } else { name.clone() };
         format!("{}: lent {}, borrowed {}", one_line(who.trim()), slot_time(*lent), slot_time(*borrowed))
@@ -77,8 +77,8 @@ mod tests {
 
     use super::*;
 
-    fn credit(peer: &str, name: &str, lent_ms: u64, borrowed_ms: u64) -> Favours {
-        Favours {
+    fn credit(peer: &str, name: &str, lent_ms: u64, borrowed_ms: u64) -> CreditTotals {
+        CreditTotals {
             peer: ServerId::new(peer).unwrap(),
             name: name.to_owned(),
             lent: Duration::from_millis(lent_ms),

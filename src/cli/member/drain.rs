@@ -105,7 +105,7 @@ fn resume_failing(to: &ToArgs, word: &ServerId) -> Option<WithLines<ControlAnswe
     let resume = |connection: &mut Connection| {
         let query = Body::Failing(Box::new(FailingQuery { failing: true }));
         let (_, failing) = question::<FailingAnswer>(connection, query, Duration::ZERO)?;
-        let named = failing.workers.iter().find(|it| it.is_called(word.as_str()));
+        let named = failing.workers.iter().find(|it| it.matches_name(word.as_str()));
         named.map(|it| send_control(connection, ControlAction::Resume, &it.worker)).transpose()
     };
     gather(&to.join().ok()?, resume).ok()?.found.into_iter().find_map(|part| part.answer)

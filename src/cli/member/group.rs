@@ -65,7 +65,7 @@ pub(crate) enum GroupCommand {
     /// Make a master leave its group and join another one
     Join {
         /// Address of any member of the group to join
-        #[arg(value_name = "HOST:PORT", value_parser = Address::typed)]
+        #[arg(value_name = "HOST:PORT", value_parser = Address::parse_user_input)]
         target: Address,
 
         #[command(flatten)]

@@ -12,9 +12,9 @@ use mutirao_client::question::{all_pages, elect, list_workers, question};
 use mutirao_dashboard::{ABSENT, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -67,7 +67,7 @@ struct MasterListing {
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
     neighbours: Vec<NeighbourView>,
-    credits: Vec<Favours>,
+    credits: Vec<CreditTotals>,
 }
 
 /// A row for a master, worker or neighbour. Unknown values are `None` or empty.
@@ -290,7 +290,7 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
         };
         match all.iter_mut().find(is_same) {
             // A master's drained state only appears in other masters' entries for it.
-            Some(known) if shown::is_drained(entry) => known.reason = std::mem::take(&mut member.reason),
+            Some(known) if for_display::is_drained(entry) => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),
         }
@@ -318,7 +318,7 @@ fn masters(parts: &[MasterAnswer<MasterListing>], absent_ones: bool) -> Vec<Memb
 }
 
 fn master(entry: &NodeEntry) -> MemberRow {
-    let is_out = entry.status != Status::Alive || shown::is_drained(entry);
+    let is_out = entry.status != Status::Alive || for_display::is_drained(entry);
     let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
     MemberRow {
         name: entry.name.clone().unwrap_or_default(),
@@ -350,17 +350,17 @@ fn neighbour(view: &NeighbourView, master: &str) -> MemberRow {
 }
 
 fn worker(view: &WorkerView, loans: &[LoanView]) -> MemberRow {
-    let (why, has) = shown::reason_and_stock(view);
+    let (why, has) = for_display::reason_and_resources(view);
     let problem = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
-    let not_lent = shown::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
+    let not_lent = for_display::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
     let problem = problem.or(not_lent.as_deref());
-    let lent_slots = loans.iter().filter(|loan| loan.is_of_slots() && loan.worker == view.worker);
+    let lent_slots = loans.iter().filter(|loan| loan.is_slot_loan() && loan.worker == view.worker);
     MemberRow {
         name: view.name.clone(),
         server_id: view.worker.to_string(),
         role: "worker",
         kind: workers::protocol_label(view),
-        address: shown::remark(view, AT_HOST).map(str::to_owned),
+        address: for_display::remark(view, AT_HOST).map(str::to_owned),
         status: view.status.as_str(),
         running: Some(view.running.into()),
         slots: Some(view.slots),

@@ -118,7 +118,7 @@ pub(super) fn entries(
     })?;
     let own = question::<HelloAnswer>(node, Body::Hello, Duration::ZERO)?.1.presence;
     let fits = service.is_none_or(|it| it.as_str() == "system" || own.services.iter().any(|offer| offer.name == *it));
-    let mut all = Vec::from_iter(fits.then(|| NodeEntry::own(own)));
+    let mut all = Vec::from_iter(fits.then(|| NodeEntry::from_own_presence(own)));
     all.extend(pages.into_iter().flat_map(|page| page.nodes));
     all.order_by(|one, other| one.address.cmp(&other.address));
     Ok((lines, all))

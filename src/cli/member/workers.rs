@@ -6,7 +6,7 @@ use clap::Args;
 use comfy_table::Color;
 use mutirao_client::ask::RequestChannel;
 use mutirao_client::question::list_workers;
-use mutirao_wire::sentences::shown::reason_and_stock;
+use mutirao_wire::message_text::for_display::reason_and_resources;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{NodeEntry, ServerId, WorkerState, WorkerView};
@@ -39,7 +39,7 @@ pub(crate) fn run(args: &WorkersArgs) -> u8 {
 /// workers whose slots are borrowed.
 fn slot_loans(connection: &mut dyn RequestChannel) -> String {
     let all = loan::fetch_all(connection).map(|(_, answer)| answer.loans).unwrap_or_default();
-    let lines: Vec<String> = all.iter().filter(|loan| loan.is_of_slots()).map(|loan| one_line(&loan.reason)).collect();
+    let lines: Vec<String> = all.iter().filter(|loan| loan.is_slot_loan()).map(|loan| one_line(&loan.reason)).collect();
     if lines.is_empty() { String::new() } else { format!("\n\n{}", lines.join("\n")) }
 }
 
@@ -87,9 +87,9 @@ fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
         return "no workers yet: start one with node worker --master HOST:PORT".to_owned();
     }
     let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
-    let has_resources = workers.iter().any(|worker| !reason_and_stock(worker).1.is_empty());
+    let has_resources = workers.iter().any(|worker| !reason_and_resources(worker).1.is_empty());
     for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_resources) {
-        row.push(reason_and_stock(worker).1.to_owned());
+        row.push(reason_and_resources(worker).1.to_owned());
     }
     let mut lines = table::grid(if has_resources { &WITH_RESOURCES } else { &FARM }, &rows, style.viewport());
     // Explain why a worker gets no jobs.
@@ -100,7 +100,7 @@ fn listing(workers: &[WorkerView], style: OutputStyle) -> String {
             one_line(&format!(
                 "{}: {}",
                 name_and_id(Some(&worker.name), Some(worker.worker.tag())),
-                reason_and_stock(worker).0
+                reason_and_resources(worker).0
             ))
         })
         .collect();

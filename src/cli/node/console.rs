@@ -13,7 +13,7 @@ use mutirao_dashboard::EventFormatter;
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Event, EventKind, HistoryEntry, Iso8601, LoadAnswer, NodeEntry, Status};
 
@@ -236,7 +236,7 @@ impl Console {
                 .for_each(|line| self.sender.try_send(ConsoleItem::UnfilteredLog(log_line(level, one_line(line)))));
         }
         // On an idle node, omit which protocol discovered the peer.
-        if is_idle && event.kind == EventKind::PeerAlive && shown::is_from_gossip(event) {
+        if is_idle && event.kind == EventKind::PeerAlive && for_display::is_from_gossip(event) {
             return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
         }
         log::log!(level, "{}", view::event_text(event));
@@ -385,7 +385,7 @@ fn start_log(level: LogLevelArg, hides_protocol: bool, sender: ConsoleSender) {
         .target(env_logger::Target::Pipe(Box::new(sender)))
         .write_style(env_logger::WriteStyle::Never)
         .format(move |line, record| {
-            if hides_protocol && shown::is_protocol_line(&record.args().to_string()) {
+            if hides_protocol && for_display::is_protocol_line(&record.args().to_string()) {
                 return Ok(());
             }
             line.write_all(log_line(record.level(), record.args()).as_bytes())

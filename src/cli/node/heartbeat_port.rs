@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Identity;
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::third_party::HeartbeatDetails;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared};
@@ -147,7 +147,7 @@ fn answer(request: &Body, identity: &Identity) -> Option<Body> {
                 Body::HeartbeatAnswer(HeartbeatAnswer { server_id: identity.server_id.clone(), presence: None });
             let details = HeartbeatDetails { name: Some(identity.name.clone()), is_course: false };
             // Third-party programs may compare the whole line, so only native peers get the extra details.
-            Some(if heartbeat.presence.is_some() { alive.with(Extra::Heartbeat(details)) } else { alive })
+            Some(if heartbeat.presence.is_some() { alive.with(ExtraKeys::Heartbeat(details)) } else { alive })
         }
         Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_) | Body::LoanAnswer(_) => None,
         _ => Some(Body::Error(Box::new(ErrorAnswer::new(request.task(), ErrorCode::Forbidden, ONLY_HEARTBEATS)))),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use mutirao_group::GroupStanding;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::{Address, Event, EventKind, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
@@ -53,7 +53,7 @@ impl NodeCondition {
     pub(crate) fn on_event(&mut self, event: &Event) {
         match event.kind {
             EventKind::QuorumLost => {
-                let names = shown::missing_voters(&event.detail).unwrap_or_default();
+                let names = for_display::missing_voters(&event.detail).unwrap_or_default();
                 self.missing_voters = Some(names.into_iter().map(str::to_owned).collect());
             }
             EventKind::QuorumBack | EventKind::GroupLeft | EventKind::GroupJoined => self.missing_voters = None,

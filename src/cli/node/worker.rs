@@ -12,7 +12,7 @@ use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::sandbox::SandboxPolicy;
 use mutirao_service::{Query, Service, SlowQuery, SlurmAllocation, SumRange, check_devices, sandboxing_shell};
 use mutirao_state_machine::WorkerConfig;
-use mutirao_wire::needs::Stock;
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::{DISCOVERY_PORT, course};
 use serde::Deserialize;
 
@@ -367,8 +367,8 @@ fn one_or_more<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Opti
 }
 
 /// Parses the values of `--has` into the worker's resources. A Slurm allocation supplies any that they omit.
-fn parse_resources(values: &[String]) -> Result<Stock, String> {
-    let mut resources = Stock::default();
+fn parse_resources(values: &[String]) -> Result<WorkerResources, String> {
+    let mut resources = WorkerResources::default();
     for text in values.iter().flat_map(|value| value.split([',', ' '])).filter(|text| !text.is_empty()) {
         match text.to_ascii_lowercase().strip_prefix("memory") {
             Some("") => return Err("`memory` has no size; expected one as in memory=16G".to_owned()),

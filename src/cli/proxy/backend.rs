@@ -64,7 +64,7 @@ pub(crate) enum BackendCommand {
 #[derive(Args, Debug)]
 pub(crate) struct ProxyClientArgs {
     /// The proxy to ask
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8000", value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8000", value_parser = Address::parse_user_input)]
     to: Address,
 
     /// How long to wait for a connection, and for each answer

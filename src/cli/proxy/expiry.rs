@@ -8,7 +8,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::credentials::{Credentials, TokenSource};
 use mutirao_runtime::expiry;
 use mutirao_transport::{Certificates, TokenFile};
-use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
+use mutirao_wire::expiry::{CredentialLifetime, ExpiryQuery};
 use mutirao_wire::{Address, Body, Message, encode};
 use serde_json::Value;
 
@@ -24,10 +24,10 @@ pub(super) fn publish(
 ) -> io::Result<Box<dyn Fn() -> String + Send + Sync>> {
     let token = if let Some(TokenSource::File(file)) = &credentials.login { Some(file.clone()) } else { None };
     let certificates: Vec<_> = others.into_iter().chain([credentials.certificates.clone()]).flatten().collect();
-    let lifetimes = move || -> Vec<Lifetime> {
+    let lifetimes = move || -> Vec<CredentialLifetime> {
         let all =
             certificates.iter().flat_map(Certificates::lifetimes).chain(token.iter().filter_map(TokenFile::lifetime));
-        expiry::most_urgent_of_each(all.map(|it| it.of("the proxy")).collect())
+        expiry::most_urgent_of_each(all.map(|it| it.with_holder("the proxy")).collect())
     };
     for registry in registries.iter().filter(|_| !lifetimes().is_empty()) {
         let mut connection = Connection::new(registry.clone(), REPORT_INTERVAL).with_credentials(credentials.clone());

@@ -59,7 +59,7 @@ pub(crate) struct ProxyArgs {
     config: Option<PathBuf>,
 
     /// Node at which the servers of --service register; can be repeated
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', default_value = crate::cli::node_args::DEFAULT_NODE, value_parser = Address::typed)]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', default_value = crate::cli::node_args::DEFAULT_NODE, value_parser = Address::parse_user_input)]
     registry: Vec<Address>,
 
     /// Number of event loops [default: one for each core, at most 8]

@@ -8,7 +8,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::question;
 use mutirao_client::waiting::status_query;
-use mutirao_wire::cause::Facts;
+use mutirao_wire::cause::CauseCodes;
 use mutirao_wire::{
     Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, NamesQuery, OPEN_PREFIX, ServiceName,
 };
@@ -30,7 +30,7 @@ fn counts_at(connection: &mut Connection, name: &ServiceName) -> Result<Dependen
         Ok((lines, answer)) => {
             return Ok(DependencyCounts {
                 jobs: 1,
-                delayed: is_standby(&Facts::of_job(&lines[0], &answer.job)).into(),
+                delayed: is_standby(&CauseCodes::from_job(&lines[0], &answer.job)).into(),
             });
         }
         Err(error) if error.is_code(&ErrorCode::NotFound) => {}

@@ -17,15 +17,15 @@ use mutirao_client::engine::{BatchMode, BatchPlan, long_output_set};
 use mutirao_client::files::bundle::CondaBundle;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
-use mutirao_wire::setup::Setup;
-use mutirao_wire::spelling::{Spelled, spelled};
+use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_text;
 use mutirao_wire::{
     After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
     QueueName, RecordsQuery, ServiceName, Submit, literal,
 };
 
-use super::work::Target;
+use super::work::ServiceMethod;
 use crate::cli::conda;
 use crate::cli::node_args::ToArgs;
 
@@ -194,9 +194,12 @@ impl JobSettings {
     }
 
     /// The part of a run record's key for the path options that earlier releases did not have.
-    pub(crate) fn run_key_paths(&self) -> Spelled {
+    pub(crate) fn run_key_paths(&self) -> StableText {
         let is_newer = self.checkpoint.len() > 1 || !self.setup_input.is_empty();
-        spelled(if is_newer { ", checkpoints: %, setup_input: %" } else { "" }, &[&self.checkpoint, &self.setup_input])
+        format_stable(
+            if is_newer { ", checkpoints: %, setup_input: %" } else { "" },
+            &[&self.checkpoint, &self.setup_input],
+        )
     }
 
     /// The shell of this terminal, if the jobs inherit it.
@@ -223,19 +226,19 @@ impl JobSettings {
 
     /// These settings as they appear in the key of a stored run record. A new option may only change the text when it
     /// is given.
-    pub(crate) fn run_key_text(&self) -> Spelled {
+    pub(crate) fn run_key_text(&self) -> StableText {
         let JobSettings { priority, attempts, retry_on_exit, batch, update, env, queue, copies, .. } = self;
-        let checkpoint = &spelled("%%", &[&self.checkpoint.first().cloned(), &self.run_key_paths()]);
+        let checkpoint = &format_stable("%%", &[&self.checkpoint.first().cloned(), &self.run_key_paths()]);
         let durations = [self.delay, self.timeout, self.stop_within];
         let [delay, timeout, stop_within] =
-            &durations.map(|duration| duration.map(|duration| spelled("Span(%)", &[&duration.0])));
-        let setup = &spelled(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
-        let limits = &spelled(
+            &durations.map(|duration| duration.map(|duration| format_stable("Span(%)", &[&duration.0])));
+        let setup = &format_stable(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
+        let limits = &format_stable(
             "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %",
             &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within],
         );
         let JobSettings { local, after, after_any, take, needs, .. } = self;
-        spelled(
+        format_stable(
             "JobSettings { %, batch: %, update: %, env: %%, queue: %, copies: %, local: %, after: %, after_any: %, \
              take: %, needs: JobNeeds(%) }",
             &[limits, batch, update, env, setup, queue, copies, local, after, after_any, take, &needs.0],
@@ -243,7 +246,7 @@ impl JobSettings {
     }
 
     /// The setup given by `--setup`. Each working directory counts as a separate project with its own setups.
-    pub(crate) fn setup(&self, shell: Shell) -> Result<Option<Setup>, String> {
+    pub(crate) fn setup(&self, shell: Shell) -> Result<Option<SetupSpec>, String> {
         let Some(line) = &self.setup else { return Ok(None) };
         let once = !self.setup_input.is_empty();
         needs_with_setup(&self.needs.0, once)?;
@@ -258,11 +261,11 @@ impl JobSettings {
         let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
         let project = std::env::current_dir().unwrap_or_default();
         let name = format!("{:x}", digest([project.as_os_str().as_encoded_bytes()]));
-        Ok(Some(Setup { command, name, inputs, once, ..Setup::default() }))
+        Ok(Some(SetupSpec { command, name, inputs, once, ..SetupSpec::default() }))
     }
 
     /// Builds a job for `target` with the settings from these options and no parameters.
-    pub(crate) fn defaults(&self, target: &Target) -> Submit {
+    pub(crate) fn defaults(&self, target: &ServiceMethod) -> Submit {
         Submit {
             priority: self.priority.unwrap_or(DEFAULT_PRIORITY),
             delay: self.delay.map_or(Duration::ZERO, |duration| duration.0),

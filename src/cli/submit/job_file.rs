@@ -29,8 +29,8 @@ use mutirao_client::files::datasets::JobDatasets;
 use mutirao_client::files::inputs::{InputFiles, InputNaming};
 use mutirao_client::waiting::check_no_worker;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::setup::Setup;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName, batch, checkpoint};
@@ -84,7 +84,7 @@ struct JobFile<'a> {
     args: &'a SubmitArgs,
     path: &'a Path,
     options: JobOptions,
-    setup: Option<Setup>,
+    setup: Option<SetupSpec>,
     written_twice: WrittenTwice,
     datasets: JobDatasets,
 }
@@ -249,11 +249,12 @@ impl<'a> JobFile<'a> {
     /// Sets the plan's shared inputs, and resumes any interrupted run with the same file, variables, setup and inputs.
     fn resume(&self, plan: &mut BatchPlan, mut run_key: Vec<u8>, mut inputs: InputFiles) {
         if !self.args.job.env.is_empty() {
-            run_key.extend(spelled("%", &[&self.args.job.env]).0.bytes());
+            run_key.extend(format_stable("%", &[&self.args.job.env]).0.bytes());
         }
-        if let Some(Setup { command, name, .. }) = &self.setup {
-            run_key
-                .extend(spelled("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes());
+        if let Some(SetupSpec { command, name, .. }) = &self.setup {
+            run_key.extend(
+                format_stable("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes(),
+            );
         }
         run_key.extend(self.args.job.run_key_paths().0.bytes());
         run_key.extend(self.datasets.fingerprint().bytes());
@@ -301,7 +302,7 @@ impl FileJobSource<'_> {
             let Ok(mut draft) = draft else { continue };
             self.supplied += 1;
             if self.file.args.job.update {
-                draft.options.set_place(self.supplied);
+                draft.options.set_position(self.supplied);
             }
             return Ok(Some((position, draft)));
         }

@@ -43,7 +43,7 @@ use crate::cli::{exit, make};
 use files::SubmitFileArgs;
 use job_args::{JobSettings, check_patterns, note_time_limit};
 use progress::{SubmitCommandError, preview};
-use work::{Target, WaitLimit, parse_json};
+use work::{ServiceMethod, WaitLimit, parse_json};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
@@ -52,7 +52,7 @@ use work::{Target, WaitLimit, parse_json};
 pub(crate) struct SubmitArgs {
     /// Service and method to run; a service alone means its method run. A command after -- needs none
     #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
-    pub(crate) target: Option<Target>,
+    pub(crate) target: Option<ServiceMethod>,
 
     /// Parameters: any JSON value [default: null]
     #[arg(value_name = "PARAMS", value_parser = parse_json)]
@@ -401,7 +401,7 @@ impl SubmitArgs {
         self.target().is_some_and(|target| target.is_shell())
     }
 
-    fn target(&self) -> Option<Target> {
+    fn target(&self) -> Option<ServiceMethod> {
         self.target.clone().or_else(|| "shell.run".parse().ok().filter(|_| !self.command.is_empty()))
     }
 
@@ -439,7 +439,7 @@ fn send(
     };
     let advise = |master: &Connection, id: &JobId| {
         let has_software =
-            software::is_needed(&draft.options.needs) || software::runs_usual_python(&draft.submit.params);
+            software::is_needed(&draft.options.needs) || software::runs_default_python(&draft.submit.params);
         if has_software { JobAdvisor::start(master, id, |note| eprintln!("{note}")) } else { None }
     };
     let mut advisors = Vec::new();

@@ -9,7 +9,7 @@ use mutirao_batch::fields::{describe_json_error, parse_key};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::DurationArg;
 use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
-pub(crate) use mutirao_wire::{Target, is_shell};
+pub(crate) use mutirao_wire::{ServiceMethod, is_shell};
 
 /// A job, by id or key.
 #[derive(Args, Clone, Debug)]
@@ -85,14 +85,17 @@ mod tests {
 
     #[test]
     fn a_target_is_a_service_and_a_method() {
-        let target = |text: &str| text.parse::<Target>().map(|it| format!("{}/{}", it.service, it.method));
+        let target = |text: &str| text.parse::<ServiceMethod>().map(|it| format!("{}/{}", it.service, it.method));
         assert_eq!(target("sleep.run"), Ok("sleep/run".to_owned()));
         assert_eq!(target("my-files"), Ok("my-files/run".to_owned()));
         for bad in ["", ".", "a.", ".b", "a.b.c", "a b", "é"] {
             assert!(target(bad).unwrap_err().to_string().contains("SERVICE.METHOD"), "{bad}");
         }
-        assert!("shell.run".parse::<Target>().unwrap().is_shell() && "shell".parse::<Target>().unwrap().is_shell());
-        assert!(!"shell.walk".parse::<Target>().unwrap().is_shell());
+        assert!(
+            "shell.run".parse::<ServiceMethod>().unwrap().is_shell()
+                && "shell".parse::<ServiceMethod>().unwrap().is_shell()
+        );
+        assert!(!"shell.walk".parse::<ServiceMethod>().unwrap().is_shell());
     }
 
     #[test]

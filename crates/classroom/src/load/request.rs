@@ -79,7 +79,7 @@ impl TargetUrl {
             _ => return Err("expected HOST:PORT, tls://HOST:PORT, or a URL with http:// or https://".into()),
         };
         let port = if authority.contains(':') && !authority.ends_with(']') { "" } else { port };
-        let address = Address::typed(&format!("{authority}{port}")).map_err(|error| error.to_string())?;
+        let address = Address::parse_user_input(&format!("{authority}{port}")).map_err(|error| error.to_string())?;
         let path = if http && !path.starts_with('/') { format!("/{path}") } else { path.to_owned() };
         Ok(TargetUrl { origin: TargetOrigin { http, tls, address }, authority: authority.to_owned(), path })
     }

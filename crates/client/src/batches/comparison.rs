@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use mutirao_wire::batch::{BatchJob, NewPlace, digest};
+use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
@@ -31,7 +31,7 @@ pub(crate) struct JobIdentity {
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
     let Submit { priority, delay, timeout, attempts, .. } = submit;
     let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
-    let settings = spelled(
+    let settings = format_stable(
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
     );
@@ -162,7 +162,7 @@ pub(crate) struct BatchComparison {
     pub(super) to_remove: Vec<JobId>,
     /// Jobs that an earlier update set aside, and that this one restores to the batch.
     pub(super) to_restore: Vec<JobId>,
-    pub(super) moves: Vec<NewPlace>,
+    pub(super) moves: Vec<NewPosition>,
     /// Whether all work of the existing jobs is discarded, including their checkpoints.
     discards_all: bool,
     /// The job that the latest new job replaced, if the new one can resume from its checkpoint.
@@ -185,7 +185,7 @@ impl BatchComparison {
             };
             if let Some(identity) = identity.filter(|_| is_keepable && !job.is_outdated) {
                 // Prefer jobs that are still in the batch to those that were set aside.
-                let position = if job.is_displaced { Some(u64::MAX) } else { job.place };
+                let position = if job.is_displaced { Some(u64::MAX) } else { job.position };
                 comparison.keepable.insert((identity.work_key(), position, Reverse(index)));
             }
             if !job.is_displaced {
@@ -231,12 +231,12 @@ impl BatchComparison {
         }
     }
 
-    fn claim(&mut self, index: usize, job: BatchJob, identity: JobIdentity, place: Option<u64>) -> JobId {
+    fn claim(&mut self, index: usize, job: BatchJob, identity: JobIdentity, position: Option<u64>) -> JobId {
         self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
-        if let Some(place) = place
-            && job.place != Some(place)
+        if let Some(position) = position
+            && job.position != Some(position)
         {
-            self.moves.push(NewPlace { job_id: job.job_id.clone(), place });
+            self.moves.push(NewPosition { job_id: job.job_id.clone(), position });
         }
         if job.is_displaced {
             self.replace(identity);
@@ -339,7 +339,7 @@ mod tests {
             job_id: JobId::new(position.to_string()).unwrap(),
             status,
             identity: identity(input).to_name(),
-            place: Some(position),
+            position: Some(position),
             is_outdated: false,
             is_undecided: false,
             changed: None,
@@ -362,7 +362,7 @@ mod tests {
         let mut batch = comparison(&[(7, JobStatus::Ok), (8, JobStatus::Ok), (9, JobStatus::Nok)]);
         let found = [(8, 1), (8, 2), (9, 3)].map(|(input, position)| batch.match_job(identity(input), Some(position)));
         assert_eq!(found, [JobId::new("2"), None, None]);
-        assert_eq!(batch.moves, [NewPlace { job_id: JobId::new("2").unwrap(), place: 1 }]);
+        assert_eq!(batch.moves, [NewPosition { job_id: JobId::new("2").unwrap(), position: 1 }]);
         assert_eq!(batch.finish(true).to_string(), "1 kept, 2 to run (1 failed before, 1 new), 1 to remove");
         assert_eq!(Vec::from_iter(batch.to_remove.iter().map(JobId::as_str)), ["3", "1"]);
     }

@@ -11,7 +11,7 @@ mod warnings;
 
 pub(crate) use comparison::{BatchComparison, JobIdentity};
 pub use comparison::{KeepPolicy, UpdateReport};
-use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_place};
+use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_position};
 use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
 pub use open_marks::OpenBatches;
 pub use summary::{BatchSummary, MasterBatches, supports_batch};
@@ -45,10 +45,10 @@ impl Client {
         let summary = require_complete(self.batch_summary(name)?)?;
         summary.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
         summary.notes(name).iter().for_each(|note| log::warn!("{note}"));
-        let mut jobs = summary.jobs(&BatchQuery::of(name))?;
+        let mut jobs = summary.jobs(&BatchQuery::first_page(name))?;
         // Jobs may have expired while they were listed.
         require_complete(self.batch_summary(name)?)?;
-        sort_by_place(&mut jobs, |(_, job)| job.place);
+        sort_by_position(&mut jobs, |(_, job)| job.position);
         Ok(jobs.into_iter().map(|(_, job)| job.job_id).collect())
     }
 
@@ -80,7 +80,7 @@ impl Client {
                 options.files.as_ref().map(|set| uploads.get(set).cloned().unwrap_or_else(|| set.to_string()));
             let input = options.row.as_ref().and_then(|row| row.member("INPUTS")).map(|inputs| inputs.to_string());
             options.batch = Some(name.clone());
-            options.set_place(position);
+            options.set_position(position);
             JobDraft {
                 input,
                 content: content.unwrap_or_default(),

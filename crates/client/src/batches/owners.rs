@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_wire::people::{full_name, named_owner, not_on_purpose};
+use mutirao_wire::batch_names::{full_name, full_name_required, named_owner};
 use mutirao_wire::text::printable;
 use mutirao_wire::{AuthAnswer, BatchName, BatchView, Body, ErrorCode, RecordsAnswer, RecordsQuery, literal};
 
@@ -92,7 +92,7 @@ impl BatchSummary {
                 );
                 return Err(self.refusal(ErrorCode::WrongState, why + "; upgrade that master, or choose another name"));
             }
-            return Err(AskError::Refused(self.connection.address().clone(), not_on_purpose(other, name)));
+            return Err(AskError::Refused(self.connection.address().clone(), full_name_required(other, name)));
         }
         let names = others.join(", ");
         notes.push(format!(

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use mutirao_wire::batch::{BatchChange, BatchJob};
-use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
+use mutirao_wire::schedule::{NewIdentity, Reschedule, SchedulingOptions};
 use mutirao_wire::{BatchName, Body, JobOptions, JobStatus, Submit};
 
 use super::comparison::settings_digest;
@@ -22,7 +22,7 @@ const JOBS_PER_REQUEST: usize = 250;
 pub(crate) struct Rescheduling {
     /// The new job that is being compared.
     pub(crate) wanted: Option<(Submit, JobOptions)>,
-    unsent: BTreeMap<Schedule, Vec<NewIdentity>>,
+    unsent: BTreeMap<SchedulingOptions, Vec<NewIdentity>>,
     /// How many jobs are rescheduled.
     pub(super) count: usize,
     /// How many rescheduled jobs keep running with their old limits.
@@ -39,7 +39,7 @@ impl Rescheduling {
         true
     }
 
-    fn schedule_for(&self, job: &BatchJob) -> Option<Schedule> {
+    fn schedule_for(&self, job: &BatchJob) -> Option<SchedulingOptions> {
         let (submit, options) = self.wanted.as_ref()?;
         let listed = job.schedule.as_ref()?;
         let memory = options.needs.memory();
@@ -59,7 +59,7 @@ impl Rescheduling {
                 == digest
         });
         let Submit { priority, timeout, attempts, .. } = *submit;
-        is_rest_equal.then_some(Schedule { priority: priority.into(), timeout, memory, attempts })
+        is_rest_equal.then_some(SchedulingOptions { priority: priority.into(), timeout, memory, attempts })
     }
 
     /// Sends the planned changes to all masters that have the batch, including those with replicas.

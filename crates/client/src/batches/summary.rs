@@ -5,7 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::Order;
-use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, MARK, Part};
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, HELLO_FLAG, Part};
 use mutirao_wire::{
     Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts, JobStatus,
     NamesQuery, ServerId,
@@ -52,7 +52,7 @@ fn has_jobs(batch: &BatchView) -> bool {
 fn has_lost_outputs(connection: &mut Connection, pages: &[BatchesAnswer]) -> bool {
     let mut batches = pages.iter().flat_map(|page| &page.batches);
     let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
-    let check = Body::Batch(Box::new(BatchQuery { wants_check: true, ..BatchQuery::of(&batch.name) }));
+    let check = Body::Batch(Box::new(BatchQuery { wants_check: true, ..BatchQuery::first_page(&batch.name) }));
     question::<BatchAnswer>(connection, check, BATCH_EXTRA_TIME).is_ok_and(|(_, answer)| answer.lost > Some(0))
 }
 
@@ -93,7 +93,7 @@ impl BatchSummary {
             }
             let (lines, pages) = listing;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
-            let supports_batch = hello.dialects.iter().any(|word| word == MARK);
+            let supports_batch = hello.dialects.iter().any(|word| word == HELLO_FLAG);
             Ok(MasterBatches {
                 address: other.address().clone(),
                 id: hello.presence.server_id,
@@ -269,5 +269,5 @@ impl BatchSummary {
 /// Whether the connected master responds and supports the BATCH request.
 pub fn supports_batch(connection: &mut Connection) -> bool {
     let hello = question::<HelloAnswer>(connection, Body::Hello, Duration::ZERO);
-    hello.is_ok_and(|(_, hello)| hello.dialects.iter().any(|word| word == MARK))
+    hello.is_ok_and(|(_, hello)| hello.dialects.iter().any(|word| word == HELLO_FLAG))
 }

@@ -7,7 +7,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::batch::{BatchChange, BatchQuery, Undo};
+use mutirao_wire::batch::{BatchChange, BatchQuery, UndoOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{After, BatchName, Body, ErrorCode, JobId};
 
@@ -47,7 +47,7 @@ impl BatchUpdate {
         if run.is_none() || summary.holders().any(|holder| !holder.supports_batch) {
             summary.check_changeable(name)?;
         }
-        let query = BatchQuery { key_prefix: run.map(str::to_owned), ..BatchQuery::of(name) };
+        let query = BatchQuery { key_prefix: run.map(str::to_owned), ..BatchQuery::first_page(name) };
         Ok(BatchUpdate {
             connection: master.duplicate(),
             summary,
@@ -75,7 +75,7 @@ impl BatchUpdate {
             remove: Vec::new(),
             moves: Vec::new(),
             forgets_expired: true,
-            undo: Undo::default(),
+            undo: UndoOptions::default(),
             reschedule: None,
         })
     }
@@ -128,7 +128,7 @@ impl BatchUpdate {
             // Remove the newest jobs first. Otherwise each freed slot would start a job that is about to be removed.
             let remove = to_remove.split_off(to_remove.len().saturating_sub(JOBS_PER_REQUEST));
             let restore = to_restore.split_off(to_restore.len().saturating_sub(JOBS_PER_REQUEST));
-            let undo = Undo { displaces: self.displaces, restore, discards: false };
+            let undo = UndoOptions { displaces: self.displaces, restore, discards: false };
             let moves = moves.split_off(moves.len().saturating_sub(JOBS_PER_REQUEST));
             let name = self.query.name.clone();
             self.summary.change(BatchChange::Edit {
@@ -189,7 +189,7 @@ pub(crate) fn discard_displaced(master: &Connection, name: &BatchName) -> Result
     let mut summary = BatchSummary::fetch_own(master, name)?;
     summary.answers.retain(|answer| answer.supports_batch);
     let name = name.clone();
-    let undo = Undo { discards: true, ..Undo::default() };
+    let undo = UndoOptions { discards: true, ..UndoOptions::default() };
     summary.change(BatchChange::Edit {
         name,
         remove: Vec::new(),

@@ -124,8 +124,8 @@ impl Connection {
                 let is_newer = hello.dialects.iter().any(|word| word == NEWER_JOBS);
                 if let Some(link) = &mut self.link {
                     link.has_newer_options = is_newer;
-                    link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::MARK);
-                    link.has_batch_records = hello.dialects.iter().any(|word| word == batch::MARK);
+                    link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::HELLO_FLAG);
+                    link.has_batch_records = hello.dialects.iter().any(|word| word == batch::HELLO_FLAG);
                 }
                 self.masters.on_hello(&self.address, &hello)
             }

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
+use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Body, ErrorCode, JobId, JobRef, Json, Retry, RetryOptions, literal};
+use mutirao_wire::{Body, ErrorCode, JobId, JobRef, Json, RetryOptions, RetryRequest, literal};
 use serde::de::DeserializeOwned;
 
 use super::{BatchRun, EngineEvent, Error, EventHandler, JobDraft};
@@ -56,7 +56,7 @@ impl BatchRun {
         let slots = Some(needs.slots()).filter(|slots| *slots != record.options.needs.slots());
         let options =
             literal!(RetryOptions { cancelled: true, slots, memory: needs.memory(), timeout: draft.submit.timeout });
-        let retry = Retry { job: job.clone(), options, files: None, tree: false };
+        let retry = RetryRequest { job: job.clone(), options, files: None, tree: false };
         ask_about(&mut holder, &job, &Body::Retry(Box::new(retry)))?;
         (self.plan.show)(EngineEvent::Explanation(&format!(
             "note: the checkpoint of job {id} cannot pass to a new job, so it goes on itself, and takes only a new \
@@ -79,7 +79,7 @@ impl CheckpointWarnings {
     pub fn report(&mut self, job: &JobId, result: Option<&Json>, show: EventHandler) {
         let Some(result) = result else { return };
         let warn = |text: String| show(EngineEvent::Explanation(&one_line(&format!("warning: job {job} {text}"))));
-        let unsaved: Unkept = result_field(result, INCOMPLETE).unwrap_or_default();
+        let unsaved: UnsavedOutput = result_field(result, INCOMPLETE).unwrap_or_default();
         if !unsaved.files.is_empty() || unsaved.has_more {
             let more = if unsaved.has_more { " and more" } else { "" };
             warn(format!(

@@ -4,9 +4,9 @@
 //! then be partly modified, and must not be sent.
 
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::conda::{BUNDLE, Conda};
+use mutirao_wire::conda::{BUNDLE, CondaEnvironment};
 use mutirao_wire::needs::MAX_NEEDED;
-use mutirao_wire::setup::{self, Setup};
+use mutirao_wire::setup::{self, SetupSpec};
 use mutirao_wire::{JobOptions, MAX_JSON_BYTES, Needs, Submit, checkpoint, datasets, is_shell, terminal};
 
 use super::terminal::InheritedEnv;
@@ -21,7 +21,7 @@ pub struct CommandOptions<'a> {
     /// The variables of `--inherit-env`. The run's plan must have the same ones.
     pub inherited: Option<&'a InheritedEnv>,
     /// The setup from `--setup`, which replaces any in `PARAMS`.
-    pub setup: Option<&'a Setup>,
+    pub setup: Option<&'a SetupSpec>,
     /// The paths of `--checkpoint`.
     pub checkpoints: &'a [String],
     /// The datasets of `--dataset`.
@@ -107,7 +107,7 @@ impl CommandBuilder<'_> {
         self.write_params("--inherit-env")
     }
 
-    fn add_setup(&mut self, setup: &Setup) -> Result<(), String> {
+    fn add_setup(&mut self, setup: &SetupSpec) -> Result<(), String> {
         if !self.is_shell() {
             let Submit { service, method, .. } = &self.submit;
             return Err(format!("--setup is only for shell.run, not for {service}.{method}"));
@@ -146,11 +146,11 @@ impl CommandBuilder<'_> {
         let CommandBuilder { spec, options, .. } = self;
         let has_own_directory =
             has_files || options.after.is_some() || options.checkpoint.is_some() || spec.setup.is_some();
-        if !has_own_directory && !spec.states_dir() {
+        if !has_own_directory && !spec.specifies_dir() {
             // Sending the bundle must not move the job from the worker's directory to a private one.
             spec.dir = Some(".".to_owned());
         }
-        spec.set_conda(Conda { id: bundle.id.clone() });
+        spec.set_conda(CondaEnvironment { id: bundle.id.clone() });
         spec.datasets.push(BUNDLE.to_owned());
 
         // Drop the needs that conda support implies, because a job can have only a few.
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(build("shell", typed, CommandOptions::default()).unwrap(), (typed.to_owned(), String::new()));
 
         let env = [("A", "1"), ("B", "1"), ("B", "2")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let setup = Setup { command: vec!["make".into()], ..Setup::default() };
+        let setup = SetupSpec { command: vec!["make".into()], ..SetupSpec::default() };
         let checkpoints = ["a".to_owned(), "b".to_owned()];
         let all = CommandOptions { env: &env, setup: Some(&setup), checkpoints: &checkpoints, ..Default::default() };
         let (params, needs) = build("shell", typed, all).unwrap();
@@ -234,7 +234,7 @@ mod tests {
         let (params, _) = build("shell", r#"{"line":"ls"}"#, conda).unwrap();
         assert_eq!(params, r#"{"conda":{"id":"i"},"datasets":[".mutirao-conda"],"dir":".","line":"ls"}"#);
 
-        let setup = Setup::default();
+        let setup = SetupSpec::default();
         let (params, needs) = build("shell", "{}", CommandOptions { setup: Some(&setup), ..conda }).unwrap();
         assert!(!params.contains("dir"), "{params}");
         assert_eq!(needs, "mutirao-conda");

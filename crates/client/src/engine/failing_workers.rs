@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedSet;
-use mutirao_wire::sentences::shown::failing_workers;
+use mutirao_wire::message_text::for_display::failing_workers;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
 

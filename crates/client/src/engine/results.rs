@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
@@ -238,7 +238,7 @@ impl StallReporter {
         let answer = question::<JobAnswer>(&mut exchange.client.duplicate(), query, Duration::ZERO);
         self.since = Instant::now();
         let Ok((lines, answer)) = answer else { return };
-        let cause = Facts::of_job(&lines[0], &answer.job).cause();
+        let cause = CauseCodes::from_job(&lines[0], &answer.job).cause();
         if let Some(line) = stuck_job_note(&answer.job, cause, exchange.masters()) {
             (exchange.show)(EngineEvent::Explanation(&line));
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_wire::batch::OPTIONS;
-use mutirao_wire::command::{CommandSpec, has_room_for_files, may_have_conda, may_have_datasets, with_terminal};
-use mutirao_wire::terminal::Terminal;
+use mutirao_wire::command::{CommandSpec, has_space_for_files, may_have_conda, may_have_datasets, with_terminal};
+use mutirao_wire::terminal::TerminalSnapshot;
 use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
@@ -312,9 +312,11 @@ impl BatchRun {
         for line in survey.sbatch_warning(spec, self.plan.total == Some(1)).iter().flat_map(|text| text.lines()) {
             (self.plan.show)(EngineEvent::Explanation(&line.replace(char::is_control, " ")));
         }
-        let essential = Terminal { required: terminal.required.clone(), ..Terminal::default() };
-        let add = |it: Terminal| if it == Terminal::default() { None } else { with_terminal(&submit.params, &it) };
-        if let Some(params) = add(terminal).filter(has_room_for_files).or_else(|| add(essential)) {
+        let essential = TerminalSnapshot { required: terminal.required.clone(), ..TerminalSnapshot::default() };
+        let add = |it: TerminalSnapshot| {
+            if it == TerminalSnapshot::default() { None } else { with_terminal(&submit.params, &it) }
+        };
+        if let Some(params) = add(terminal).filter(has_space_for_files).or_else(|| add(essential)) {
             submit.params = params;
         }
         Ok(())
@@ -323,7 +325,7 @@ impl BatchRun {
     /// Computes the next job's identity. Returns the existing job to keep in its place, if any.
     pub(super) fn compare(&mut self, draft: &mut JobDraft, spec: &CommandSpec) -> Option<JobId> {
         if let Some(job) = draft.done_by.take() {
-            self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.place()));
+            self.update.iter_mut().for_each(|update| update.comparison.keep(&job, draft.options.position()));
             return Some(job);
         }
         let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
@@ -348,7 +350,7 @@ impl BatchRun {
         let identity = versions.find_map(as_earlier).unwrap_or(own);
         options.identity = own.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
-        self.update.as_mut()?.comparison.match_job(identity, options.place())
+        self.update.as_mut()?.comparison.match_job(identity, options.position())
     }
 
     fn report_changes(&self) {

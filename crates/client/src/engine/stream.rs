@@ -124,8 +124,10 @@ impl BatchRun {
             let Some((batch, _)) = summary.merged().pop() else { continue };
             let mut line = batch.warning();
             if batch.gaps.is_mixed {
-                let own =
-                    BatchQuery { key_prefix: (!self.plan.is_update()).then(|| run.to_owned()), ..BatchQuery::of(name) };
+                let own = BatchQuery {
+                    key_prefix: (!self.plan.is_update()).then(|| run.to_owned()),
+                    ..BatchQuery::first_page(name)
+                };
                 let is_current = summary.jobs(&own).is_ok_and(|jobs| jobs.iter().all(|(_, job)| !job.is_outdated));
                 is_mixed |= !is_current;
                 let level = if is_current { "warning" } else { "error" };

@@ -31,7 +31,7 @@ impl WrittenTwice {
         let mut twice = WrittenTwice::default();
         for batch in options.after.iter().flat_map(|after| &after.names) {
             let Ok(summary) = BatchSummary::fetch(to, Some(batch)) else { continue };
-            let jobs = summary.jobs(&BatchQuery::of(batch)).unwrap_or_default();
+            let jobs = summary.jobs(&BatchQuery::first_page(batch)).unwrap_or_default();
             let paths = conflicting_paths(to, jobs.into_iter().map(|(_, job)| job));
             twice.0.extend(paths.into_iter().map(|path| (path, batch.clone())));
         }

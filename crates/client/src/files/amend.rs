@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use mutirao_auth::nonce;
 use mutirao_files::link::{InputAmendment, LinkPool, LinkRequest, TransferPeer};
 use mutirao_files::listing;
-use mutirao_wire::{JobId, JobOptions, JobRecord, Retry, ServiceName, quote};
+use mutirao_wire::{JobId, JobOptions, JobRecord, RetryRequest, ServiceName, quote};
 
 use super::inputs::{Exclusions, InputFiles, InputNaming, name_of};
 use super::upload::{FileSetHold, SharedInputs};
@@ -21,7 +21,7 @@ pub fn amend<'a>(
     master: &mut Connection,
     paths: &[PathBuf],
     exclusions: &Exclusions,
-    jobs: impl Iterator<Item = (&'a JobRecord, &'a mut Retry)>,
+    jobs: impl Iterator<Item = (&'a JobRecord, &'a mut RetryRequest)>,
 ) -> io::Result<FileSetHold> {
     if has_only_plain_files(master) {
         return Err(io::Error::other(format!("{} runs an older version, which cannot change a job", master.address())));

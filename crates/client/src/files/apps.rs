@@ -5,7 +5,7 @@ use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::sets::{FolderKind, PackedTree};
-use mutirao_wire::files::{OF_APP, archive_name};
+use mutirao_wire::files::{APP_SET_PREFIX, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 
 use super::inputs::{Exclusions, InputFiles, InputNaming};
@@ -40,7 +40,7 @@ impl AppArchive {
         }
         file.rewind()?;
         let hash = mutirao_files::Object::from_reader(&file, archive.bytes)?.to_string();
-        Ok(AppArchive { set: format!("{OF_APP}{}", &hash[..40]), file })
+        Ok(AppArchive { set: format!("{APP_SET_PREFIX}{}", &hash[..40]), file })
     }
 
     /// Uploads the archive to this master, which must succeed, and to the other members of its group. Keep the result

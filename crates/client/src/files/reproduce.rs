@@ -8,7 +8,7 @@ use std::{fs, io};
 use mutirao_files::local::with_path;
 use mutirao_files::{TreeNode, TreePath, listing};
 use mutirao_wire::JobRecord;
-use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
+use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::conda::BUNDLE;
 use mutirao_wire::files::{OUTPUT_FILE, STDIN_FILE};
 use mutirao_wire::shell::{self, quoted, quoted_line};
@@ -135,7 +135,7 @@ impl Reproduction<'_> {
         let slots = options.needs.slots();
         let id = word(view.job_id.as_str());
         lines.push(format!(
-            "export JOB_ID={id} ATTEMPT={} JOB_SLOTS={slots} {CONFINED_VARIABLE}=0",
+            "export JOB_ID={id} ATTEMPT={} JOB_SLOTS={slots} {SANDBOXED_VARIABLE}=0",
             view.attempt.max(1)
         ));
         lines.extend(options.needs.memory().map(|bytes| format!("export JOB_MEMORY={bytes}")));

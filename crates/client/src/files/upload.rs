@@ -16,7 +16,7 @@ use mutirao_files::sets::{FolderKind, PackedTree, RemoteFolder};
 use mutirao_files::store::Folder;
 use mutirao_files::{MAX_ENTRIES, Object, ObjectSource, Tree, TreeNode, TreePath, listing, refused, too_large};
 use mutirao_os::{create_dir, state_directory};
-use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, OWN_LETTERS, STDIN_FILE};
+use mutirao_wire::files::{JOB_SET_SUFFIX_LEN, MAX_TREE_ENTRIES, SINGLE_USE_SUFFIX, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
 use super::inputs::InputFiles;
@@ -32,8 +32,8 @@ const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 /// Inputs of this many bytes are sent without asking whether they are missing. That saves a round trip.
 const EAGER_UPLOAD_BYTES: u64 = 16 << 10;
 
-/// The length of the name of a set that many jobs share. Together with [`OWN_LETTERS`] and a user name, it fills the
-/// maximum name length.
+/// The length of the name of a set that many jobs share. Together with [`JOB_SET_SUFFIX_LEN`] and a user name, it fills
+/// the maximum name length.
 const SHARED_SET_NAME_LEN: usize = 18;
 
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
@@ -165,7 +165,7 @@ impl SharedInputs {
             return Err(listing::too_many_entries(MAX_ENTRIES));
         }
         own.warn_about_unexpected_files();
-        let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), OWN_LETTERS));
+        let set = format!("{}-{}", self.set, hex_digest(&own.root().to_string(), JOB_SET_SUFFIX_LEN));
         options.files = ServiceName::new(&set);
         options.tree |= own.needs_tree() && self.legacy_takes_dirs != Some(false);
         self.unsent.push((set, own));
@@ -348,7 +348,7 @@ fn hex_digest(text: &str, count: usize) -> String {
 
 /// A random name for the set of one job. It has 32 characters, which leaves room for the name of a user.
 fn new_set() -> String {
-    format!("{}{FOR_ONE_JOB}", &nonce()[FOR_ONE_JOB.len()..])
+    format!("{}{SINGLE_USE_SUFFIX}", &nonce()[SINGLE_USE_SUFFIX.len()..])
 }
 
 /// Stores the set name of a plain-file upload until it completes, so that repeating the command resumes it.

@@ -5,7 +5,7 @@ use mutirao_peers::registry::ThirdPartyTarget;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::requests::OutboundRequest;
 use mutirao_state_machine::{LinkId, Outcome, Output, Run};
-use mutirao_wire::inner_call::Withdrawal;
+use mutirao_wire::inner_call::CallWithdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, Message,
@@ -221,7 +221,7 @@ impl CallHandler<'_> {
                 CallRoute::Local => self.outbox.outputs.push_back(Output::StopRun { run: call.run_id() }),
                 CallRoute::Worker(_) => self.farm.stop_call(&call.job_id()),
                 CallRoute::Peer(link) if call.depth() > 0 => {
-                    let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
+                    let body = Body::Withdrawal(Box::new(CallWithdrawal { withdraw: true }));
                     self.outbox.send(link, Message { id: RequestId::new(call.request_id()), body });
                 }
                 // The peer stops the call by itself at the same deadline.

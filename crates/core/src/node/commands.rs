@@ -8,7 +8,7 @@
 
 use mutirao_group::apps::WorkerIncarnation;
 use mutirao_state_machine::{LinkId, LogLevel, Outcome, Output, Run};
-use mutirao_wire::files::FileOrder;
+use mutirao_wire::files::FileInstructions;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, WorkerWelcome};
 
@@ -61,7 +61,9 @@ impl WorkerSide<'_> {
 
     /// Runs an assignment from this worker's master, unless it is a command that anybody could have submitted.
     pub(super) fn run_for_master(&mut self, run: Box<Run>, now: Time) {
-        let has_command = || FileOrder::of(&run.service, &run.params).is_some_and(|(order, _)| order.service == SHELL);
+        let has_command = || {
+            FileInstructions::from_params(&run.service, &run.params).is_some_and(|(order, _)| order.service == SHELL)
+        };
         let refused = self.exec_policy.master_is_exposed
             && !self.own.config.commands_for_anybody
             && (run.service.as_str() == SHELL || has_command());

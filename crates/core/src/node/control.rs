@@ -111,7 +111,7 @@ impl ControlHandler<'_> {
     /// there are none.
     fn clear_failures(&mut self, query: &ServerId, now: Time) -> Option<ControlAnswer> {
         let failing = self.queue.failing_workers(now).chain(self.farm.quarantined());
-        let mut named = Vec::from_iter(failing.filter(|it| it.is_called(query.as_str())));
+        let mut named = Vec::from_iter(failing.filter(|it| it.matches_name(query.as_str())));
         for it in &named {
             self.queue.resume_worker(&it.worker);
             self.farm.end_quarantine(&it.worker);

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::favours::{Favours, TotalsAnswer};
+use mutirao_wire::credit::{CreditTotals, TotalsAnswer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LOANS_PAGE, ServerId};
 
@@ -25,7 +25,7 @@ pub(super) struct CreditStorage {
     /// Whether a whole-worker loan may have started or ended since the last count.
     pub(super) needs_recount: bool,
     /// Credit totals waiting for the event loop to persist them.
-    pub(super) to_store: Option<Vec<Favours>>,
+    pub(super) to_store: Option<Vec<CreditTotals>>,
 }
 
 impl CreditAccounting<'_> {

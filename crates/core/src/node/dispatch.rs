@@ -15,9 +15,9 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, PlacementScope};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, Outcome};
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::course::SUM_RANGE;
-use mutirao_wire::sentences;
+use mutirao_wire::message_text;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
@@ -325,7 +325,7 @@ impl JobHandler<'_> {
 
 impl WaitExplainer<'_> {
     /// Explains in one sentence why a job is waiting for a worker. `None` if it is not.
-    pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
+    pub(super) fn why_queued(&self, number: JobNumber) -> Option<(CauseCodes, String)> {
         let ahead = self.queue.jobs_ahead_of(number)?;
         let (class, service, method) = self.queue.class_of(number)?;
         let special = self
@@ -336,7 +336,7 @@ impl WaitExplainer<'_> {
             .or_else(|| self.why_no_resources(number));
         let (cause, mut reason) = self
             .with_pending_workers(class, special.unwrap_or_else(|| self.why_no_free_worker(service, method, ahead)));
-        let mut codes = Facts::from(cause);
+        let mut codes = CauseCodes::from(cause);
         if self.may_borrow(cause, service) {
             codes.help.push(Cause::MayBorrow);
         }
@@ -349,7 +349,7 @@ impl WaitExplainer<'_> {
         let (codes, reason) = self.queue.explain_share(number, codes, reason);
         debug_assert!(
             matches!(cause, Cause::NoTime | Cause::Outlasted)
-                || [codes.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
+                || [codes.cause(), Cause::NoPython].contains(&message_text::queued_causes(&reason).cause()),
             "earlier releases look for other words than: {reason}"
         );
         Some((codes, reason + &self.describe_failing_workers(number)))
@@ -359,7 +359,7 @@ impl WaitExplainer<'_> {
     fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
         let has_lender = match cause {
             Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_have_service(service)),
-            _ if cause.is_misfit() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
+            _ if cause.is_unplaceable() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
             _ => return cause == Cause::FailsHere,
         };
         has_lender || !masters_offering(self.registry, service).is_empty()

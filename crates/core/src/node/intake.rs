@@ -89,7 +89,10 @@ impl JobIntake<'_> {
         };
         let detail =
             format!("this master is {}, and has not accepted the job; {advice}", self.availability().state_name());
-        Some(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail))).because(Cause::NotAccepted))
+        Some(
+            Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail)))
+                .with_cause(Cause::NotAccepted),
+        )
     }
 }
 

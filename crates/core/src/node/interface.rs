@@ -15,7 +15,7 @@ use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::{Input, LinkId, Output};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Envelope;
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, SetName, Turn};
@@ -72,7 +72,7 @@ pub enum CoreInput {
     /// An event from the app instance process with this number.
     Process(u64, ProcessEvent),
     /// The output of a job's command so far.
-    Progress(Box<mutirao_wire::Progress>),
+    Progress(Box<mutirao_wire::AttemptProgress>),
     /// The command of this run has ended, and the next job may start while its outputs are delivered.
     ReleaseSlots(mutirao_state_machine::RunId),
     /// The cause code of a failed run. Pass it before [`Input::Finished`], which has no field for it.
@@ -122,7 +122,7 @@ pub enum CoreOutput {
     /// Persist the state of generation 2026/2, then pass [`CoreInput::CourseStateStored`].
     StoreCourseState(Box<CourseState>),
     /// Save the lending credit in the background; nothing waits for it. Never used without [`Startup::credit`].
-    StoreCredit(Vec<Favours>),
+    StoreCredit(Vec<CreditTotals>),
     /// Make a durable copy of the stored consensus group state, then pass [`CoreInput::GroupArchived`].
     ArchiveGroup,
     /// The restored master has caught up with its group. Its next start need not wait for the group again.

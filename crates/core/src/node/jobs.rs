@@ -5,11 +5,11 @@ use std::time::Duration;
 use mutirao_queue::queue::{QueueNotice, SubmitResult};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LogLevel};
-use mutirao_wire::cause::{Cause, Extra};
+use mutirao_wire::cause::{Cause, ExtraKeys};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Retry,
-    Submit, Watch,
+    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery,
+    RetryRequest, Submit, Watch,
 };
 
 use super::outbox::stopping_error;
@@ -74,7 +74,7 @@ impl JobHandler<'_> {
         }
     }
 
-    pub(super) fn retry(&mut self, reply: Reply, retry: &Retry, now: Time) {
+    pub(super) fn retry(&mut self, reply: Reply, retry: &RetryRequest, now: Time) {
         let Some(number) = self.find_or_refuse(&reply, "RETRY", &retry.job) else { return };
         let waiter = Waiter { is_retry: true, ..waiter(reply, JobTask::Kick, None, Watch::No, now) };
         match self.check_retry(number, retry, now).and_then(|()| self.queue.retry(number, retry, now)) {
@@ -84,7 +84,7 @@ impl JobHandler<'_> {
     }
 
     /// Refuses changes that another master or a third-party worker would ignore.
-    fn check_retry(&self, number: JobNumber, retry: &Retry, now: Time) -> Result<(), ErrorAnswer> {
+    fn check_retry(&self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
         let service = self.queue.view(number, now, true).and_then(|job| job.service);
         let detail = if let Some(master) = self.replicator.as_ref().and_then(|it| it.holder_without_revisions(number)) {
             format!(
@@ -235,11 +235,11 @@ impl JobHandler<'_> {
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
         let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
-        self.answer_after_output(number, waiter, if let Some(codes) = codes { body.because(codes) } else { body });
+        self.answer_after_output(number, waiter, if let Some(codes) = codes { body.with_cause(codes) } else { body });
     }
 
     fn refuse(&mut self, waiter: &Waiter, error: ErrorAnswer, cause: Cause) {
-        self.outbox.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).because(cause));
+        self.outbox.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).with_cause(cause));
     }
 
     /// Sends errors to the clients that are waiting for jobs to finish, because this node is stopping.
@@ -313,7 +313,7 @@ impl JobHandler<'_> {
                     detail.push_str("; ");
                     detail.push_str(&description);
                 }
-                self.outbox.event_about(Extra::Job(job), kind, None, detail);
+                self.outbox.event_about(ExtraKeys::Job(job), kind, None, detail);
             }
         }
     }

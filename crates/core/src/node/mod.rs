@@ -110,7 +110,7 @@ use mutirao_state_machine::{
     Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
 };
 use mutirao_wire::cause::Cause;
-use mutirao_wire::sentences;
+use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, EventKind, LoadAnswer, Message};
 use mutirao_worker::WorkerMachine;
@@ -461,7 +461,7 @@ impl Node {
             (Some(call), _) => self.calls.on_result(call, None, outcome, now),
             (None, Some(worker)) => {
                 if !self.outbox.has_causes
-                    && matches!(&outcome, Outcome::Failed { detail, .. } if sentences::is_terminated(detail))
+                    && matches!(&outcome, Outcome::Failed { detail, .. } if message_text::is_terminated(detail))
                 {
                     worker.set_failure_cause(run, Cause::Terminated);
                 }

@@ -4,7 +4,7 @@ use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_state_machine::masters::Participation;
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};
 use mutirao_wire::{Body, ElectAnswer, Role, ServerId, Status};
 
@@ -35,7 +35,7 @@ pub(super) fn with_non_voters(mut answer: ElectAnswer, registry: &Registry) -> B
         let more = if count > 1 { format!("; {count} ALIVE peers do not vote") } else { String::new() };
         answer.reason.get_or_insert(format!("{name} at {address} takes no part in this election: {reason}{more}"));
     }
-    Body::ElectAnswer(Box::new(answer)).with(Extra::NonVoters(NonVoters { peers }))
+    Body::ElectAnswer(Box::new(answer)).with(ExtraKeys::NonVoters(NonVoters { peers }))
 }
 
 /// Explains why a peer does not vote. `None` for a master that is founding or joining the group together with this one.

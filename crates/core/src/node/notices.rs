@@ -12,7 +12,7 @@ use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{OutboundRequest, RequestOutcome};
 use mutirao_state_machine::{LogLevel, Output, lost_after};
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::exercise::ExerciseQuery;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
@@ -272,7 +272,9 @@ impl Node {
                 let LoanCounts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
                 match (kind, worker, peer, loan) {
-                    (kind, worker, _, Some(loan)) => self.outbox.event_about(Extra::Loan(loan), kind, worker, detail),
+                    (kind, worker, _, Some(loan)) => {
+                        self.outbox.event_about(ExtraKeys::Loan(loan), kind, worker, detail)
+                    }
                     (EventKind::LoanRefused, None, Some(peer), None) => {
                         self.outbox.emit_loan_refused(peer, detail, now)
                     }

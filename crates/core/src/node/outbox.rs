@@ -10,7 +10,7 @@ use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{LinkTable, Reply};
 use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine};
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, LoanId, Message, RequestId, ServerId, Turn,
@@ -125,15 +125,15 @@ impl NodeOutbox {
     }
 
     /// Publishes an event about a job or a loan.
-    pub(super) fn event_about(&mut self, about: Extra, kind: EventKind, worker: Option<ServerId>, detail: String) {
+    pub(super) fn event_about(&mut self, about: ExtraKeys, kind: EventKind, worker: Option<ServerId>, detail: String) {
         let event = self.events.new_event(kind, worker, None, detail);
         self.publish(event, Some(about));
     }
 
-    fn publish(&mut self, event: Event, about: Option<Extra>) {
+    fn publish(&mut self, event: Event, about: Option<ExtraKeys>) {
         // The history gets finished jobs directly from the queue.
         if classify(event.kind).0 != HistoryKind::Job {
-            let loan = if let Some(Extra::Loan(loan)) = &about { Some(loan.clone()) } else { None };
+            let loan = if let Some(ExtraKeys::Loan(loan)) = &about { Some(loan.clone()) } else { None };
             self.follow_ups.push_back(FollowUp::Record(event.clone(), loan));
         }
         for link in self.events.streams() {

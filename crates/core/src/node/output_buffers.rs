@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, LinkId};
-use mutirao_wire::reader::Bookmark;
+use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobOutput, MAX_OUTPUT_BYTES};
 
@@ -99,7 +99,7 @@ impl OutputBuffers {
         &mut self,
         job: JobNumber,
         link: LinkId,
-        cursor: Bookmark,
+        cursor: OutputCursor,
         now: Time,
     ) -> Option<LinkId> {
         if cursor.is_here && (self.contains(job) || self.jobs.len() < MAX_JOBS) {

@@ -51,7 +51,7 @@ impl Node {
 
     /// An entry for this node, followed by those of all other known nodes.
     pub(super) fn masters(&self, now: Time) -> Vec<NodeEntry> {
-        let own = NodeEntry::own(self.description().presence(LinkId::OWN));
+        let own = NodeEntry::from_own_presence(self.description().presence(LinkId::OWN));
         let mut all: Vec<NodeEntry> = [own].into_iter().chain(self.members().entries(now)).collect();
         // Take the leader from the consensus group, which learns of a change before heartbeats do.
         let group_id = all[0].group_id.clone();

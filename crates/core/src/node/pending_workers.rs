@@ -8,7 +8,7 @@ use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::{MAX_STOCKED, Stock};
+use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeLeft;
 use mutirao_wire::{MAX_JOB_TIME, MAX_SLOTS, Needs, ServerId, WorkerState, quote, software};
@@ -90,7 +90,7 @@ pub struct ConnectedWorker {
 
 impl PendingWorker {
     /// Formats a worker's named resources for the field `named`.
-    pub fn names_in(resources: &Stock) -> Vec<String> {
+    pub fn names_in(resources: &WorkerResources) -> Vec<String> {
         let all = resources.named.all().iter();
         all.map(|(name, count)| count.map_or_else(|| name.to_string(), |count| format!("{name}={count}"))).collect()
     }
@@ -131,12 +131,12 @@ impl PendingWorker {
         jobs
     }
 
-    fn resources_for(&self, needs: &Needs) -> Stock {
-        let mut resources = Stock { memory: self.memory, checkpoints: true, ..Stock::default() };
+    fn resources_for(&self, needs: &Needs) -> WorkerResources {
+        let mut resources = WorkerResources { memory: self.memory, checkpoints: true, ..WorkerResources::default() };
         let is_software = |name: &str| Needs::default().with_name(name).is_some_and(|one| software::is_needed(&one));
         let assumed =
             needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !self.is_known && is_software(name));
-        for text in self.named.iter().take(MAX_STOCKED).map(String::as_str).chain(assumed) {
+        for text in self.named.iter().take(MAX_WORKER_RESOURCES).map(String::as_str).chain(assumed) {
             // Ignore the error for a duplicate name, so that the first amount is kept.
             let _: Result<(), String> = resources.named.add(text);
         }

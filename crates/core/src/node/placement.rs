@@ -12,11 +12,11 @@ use mutirao_state_machine::attempts::{AttemptLoss, PlacementPolicy, PlacementSco
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{PREPARING, is_fetching};
-use mutirao_wire::setup::{Origin, has_answer, with_origin};
-use mutirao_wire::slots::DOUBT;
+use mutirao_wire::setup::{NeighbourOrigin, has_answer, with_origin};
+use mutirao_wire::slots::SANDBOX_VIOLATION;
 use mutirao_wire::time::Time;
-use mutirao_wire::traffic::Traffic;
-use mutirao_wire::{Attempt, BEFORE_FAILING, Json, Progress, ServerId, is_shell, quote};
+use mutirao_wire::traffic::TransferProgress;
+use mutirao_wire::{Attempt, AttemptProgress, BEFORE_FAILING, Json, ServerId, is_shell, quote};
 
 use super::dispatch::requirements_of;
 use super::slots::{masters_offering, queue_info_of};
@@ -84,7 +84,7 @@ impl JobHandler<'_> {
     pub(super) fn finish(
         &mut self,
         attempt: &Attempt,
-        (worker, neighbour): (&ServerId, Option<&Origin>),
+        (worker, neighbour): (&ServerId, Option<&NeighbourOrigin>),
         mut outcome: Outcome,
         cause: Cause,
         now: Time,
@@ -121,10 +121,10 @@ impl JobHandler<'_> {
         now: Time,
     ) -> Option<FinishResult> {
         // Do a substring search first, which is much faster than parsing the JSON.
-        if !result.as_str().contains(DOUBT) {
+        if !result.as_str().contains(SANDBOX_VIOLATION) {
             return None;
         }
-        let why = result.member(DOUBT)?.value();
+        let why = result.member(SANDBOX_VIOLATION)?.value();
         let site = self.failure_site(worker);
         let others = self.alternatives_for(attempt);
         self.queue.rerun_locally(attempt, &site, why.as_str()?, &others, now)
@@ -169,8 +169,8 @@ impl JobHandler<'_> {
 
     /// Handles a progress report: a job's output so far, its transfer progress, or the notice that it is fetching its
     /// files.
-    pub(super) fn record_progress(&mut self, progress: Progress, is_borrowed: bool, now: Time) {
-        if let Some(traffic) = Traffic::in_report(&progress) {
+    pub(super) fn record_progress(&mut self, progress: AttemptProgress, is_borrowed: bool, now: Time) {
+        if let Some(traffic) = TransferProgress::from_report(&progress) {
             return self.queue.on_transfer_report(&progress.attempt, traffic, now);
         }
         match is_fetching(&progress) {

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{JobNumber, LinkId};
-use mutirao_wire::reader::Bookmark;
+use mutirao_wire::output_cursor::OutputCursor;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOutput, JobRef, Message, OutputTaken, Progress, Stream, Watch};
+use mutirao_wire::{Attempt, AttemptProgress, Body, JobOutput, JobRef, Message, OutputTaken, Stream, Watch};
 
 use super::output_buffers::OutputBuffers;
 use super::subjects::JobHandler;
@@ -157,7 +157,7 @@ impl JobHandler<'_> {
     }
 
     /// Records how much of a job's output a client has read.
-    pub(super) fn update_cursor(&mut self, link: LinkId, job: &JobRef, cursor: Bookmark) {
+    pub(super) fn update_cursor(&mut self, link: LinkId, job: &JobRef, cursor: OutputCursor) {
         let Some(number) = self.queue.find(job) else { return };
         let former = self.readers.buffers.update_cursor(number, link, cursor, self.own.now);
         // Close the reader's old connection, which would be mistaken for another reader and hold up the job.
@@ -225,7 +225,7 @@ impl JobHandler<'_> {
     }
 
     /// Handles a progress report from one of this master's workers, such as a job's output so far or its core usage.
-    pub(super) fn on_progress(&mut self, link: LinkId, progress: Progress, now: Time) {
+    pub(super) fn on_progress(&mut self, link: LinkId, progress: AttemptProgress, now: Time) {
         if progress.result.as_str() == mutirao_wire::traffic::SLOTS_RELEASED {
             return self.farm.release_slots(link, progress.attempt, now);
         }
@@ -338,7 +338,7 @@ impl JobHandler<'_> {
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
-    use mutirao_wire::cause::Extra;
+    use mutirao_wire::cause::ExtraKeys;
     use mutirao_wire::{
         Durability, JobId, NativeWorker, ResultQuery, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive,
     };
@@ -460,8 +460,8 @@ mod tests {
         bench.feed(Input::LinkClosed { link: TEXT_CLIENT, reason: "gone".to_owned() });
         let query = |wait, output| Body::Result(Box::new(ResultQuery { job: JobRef::Id(job.clone()), wait, output }));
         let cursor = |through| {
-            let cursor = Bookmark { reader: "r".to_owned(), attempt: 1, through, is_here: true, is_done: false };
-            query(None, Watch::No).with(Extra::Bookmark(cursor))
+            let cursor = OutputCursor { reader: "r".to_owned(), attempt: 1, through, is_here: true, is_done: false };
+            query(None, Watch::No).with(ExtraKeys::Cursor(cursor))
         };
         let piece = |nth: u64| Body::JobOutput(Box::new(output(&job, nth * 65_536, vec![b'x'; 65_536])));
         bench.receive(CLIENT, cursor(0));

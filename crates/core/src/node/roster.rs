@@ -10,7 +10,7 @@
 
 use mutirao_loans::whole::{LoanCounts, WorkerLoans};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::{BorrowedWorker, Epoch, ReportNames, ServerId, Terms, WorkerAlive, WorkersReport};
 
 use super::subjects::WorkerRoster;
@@ -76,14 +76,14 @@ impl WorkerRoster<'_> {
     /// This master's lent workers, each with its borrower. Includes those that are reserved, in transit, or only
     /// lending slots.
     fn lent(&self) -> impl Iterator<Item = (&ServerId, &ServerId)> {
-        let shared = self.slots.iter().flat_map(|slots| slots.workers(Side::Lender));
+        let shared = self.slots.iter().flat_map(|slots| slots.workers(LoanSide::Lender));
         self.loans.as_deref().into_iter().flat_map(WorkerLoans::lent).chain(shared)
     }
 
     /// Borrowed workers that are not in the farm, each with its lender: those of which only slots are borrowed, and
     /// those that have registered but not yet asked for work.
     fn arriving(&self) -> impl Iterator<Item = (&ServerId, &str)> {
-        let shared = self.slots.iter().flat_map(|slots| slots.workers(Side::Borrower));
+        let shared = self.slots.iter().flat_map(|slots| slots.workers(LoanSide::Borrower));
         let borrowed = self
             .loans
             .as_deref()

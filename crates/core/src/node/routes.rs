@@ -4,8 +4,8 @@ use mutirao_loans::whole::LoanNotice;
 use mutirao_queue::history::search::HistorySearches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
-use mutirao_wire::cause::Extra;
-use mutirao_wire::sentences;
+use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,
@@ -45,7 +45,8 @@ impl Node {
         match body {
             Body::Heartbeat(heartbeat) => self.peers().on_heartbeat(link, id, heartbeat, now),
             Body::HeartbeatAnswer(answer) => {
-                let details = if let Some(Extra::Heartbeat(details)) = details { details } else { Default::default() };
+                let details =
+                    if let Some(ExtraKeys::Heartbeat(details)) = details { details } else { Default::default() };
                 self.peers().on_heartbeat_answer(link, id.as_ref(), answer, details, now)
             }
             Body::Leave { server_id } => self.peers().on_leave(link, id, &server_id, now),
@@ -187,14 +188,14 @@ impl Node {
             Body::Submit(submit) => self.submit(reply, *submit, None, now),
             Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
             Body::WorkerStatus(status) => {
-                self.jobs().on_worker_status(reply, sentences::of_status(&status), *status, now)
+                self.jobs().on_worker_status(reply, message_text::status_cause(&status), *status, now)
             }
             Body::Explained(explained) => match *explained {
-                (Body::WorkerStatus(status), Extra::Facts(codes)) => {
+                (Body::WorkerStatus(status), ExtraKeys::CauseCodes(codes)) => {
                     self.jobs().on_worker_status(reply, codes.cause(), *status, now)
                 }
-                (Body::Cancel(job), Extra::Sender(sender)) => self.jobs().cancel_by(reply, &job, &sender.person, now),
-                (Body::Result(query), Extra::Bookmark(cursor)) => {
+                (Body::Cancel(job), ExtraKeys::Sender(sender)) => self.jobs().cancel_by(reply, &job, &sender.user, now),
+                (Body::Result(query), ExtraKeys::Cursor(cursor)) => {
                     self.jobs().update_cursor(link, &query.job, cursor);
                     self.jobs().result(reply, &query, now);
                 }

@@ -11,9 +11,9 @@ use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_state_machine::attempts::{AttemptLoss, WorkerFilter};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
-use mutirao_wire::cause::Extra;
-use mutirao_wire::guests::is_starvation;
-use mutirao_wire::slots::{Method, SlotMessage, Want};
+use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::guests::is_starvation_report;
+use mutirao_wire::slots::{QualifiedMethod, SlotMessage, SlotRequest};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, Needs, NodeEntry, Role, ServerId, ServiceName, Status, Watch,
@@ -31,7 +31,7 @@ const TASK: &str = "SLOTS";
 pub(super) fn queue_info_of(queue: &Queue, class: JobClassId) -> ReadyQueueInfo {
     let (service, method) = queue.method_of(class);
     let (_, is_local) = queue.queue_and_locality(class);
-    let method = Method { service: service.clone(), method: method.clone() };
+    let method = QualifiedMethod { service: service.clone(), method: method.clone() };
     ReadyQueueInfo { method, number: class.index() as u32, is_local, needs: queue.needs_of(class).clone() }
 }
 
@@ -113,7 +113,7 @@ fn job_for(
     now: Time,
 ) -> Option<(JobNumber, ReadyQueueInfo)> {
     let mut ready = Vec::new();
-    for Method { service, method } in offer.methods() {
+    for QualifiedMethod { service, method } in offer.methods() {
         let heads = queue.heads_of(service).filter(|(it, ..)| *it == method);
         let fitting = heads.filter(|(.., number)| {
             fits(queue, slots, offer, *number)
@@ -269,7 +269,7 @@ impl JobHandler<'_> {
                 self.on_worker_unfit(&attempt, &worker, cause, &detail, now)
             }
             SlotNotice::Changed { kind, worker, loan, detail } => {
-                return self.outbox.event_about(Extra::Loan(loan), kind, Some(worker), detail);
+                return self.outbox.event_about(ExtraKeys::Loan(loan), kind, Some(worker), detail);
             }
             SlotNotice::Lost { attempt, reason, loss } => {
                 let others = self.alternatives_for(&attempt);
@@ -277,7 +277,9 @@ impl JobHandler<'_> {
                 self.bury_if_too_long(&attempt, loss, now);
             }
             SlotNotice::Output(link, output) => return self.on_output(link, &output),
-            SlotNotice::Progress(progress) if is_starvation(&progress) => self.on_starved(&progress.attempt, now),
+            SlotNotice::Progress(progress) if is_starvation_report(&progress) => {
+                self.on_starved(&progress.attempt, now)
+            }
             SlotNotice::Progress(progress) => return self.record_progress(progress, true, now),
             SlotNotice::GuestEnded(guest) => return self.history.add_guest(guest, now),
             SlotNotice::InboundNeighbour { id, name, gone } => {
@@ -333,7 +335,7 @@ impl SlotSharing<'_> {
         let has = |needs: &Needs| {
             self.farm.software_mismatches(needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
         };
-        slots.check_wants(&|needs| self.farm.why_unmet(needs), &has, &|worker, Want { method, needs, .. }| {
+        slots.check_wants(&|needs| self.farm.why_unmet(needs), &has, &|worker, SlotRequest { method, needs, .. }| {
             worker.is_none_or(|worker| self.farm.why_not_lendable(worker).is_none())
                 && self.farm.could_take(
                     worker,
@@ -350,7 +352,7 @@ impl SlotSharing<'_> {
                 )
         });
         slots.check_worker_policies(&|want, test| self.farm.any_lendable_for(want, test));
-        let has_free_slot = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
+        let has_free_slot = |method: &QualifiedMethod| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.available_variants() > 0 && slots.wanted_methods().any(has_free_slot);
         let spares = if may_offer { self.farm.spare_workers() } else { Vec::new() };
         let healthy = if slots.policy().keep > 0 { self.farm.healthy_count() } else { 0 };

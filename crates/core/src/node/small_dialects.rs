@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
+use mutirao_wire::version1::{Line, OFFLINE_AFTER, Version1Message, error, registration_ack};
 use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};
 use serde_json::{Value, json};
 
@@ -61,8 +61,8 @@ impl DialectHandler<'_> {
             return self.registry.set_description(link, sender.label, Some(remark));
         }
         let answer = match message {
-            Ok(Said::Register { worker, label }) => self.register_version1(link, worker, label, now),
-            Ok(Said::Heartbeat { worker, seq }) => match self.registered_on(link) {
+            Ok(Version1Message::Register { worker, label }) => self.register_version1(link, worker, label, now),
+            Ok(Version1Message::Heartbeat { worker, seq }) => match self.registered_on(link) {
                 Some(known) if *known == worker => ("heartbeat_ack", json!({"status": "ok", "seq": seq})),
                 Some(known) => error("identity_mismatch", &format!("this connection belongs to {known}")),
                 None => error("not_registered", "send register_worker on this connection first"),
@@ -105,7 +105,7 @@ impl DialectHandler<'_> {
             0 => "registered",
             _ => "reconnected",
         };
-        accepted(status, &worker, &label, &self.own.identity.server_id, count)
+        registration_ack(status, &worker, &label, &self.own.identity.server_id, count)
     }
 
     /// Adds a version 1.0 worker to the farm, or returns the `reason` and `detail` for rejecting it.

@@ -11,7 +11,7 @@ use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::setup::needs_python;
-use mutirao_wire::software::{Advice, is_needed, runs_usual_python};
+use mutirao_wire::software::{SoftwareAdvice, is_needed, runs_default_python};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, conda, is_shell, quote};
 
@@ -38,7 +38,7 @@ pub(super) struct PythonMatcher<'a> {
 /// The class of a job, if it runs its worker's default `python3`.
 fn class_if_python(queue: &Queue, number: JobNumber) -> Option<JobClassId> {
     let (class, service, method) = queue.class_of(number)?;
-    (is_shell(service, method) && runs_usual_python(&queue.params_of(number)?)).then_some(class)
+    (is_shell(service, method) && runs_default_python(&queue.params_of(number)?)).then_some(class)
 }
 
 fn listed(versions: &SortedSet<String>) -> String {
@@ -121,7 +121,7 @@ pub(super) fn review(queue: &mut Queue, farm: &Farm, slots: &SlotLoans, now: Tim
 
 impl WaitExplainer<'_> {
     /// Advice for a job's user about software and slots. `None` if there will never be any.
-    pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<Advice> {
+    pub(super) fn advice(&self, number: JobNumber, now: Time) -> Option<SoftwareAdvice> {
         let (class, service, method) = self.queue.class_of(number)?;
         let needs = self.queue.needs_of(class);
         let runs_python = class_if_python(self.queue, number).is_some();
@@ -134,7 +134,7 @@ impl WaitExplainer<'_> {
             ));
         }
         if !depends_on_software {
-            return is_command_batch.then(|| Advice {
+            return is_command_batch.then(|| SoftwareAdvice {
                 notes: Vec::from_iter(notes),
                 installing: None,
                 ask_again: true,
@@ -162,7 +162,7 @@ impl WaitExplainer<'_> {
             ));
         }
         let notes = notes.iter().take(MAX_NOTES).map(|note| quote(note, MAX_NOTE_CHARS)).collect();
-        Some(Advice { notes, installing: self.installation_notice(class, now), ask_again: true })
+        Some(SoftwareAdvice { notes, installing: self.installation_notice(class, now), ask_again: true })
     }
 
     /// Explains that a job is waiting because offered workers have the wrong Python version.

@@ -18,11 +18,11 @@ use mutirao_state_machine::masters::ExpectedMaster;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, ConfigError, Identity, LoadConfig, RestoreHistory, StoredGroup, StoredJob};
 use mutirao_wire::batch::{Gaps, OpenMark, marked_batch};
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::gossip::{Bits, Profile};
-use mutirao_wire::needs::Stock;
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::shared::Entry;
-use mutirao_wire::slots::{Hello, KeptGuest, Side};
+use mutirao_wire::slots::{LoanSide, SlotHello, StoredGuest};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, MAX_NAME_BYTES, Role};
 
@@ -45,7 +45,7 @@ pub struct Startup {
     may_be_exercise: bool,
     gossip: Option<(u64, bool)>,
     instance_session: Option<WorkerIncarnation>,
-    resources: Option<Stock>,
+    resources: Option<WorkerResources>,
     fallback: Option<Address>,
     tag: Option<String>,
     is_lab: bool,
@@ -53,8 +53,8 @@ pub struct Startup {
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
     slots: Option<SlotConfig>,
-    credit: Option<Vec<Favours>>,
-    guests: Option<Vec<KeptGuest>>,
+    credit: Option<Vec<CreditTotals>>,
+    guests: Option<Vec<StoredGuest>>,
     expected_masters: Vec<(Address, ExpectedMaster)>,
     course: Option<(course::CourseSettings, Option<CourseState>, u64)>,
 }
@@ -153,7 +153,7 @@ impl Startup {
 
     /// Sets the resources that a worker reports in addition to its slots. Without this call it gets no jobs with newer
     /// options.
-    pub fn resources(&mut self, resources: Stock) {
+    pub fn resources(&mut self, resources: WorkerResources) {
         self.resources = Some(resources);
     }
 
@@ -203,12 +203,12 @@ impl Startup {
 
     /// Restores these guest jobs, and makes the master leave guests running at shutdown, when the caller must persist
     /// `CoreView::guests_to_persist`. Requires [`Startup::slots`].
-    pub fn guests(&mut self, stored: Vec<KeptGuest>) {
+    pub fn guests(&mut self, stored: Vec<StoredGuest>) {
         self.guests = Some(stored);
     }
 
     /// Restores the lending credit of a master that has [`Startup::slots`], and enables saving it.
-    pub fn credit(&mut self, stored: Vec<Favours>) {
+    pub fn credit(&mut self, stored: Vec<CreditTotals>) {
         self.credit = Some(stored);
     }
 
@@ -357,15 +357,15 @@ impl Node {
         let default = LoadConfig::default();
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
         settings.sets_threshold |= thresholds(&config.load) != thresholds(&default);
-        let own = Hello {
+        let own = SlotHello {
             server_id: self.own.identity.server_id.clone(),
             name: self.own.identity.name.clone(),
-            side: Side::Borrower,
-            takes_progress: true,
+            side: LoanSide::Borrower,
+            accepts_progress: true,
             is_quiet: false,
-            takes_starved: true,
-            takes_raise: true,
-            takes_needs: true,
+            accepts_starved: true,
+            accepts_raise: true,
+            accepts_needs: true,
             // The event loop fills this in, because the core generates no secrets.
             files: None,
             port: self.directory().own_address().port.into(),

@@ -8,7 +8,7 @@ use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -129,7 +129,7 @@ impl StatusReporter<'_> {
             dialects: Dialect::ALL
                 .iter()
                 .map(|it| it.as_str())
-                .chain(["2026-2", NEWER_JOBS, mutirao_wire::checkpoint::MARK, mutirao_wire::batch::MARK])
+                .chain(["2026-2", NEWER_JOBS, mutirao_wire::checkpoint::HELLO_FLAG, mutirao_wire::batch::HELLO_FLAG])
                 .map(str::to_owned)
                 .collect(),
             line_bytes: MAX_LINE_BYTES as u64,
@@ -149,12 +149,12 @@ impl StatusReporter<'_> {
             if let Some(why) =
                 self.slots.as_ref().and_then(|slots| why_not_offered(slots, self.farm, &view.worker, now))
             {
-                let at = view.reason.rfind(mutirao_wire::guests::HAS).unwrap_or(view.reason.len());
+                let at = view.reason.rfind(mutirao_wire::guests::HAS_PREFIX).unwrap_or(view.reason.len());
                 view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
             }
         }
         let resources = workers.iter().map(|view| self.farm.resources_of(&view.worker).cloned()).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
-        self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(Extra::Stocks(resources)));
+        self.outbox.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(ExtraKeys::Resources(resources)));
     }
 }

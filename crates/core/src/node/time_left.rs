@@ -25,7 +25,7 @@ impl WaitExplainer<'_> {
     pub(super) fn why_no_time(&self, class: JobClassId) -> Option<(Cause, String)> {
         let demand = requirements_of(self.queue, class);
         let need = demand.time;
-        if need.is_endless {
+        if need.needs_unlimited {
             return Some((Cause::Outlasted, format!("waits for a worker without an end: {OUTLASTED_REASON}")));
         }
         let is_short_elsewhere =

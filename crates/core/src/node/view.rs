@@ -7,9 +7,9 @@ use mutirao_peers::values::ValueTable;
 use mutirao_queue::history::History;
 use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::gossip::{State, WebServer};
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, Score, ServerId,
@@ -346,7 +346,7 @@ impl<'a> CoreView<'a> {
     pub fn loan_counts(self) -> (u64, u64) {
         let (lent, borrowed) = self.node().loans.as_ref().map_or((0, 0), |loans| loans.counts());
         let shared = |side| self.node().slots.as_ref().map_or(0, |slots| slots.workers(side).len() as u64);
-        (lent + shared(Side::Lender), borrowed + shared(Side::Borrower))
+        (lent + shared(LoanSide::Lender), borrowed + shared(LoanSide::Borrower))
     }
 
     /// All current loans in both directions.
@@ -355,7 +355,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The lending credit, ordered by partner. It is computed as of the last input, so later totals are never smaller.
-    pub fn credit(self) -> Vec<Favours> {
+    pub fn credit(self) -> Vec<CreditTotals> {
         let node = self.node();
         node.slots.iter().flat_map(|slots| slots.account().totals(None, node.own.now)).collect()
     }
@@ -385,7 +385,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The guest jobs that a stopped master must persist.
-    pub fn guests_to_persist(self) -> Vec<mutirao_wire::slots::KeptGuest> {
+    pub fn guests_to_persist(self) -> Vec<mutirao_wire::slots::StoredGuest> {
         let node = self.node();
         node.slots.as_deref().map(|slots| slots.guests_to_persist(node.own.now)).unwrap_or_default()
     }
@@ -587,7 +587,7 @@ impl<'a> CoreView<'a> {
     pub fn resource_grant(
         self,
         run: mutirao_state_machine::RunId,
-    ) -> Option<&'a std::sync::Arc<mutirao_wire::needs::Allotment>> {
+    ) -> Option<&'a std::sync::Arc<mutirao_wire::needs::ResourceGrant>> {
         self.node().worker.as_ref()?.grant(run)
     }
 

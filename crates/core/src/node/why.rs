@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_state_machine::Identity;
-use mutirao_wire::cause::Extra;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Decision, ErrorAnswer, ErrorCode, JobRef, JobStatus, LoanId, MAX_QUOTE, ServerId, WHY_PAGE, WhyAnswer,
@@ -134,7 +134,7 @@ impl Explainer<'_> {
                 let answer = Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }));
                 let job = if let WhyQuery::Job(job) = query { self.queue.find(job) } else { None };
                 match job.and_then(|number| self.waits().advice(number, now)) {
-                    Some(advice) => answer.with(Extra::Advice(advice)),
+                    Some(advice) => answer.with(ExtraKeys::Advice(advice)),
                     None => answer,
                 }
             }
@@ -216,7 +216,7 @@ impl Explainer<'_> {
         if let Some(machine) = self.worker.as_ref().filter(|_| *worker == self.own.identity.server_id) {
             return Ok(machine.why(now));
         }
-        let failing = self.queue.failing_workers(now).filter(|it| it.is_called(worker.as_str()));
+        let failing = self.queue.failing_workers(now).filter(|it| it.matches_name(worker.as_str()));
         let here = self.farm.describe_state(worker, now).into_iter().chain(failing.take(3).map(|it| it.reason));
         let here = here.reduce(|first, second| format!("{first}; {second}"));
         let lent = self.why_slots(worker, now).or_else(|| self.why_whole_loan(worker, now));

@@ -3,7 +3,7 @@
 //! The worker enforces its own policy. The farm tells it which user submitted each job, and sends it no job that it
 //! would refuse.
 
-use mutirao_wire::needs::JobNeeds;
+use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::{Attempt, Body, Message};
 
 use super::state_machine::Farm;
@@ -28,7 +28,7 @@ impl FarmWorker {
         let user = running.user.as_deref().map(str::to_owned);
         let circle = running.circle.as_deref().map(str::to_owned);
         (is_guest || needs.is_large() || user.is_some() && self.is_desktop()).then(|| {
-            Message::plain(Body::JobNeeds(Box::new(JobNeeds {
+            Message::plain(Body::JobNeeds(Box::new(AttemptNeeds {
                 attempt: attempt.clone(),
                 is_guest,
                 circle,

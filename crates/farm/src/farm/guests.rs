@@ -8,8 +8,8 @@ use std::time::Duration;
 use mutirao_loans::slots::{GuestOrigin, SpareWorker};
 use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_state_machine::free_resources::FreeResources;
-use mutirao_wire::files::FileOrder;
-use mutirao_wire::slots::{FEATURES, Want};
+use mutirao_wire::files::FileInstructions;
+use mutirao_wire::slots::{FEATURES_METHOD, SlotRequest};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
 
@@ -22,7 +22,7 @@ const SLOW_JOB: Duration = Duration::from_millis(50);
 /// The service and method that a worker advertises to show that it supports slot lending.
 fn lending_marker() -> (ServiceName, ServiceName) {
     let name = |text| ServiceName::new(text).expect("a name of letters");
-    (name("system"), name(FEATURES))
+    (name("system"), name(FEATURES_METHOD))
 }
 
 impl FarmWorker {
@@ -79,7 +79,11 @@ impl Farm {
     }
 
     /// Whether `test` holds for any lendable worker that could run the requested job if it were idle.
-    pub fn any_lendable_for(&self, Want { method, needs, .. }: &Want, test: &dyn Fn(&SpareWorker<'_>) -> bool) -> bool {
+    pub fn any_lendable_for(
+        &self,
+        SlotRequest { method, needs, .. }: &SlotRequest,
+        test: &dyn Fn(&SpareWorker<'_>) -> bool,
+    ) -> bool {
         let offers = |worker: &&FarmWorker| {
             worker.services.iter().any(|offer| offer.name == method.service && offer.has(&method.method))
         };
@@ -180,7 +184,7 @@ impl Farm {
         if circle.is_some()
             && !self
                 .spare_worker(key)
-                .is_some_and(|spare| spare.admits(circle.as_deref(), &FileOrder::service_of(&order)))
+                .is_some_and(|spare| spare.admits(circle.as_deref(), &FileInstructions::service_of(&order)))
         {
             return false;
         }

@@ -48,7 +48,7 @@ impl Farm {
         mut reported: NativeWorker,
         terms: Option<Terms>,
     ) {
-        let mut resources = reported.take_stock().map(Box::new);
+        let mut resources = reported.take_resources().map(Box::new);
         if let Some(resources) = &mut resources
             && std::mem::take(&mut resources.is_only_limited)
         {

@@ -13,10 +13,10 @@ use mutirao_state_machine::attempts::{AttemptLoss, MemoryEstimates, WorkerFilter
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::{JobNeeds, Stock};
-use mutirao_wire::schedule::Limits;
-use mutirao_wire::setup::{PYTHON, PYTHONS_FOUND, describes_python, needs_python};
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::needs::{AttemptNeeds, WorkerResources};
+use mutirao_wire::schedule::AttemptLimits;
+use mutirao_wire::setup::{PYTHON_PREFIX, PYTHONS_FOUND, describes_python, needs_python};
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
 use super::state_machine::Farm;
@@ -35,7 +35,7 @@ pub struct JobRequirements<'a> {
     pub service: &'a ServiceName,
     pub method: &'a ServiceName,
     pub needs: &'a Needs,
-    pub time: TimeNeed,
+    pub time: TimeRequirement,
     /// Whether the jobs may only run on this master's own workers.
     pub is_local: bool,
     /// Excludes the workers on which these jobs have been failing.
@@ -76,7 +76,7 @@ pub struct EligibilityCounts {
 }
 
 impl FarmWorker {
-    pub(super) fn resources(&self) -> Option<&Stock> {
+    pub(super) fn resources(&self) -> Option<&WorkerResources> {
         self.native()?.resources.as_deref()
     }
 
@@ -147,7 +147,7 @@ impl Farm {
         let best = self.pick(demand.service, demand.method)?;
         if demand.needs.is_plain()
             && !demand.is_local
-            && demand.time == TimeNeed::default()
+            && demand.time == TimeRequirement::default()
             && demand.filter.is_none()
             && demand.estimates.is_none()
             && self.reservations.is_empty()
@@ -199,7 +199,7 @@ impl Farm {
 
     /// Sends an attempt's raised limits to its worker, and allocates the extra memory if it is free. Returns whether
     /// the limits were applied in full. Idempotent.
-    pub fn raise_limits(&mut self, id: &ServerId, limits: &Limits) -> bool {
+    pub fn raise_limits(&mut self, id: &ServerId, limits: &AttemptLimits) -> bool {
         let Some(worker) = self.get(id).filter(|worker| worker.resources().is_some_and(|resources| resources.raises))
         else {
             return false;
@@ -217,7 +217,7 @@ impl Farm {
         let has_memory = needs.memory().unwrap_or(u64::MAX) >= limits.memory.unwrap_or(u64::MAX);
         let attempt = limits.attempt.clone();
         let raised =
-            JobNeeds { attempt, is_guest: false, circle: None, user: None, timeout: Some(limits.timeout), needs };
+            AttemptNeeds { attempt, is_guest: false, circle: None, user: None, timeout: Some(limits.timeout), needs };
         self.out.send(link, Message::plain(Body::JobNeeds(Box::new(raised))));
         has_memory
     }
@@ -349,7 +349,7 @@ impl Farm {
     }
 
     /// The resources that a worker has reported in addition to its slots.
-    pub fn resources_of(&self, worker: &ServerId) -> Option<&mutirao_wire::needs::Stock> {
+    pub fn resources_of(&self, worker: &ServerId) -> Option<&mutirao_wire::needs::WorkerResources> {
         self.workers.get(&self.key_of(worker)?)?.resources()
     }
 
@@ -367,7 +367,7 @@ impl Farm {
         let of_worker = |worker: &FarmWorker| {
             let names = worker.resources()?.named.all().iter().map(|(name, _)| name.as_str());
             let names = Vec::from_iter(names.filter(|name| describes_python(name)));
-            names.iter().any(|name| name.starts_with(PYTHON)).then(|| names.join(" "))
+            names.iter().any(|name| name.starts_with(PYTHON_PREFIX)).then(|| names.join(" "))
         };
         let kinds = SortedSet::from_iter(self.workers.values().filter_map(of_worker));
         let kinds = Vec::from_iter(kinds.into_iter().take(MAX_LISTED_PLATFORMS)).join(", ");

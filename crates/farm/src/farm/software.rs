@@ -3,7 +3,7 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::Needs;
-use mutirao_wire::software::{misfit, usual_python};
+use mutirao_wire::software::{default_python, mismatch};
 
 use super::state_machine::Farm;
 use super::worker::FarmWorker;
@@ -19,7 +19,7 @@ impl Farm {
                 worker.resources().is_some_and(|resources| resources.checkpoints && resources.named.all().is_empty());
             if runs_commands
                 && !is_unreported
-                && let Some(has) = misfit(worker.resources(), needs)
+                && let Some(has) = mismatch(worker.resources(), needs)
             {
                 mismatches.entry(has).or_default().push(&worker.name);
             }
@@ -32,7 +32,7 @@ impl Farm {
         let version = |worker: &FarmWorker| {
             let slots = worker.native().map(|native| native.slots).filter(|slots| *slots > 0).unwrap_or(u32::MAX);
             if FreeResources::new(slots, worker.resources()).fits(needs) {
-                usual_python(worker.resources()?, false)
+                default_python(worker.resources()?, false)
             } else {
                 None
             }

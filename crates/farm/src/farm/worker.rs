@@ -10,8 +10,8 @@ use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate, WorkerProcessHi
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
-use mutirao_wire::guests::{AT_HOST, HAS, NOT_LENT};
-use mutirao_wire::needs::Stock;
+use mutirao_wire::guests::{AT_HOST, HAS_PREFIX, NOT_LENT};
+use mutirao_wire::needs::WorkerResources;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Epoch, JobId, JobOrder, Needs, ServerId, ServiceOffer, Terms, WorkerMove, WorkerState,
@@ -94,7 +94,7 @@ pub(super) struct NativeState {
     /// How many jobs the worker can run at a time; 0 while it is draining.
     pub(super) slots: u32,
     /// The worker's resources other than slots. `None` for an older worker.
-    pub(super) resources: Option<Box<Stock>>,
+    pub(super) resources: Option<Box<WorkerResources>>,
     /// The needs of the worker's large attempts. An entry counts only while its attempt is in [`FarmWorker::running`].
     pub(super) allocations: Vec<(Attempt, Needs)>,
     /// The attempts that are only uploading outputs, and take no slot. An entry counts only while its attempt is
@@ -403,7 +403,7 @@ impl FarmWorker {
             reason.extend(resources.time.map(|time| format!("; ends in {}", mutirao_wire::time::age_text(time.left))));
             reason.extend((self.name == self.id.short()).then(|| format!("{AT_HOST}{}", self.host)));
             reason.extend(self.why_not_lendable().map(|why| format!("{NOT_LENT}{why}")));
-            reason = format!("{reason}{HAS}{resources}");
+            reason = format!("{reason}{HAS_PREFIX}{resources}");
         }
         WorkerView {
             worker: self.id.clone(),

@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::sentences;
-use mutirao_wire::terminal::Variables;
+use mutirao_wire::message_text;
+use mutirao_wire::terminal::InheritedVariables;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};
 
@@ -94,7 +94,7 @@ pub struct LinkRequest {
     pub amendment: Option<InputAmendment>,
     /// With `VARIABLES` and no transfer token: the name of a new set, and the variables to store in it.
     #[serde(skip_serializing_if = "is_default")]
-    pub variables: Option<(String, Variables)>,
+    pub variables: Option<(String, InheritedVariables)>,
     /// With `LOOK`: what to read from the running job's directory.
     #[serde(rename = "LOOK", skip_serializing_if = "is_default")]
     pub peek: PeekQuery,
@@ -228,7 +228,7 @@ pub struct LinkAnswer {
     pub missing: Vec<ObjectPart>,
     /// After `VARIABLES` with a transfer token: the attempt's inherited environment variables.
     #[serde(skip_serializing_if = "is_default")]
-    pub variables: Variables,
+    pub variables: InheritedVariables,
     /// After `LOOK`: the escaped paths, each with its size in bytes if it is a regular file.
     #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<(String, Option<u64>)>,
@@ -294,7 +294,7 @@ impl LinkAnswer {
         let Some(error) = &self.error else { return Ok(self) };
         let kind = ERRORS.iter().find(|(code, _)| code == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
         let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
-        if sentences::of_transfer(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
+        if message_text::transfer_cause(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
             return Err(HasPlainInputs::error());
         }
         Err(io::Error::new(kind, printable(&detail).to_string()))

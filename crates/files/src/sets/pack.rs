@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 
 use mutirao_wire::files::{
-    EXECUTABLES, Listing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, archive_name,
+    EXECUTABLES, FolderListing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, archive_name,
     is_file_name, is_reserved,
 };
 use tar::{EntryType, Header};
@@ -123,9 +123,9 @@ impl PackedTree {
     }
 
     /// The names and sizes of the plain files.
-    pub fn listing(&self) -> Listing {
+    pub fn listing(&self) -> FolderListing {
         let files = self.files.iter().map(|(name, file)| (name.clone(), file.bytes)).collect();
-        Listing { files, ..Listing::default() }
+        FolderListing { files, ..FolderListing::default() }
     }
 }
 

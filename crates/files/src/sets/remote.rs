@@ -15,8 +15,8 @@ use mutirao_transport::blocking::BlockingStream;
 use mutirao_transport::blocking::http::{self, ResponseInfo};
 use mutirao_wire::Address;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
-use mutirao_wire::sentences;
+use mutirao_wire::files::{EXECUTABLES, FolderListing, is_file_name};
+use mutirao_wire::message_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -113,14 +113,14 @@ impl RemoteFolder {
     }
 
     /// Lists the folder. All returned names are safe to use as file names.
-    pub fn list(&self) -> io::Result<Listing> {
+    pub fn list(&self) -> io::Result<FolderListing> {
         self.with_retries("the list of files", || self.list_once())
     }
 
-    fn list_once(&self) -> Result<Listing, RemoteFailure> {
+    fn list_once(&self) -> Result<FolderListing, RemoteFailure> {
         let mut link = self.request("GET", "", "")?;
         let length = self.expect_response(&mut link, 200)?;
-        let listing = serde_json::from_slice::<Listing>(&read_body(&mut link, length)?).ok();
+        let listing = serde_json::from_slice::<FolderListing>(&read_body(&mut link, length)?).ok();
         let mut listing =
             listing.filter(|it| it.files.keys().all(|name| is_file_name(name))).ok_or_else(unexpected_response)?;
         listing.files.extend(listing.executables.take().map(|bytes| (EXECUTABLES.to_owned(), bytes)));
@@ -132,7 +132,7 @@ impl RemoteFolder {
     pub fn upload(&self, name: &str, file: &mut (impl Read + Seek), mut resumes: bool) -> io::Result<()> {
         let total = file.seek(SeekFrom::End(0))?;
         self.with_retries(name, || {
-            let existing = if resumes { self.list_once()? } else { Listing::default() };
+            let existing = if resumes { self.list_once()? } else { FolderListing::default() };
             if existing.files.get(name) == Some(&total) && !existing.partial.contains_key(name) {
                 return Ok(());
             }
@@ -160,7 +160,7 @@ impl RemoteFolder {
     /// this name must come from this file.
     pub fn upload_missing(
         &self,
-        existing: &Listing,
+        existing: &FolderListing,
         name: &str,
         bytes: u64,
         file: &mut (impl Read + Seek),
@@ -222,7 +222,12 @@ impl RemoteFolder {
     }
 
     /// Downloads all files of a listing into a store, and returns their tree.
-    pub fn import(&self, listing: &Listing, folder_kind: FolderKind, writer: &mut StoreWriter<'_>) -> io::Result<Tree> {
+    pub fn import(
+        &self,
+        listing: &FolderListing,
+        folder_kind: FolderKind,
+        writer: &mut StoreWriter<'_>,
+    ) -> io::Result<Tree> {
         let mut unpacker = Unpacker::new(folder_kind);
         for (name, size) in Unpacker::sorted_files(listing) {
             self.read(&name, 0, |bytes| unpacker.add(&name, size, bytes, &mut |size, bytes| writer.add(size, bytes)))?;
@@ -322,7 +327,7 @@ fn read_error_response(link: &mut HttpStream, status: u16, length: u64) -> Remot
         Err(error) => return error.into(),
     };
     let Some(detail) = error["detail"].as_str().map(printable) else { return unexpected_response() };
-    let cause = sentences::of_transfer(error["cause"].as_str(), &detail);
+    let cause = message_text::transfer_cause(error["cause"].as_str(), &detail);
     match status {
         503 => RemoteFailure::Busy,
         404 => RemoteFailure::Permanent(io::Error::new(ErrorKind::NotFound, detail)),

@@ -4,7 +4,9 @@ use std::cell::Cell;
 use std::io::{self, Read};
 
 use mutirao_sorted::{Order, SortedSet};
-use mutirao_wire::files::{EXECUTABLES, Listing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, is_archive};
+use mutirao_wire::files::{
+    EXECUTABLES, FolderListing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, is_archive,
+};
 use tar::EntryType;
 
 use super::FolderKind;
@@ -33,7 +35,7 @@ impl Unpacker {
     }
 
     /// The names and sizes of the files of a folder, in the order in which to add them.
-    pub fn sorted_files(listing: &Listing) -> Vec<(String, u64)> {
+    pub fn sorted_files(listing: &FolderListing) -> Vec<(String, u64)> {
         let mut files = Vec::from_iter(listing.files.clone());
         files.order_by_key(|(name, _)| (name != EXECUTABLES, is_archive(name)));
         files

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{
-    AppChange, AppRecord, DEFAULT_LEASE, Declaration, MAX_APP_NAME, MAX_APPS, MAX_SPEC_BYTES, Revision, Spec, Stored,
+    AppChange, AppRecord, DEFAULT_LEASE, Declaration, JsonRecord, MAX_APP_NAME, MAX_APPS, MAX_SPEC_BYTES, Revision,
+    Spec,
 };
-use mutirao_wire::files::OF_APP;
+use mutirao_wire::files::APP_SET_PREFIX;
 use mutirao_wire::{AppName, ErrorCode, Needs, literal};
 
 use crate::ledger::LedgerApps;
@@ -114,8 +115,8 @@ fn validate_spec(name: &AppName, spec: &Spec) -> Result<(), String> {
         "ENV: expected each variable as NAME=VALUE".to_owned()
     } else if !spec.health.iter().all(is_path) {
         "HEALTH: expected a path such as /health".to_owned()
-    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_APP) || AppName::new(set).is_none()) {
-        format!("INPUT: expected the name of a set that begins with {OF_APP}")
+    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(APP_SET_PREFIX) || AppName::new(set).is_none()) {
+        format!("INPUT: expected the name of a set that begins with {APP_SET_PREFIX}")
     } else if size > MAX_SPEC_BYTES {
         format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")
     } else {
@@ -133,14 +134,14 @@ pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<Strin
             ("copies", Some(copies.to_string())),
             ("command", Some(format!("{:?}", spec.command))),
             ("dir", spec.dir.clone()),
-            ("input", spec.input.as_ref().map(|set| format!("content {:.8}", set.trim_start_matches(OF_APP)))),
+            ("input", spec.input.as_ref().map(|set| format!("content {:.8}", set.trim_start_matches(APP_SET_PREFIX)))),
             ("health", spec.health.clone()),
             ("start-within", Some(format!("{:?}", spec.start_within))),
             ("lease", Some(format!("{:?}", spec.lease))),
             ("keep-running", spec.keep_running.then(|| "yes".to_owned())),
             ("port", spec.port.map(|port| port.to_string())),
             ("stop-within", spec.stop_within.map(|time| format!("{time:?}"))),
-            ("needs", spec.takes().map(|needs| needs.to_string())),
+            ("needs", spec.instance_needs().map(|needs| needs.to_string())),
             ("declared at an open master", spec.open.then(|| "yes".to_owned())),
         ]
     };

@@ -113,7 +113,7 @@ impl AppLogBuffer {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_wire::apps::Stored;
+    use mutirao_wire::apps::JsonRecord;
 
     use super::*;
 

@@ -39,7 +39,7 @@ pub(super) use incidents::IncidentTracker;
 pub(super) use logs::LeaderLogs;
 use mutirao_wire::apps::Spec;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::Allotment;
+use mutirao_wire::needs::ResourceGrant;
 use mutirao_wire::time::Time;
 pub use runner::{GRACE, InstanceRunner, is_report};
 pub(super) use scheduler::AppScheduler;
@@ -99,7 +99,7 @@ pub struct ProcessLaunch {
     /// The port to reuse if it is free, so that a proxy that cannot reach any master still finds the instance.
     pub former_port: Option<u16>,
     /// The worker resources granted to the instance, if it has needs.
-    pub grant: Option<Arc<Allotment>>,
+    pub grant: Option<Arc<ResourceGrant>>,
 }
 
 /// An event in the life of an instance's process.

@@ -95,9 +95,12 @@ impl<'a> InstancePlacement<'a> {
         }
         let candidate = |(holder, worker): (&'a String, &'a ReportingWorker)| {
             let (on_machine, is_port_taken) = machines[&worker.machine()];
-            let lacks_resources = request.spec.takes().is_some_and(|needs| {
+            let lacks_resources = request.spec.instance_needs().is_some_and(|needs| {
                 let mut free = worker.total_resources();
-                on(holder).filter(overlaps).filter_map(|it| it.spec.takes()).for_each(|taken| free.take(&taken));
+                on(holder)
+                    .filter(overlaps)
+                    .filter_map(|it| it.spec.instance_needs())
+                    .for_each(|taken| free.take(&taken));
                 !free.fits(&needs)
             });
             let obstacles = [

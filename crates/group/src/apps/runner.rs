@@ -19,7 +19,7 @@ use mutirao_state_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::{Allotment, Stock};
+use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
 
@@ -109,7 +109,7 @@ struct LocalInstance {
     /// The port of the last process, for an app with `KEEP_RUNNING`.
     former_port: Option<u16>,
     /// The worker resources granted to the instance. An instance with needs cannot start without them.
-    grant: Option<Arc<Allotment>>,
+    grant: Option<Arc<ResourceGrant>>,
 }
 
 impl LocalInstance {
@@ -132,7 +132,7 @@ impl InstanceRunner {
     pub fn new(
         identity: &Identity,
         session: &WorkerIncarnation,
-        (slots, resources): (u32, Option<&Stock>),
+        (slots, resources): (u32, Option<&WorkerResources>),
         for_anybody: bool,
     ) -> InstanceRunner {
         InstanceRunner {
@@ -190,11 +190,13 @@ impl InstanceRunner {
     /// The resource needs of the instances, by fencing token.
     pub fn needs(&self) -> SortedMap<u64, Needs> {
         let present = self.instances.iter().filter(|(_, instance)| instance.report.state != Stopped);
-        present.filter_map(|(fence, instance)| Some((*fence, instance.order.spec.as_ref()?.takes()?))).collect()
+        present
+            .filter_map(|(fence, instance)| Some((*fence, instance.order.spec.as_ref()?.instance_needs()?)))
+            .collect()
     }
 
     /// Records the resources that the worker has reserved for an instance.
-    pub fn set_grant(&mut self, fence: u64, grant: Arc<Allotment>) {
+    pub fn set_grant(&mut self, fence: u64, grant: Arc<ResourceGrant>) {
         if let Some(it) = self.instances.get_mut(&fence) {
             it.grant = Some(Arc::clone(&grant));
         }
@@ -204,7 +206,7 @@ impl InstanceRunner {
     fn start_blocker(&self, instance: &LocalInstance) -> Option<&'static str> {
         let port = |it: &LocalInstance| it.order.spec.as_ref()?.port;
         let has_port = |other: &LocalInstance| other.process.is_some() && port(other) == port(instance);
-        if instance.order.spec.as_ref().and_then(Spec::takes).is_some() && instance.grant.is_none() {
+        if instance.order.spec.as_ref().and_then(Spec::instance_needs).is_some() && instance.grant.is_none() {
             Some("it waits for jobs or instances that still have what it needs")
         } else if port(instance).is_some() && self.instances.values().any(has_port) {
             Some("it waits for an instance that still has its port")

@@ -6,7 +6,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::{Allotment, Stock};
+use mutirao_wire::needs::{ResourceGrant, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
 
@@ -60,7 +60,7 @@ impl AppTestCluster {
         let follows = self.workers.get(&name).map(|worker| worker.runner.report_template.session).into_iter().collect();
         let session = WorkerIncarnation { number: self.sessions, follows, machine: name.as_bytes()[0].into() };
         let identity = Identity { server_id: ServerId::new(name).unwrap(), name: name.to_owned() };
-        let mut resources = Stock::default();
+        let mut resources = WorkerResources::default();
         resources.named.add("gpu=1").unwrap();
         let mut runner = InstanceRunner::new(&identity, &session, (4, Some(&resources)), false);
         runner.start_reporting(LinkId(1), [10, 0, 0, name.as_bytes()[0]].into(), self.now);
@@ -135,7 +135,7 @@ impl AppTestCluster {
             runner.on_orders(&message.id.unwrap(), orders, *now);
         }
         for (fence, needs) in runner.needs().iter() {
-            runner.set_grant(*fence, Allotment { needs: needs.clone(), ..Allotment::default() }.into());
+            runner.set_grant(*fence, ResourceGrant { needs: needs.clone(), ..ResourceGrant::default() }.into());
         }
         while let Some((process, order)) = runner.processes.pop_front() {
             match order {

@@ -49,7 +49,7 @@ impl ReportingWorker {
         if self.sync.machine.is_none() && spec.newer_option().is_some() {
             return Some("runs an older version, which would ignore an option of the app");
         }
-        let is_too_small = spec.takes().is_some_and(|needs| !self.total_resources().fits(&needs));
+        let is_too_small = spec.instance_needs().is_some_and(|needs| !self.total_resources().fits(&needs));
         self.reason_to_leave(spec)
             .or(is_too_small.then_some("lacks what the instance needs; `node member ls` shows what it has"))
     }

@@ -94,7 +94,12 @@ impl ConsensusGroup {
         let older_than = |needed| {
             let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < needed);
             // Running apps must remain controllable if an older master joins.
-            active.ledger.members().map(|(raft_id, _)| raft_id).find(is_older).filter(|_| change.wish().is_some())
+            active
+                .ledger
+                .members()
+                .map(|(raft_id, _)| raft_id)
+                .find(is_older)
+                .filter(|_| change.declaration().is_some())
         };
         if let Some(older) = older_than(APPS_VERSION) {
             let detail = format!("{} runs a version that knows no apps; update it first", self.member_label(older));
@@ -126,7 +131,7 @@ impl ConsensusGroup {
 
     pub(super) fn answer_app_change(&mut self, reply: Reply, change: &AppChange, changes: Vec<String>) {
         let revision = self.apps().records.get(change.name()).map_or(0, |record| record.current.number);
-        let newer = change.wish().is_some_and(Declaration::is_newer);
+        let newer = change.declaration().is_some_and(Declaration::has_newer_option);
         self.answer(reply, Body::FleetChanged(Box::new(literal!(AppChanged { revision, changes, newer }))));
     }
 

@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::apps::{AppRecord, Endpoint, MAX_APPS, Spec, Stored};
-use mutirao_wire::{AppName, Command, Json, JsonReader, Lease, Object};
+use mutirao_wire::apps::{AppRecord, Endpoint, JsonRecord, MAX_APPS, Spec};
+use mutirao_wire::{AppName, Command, Json, JsonReader, Lease, ObjectWriter};
 
 use super::state::Ledger;
 use super::{LedgerRefusal, contradicts};
@@ -81,7 +81,10 @@ impl LedgerApps {
 
     /// The command that stores a record. `None` removes the app.
     pub(crate) fn set_record(name: &AppName, record: Option<&AppRecord>) -> Command {
-        Command::Set { name: format!("{RECORD_PREFIX}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
+        Command::Set {
+            name: format!("{RECORD_PREFIX}{name}"),
+            value: record.map_or_else(Json::null, JsonRecord::to_json),
+        }
     }
 
     pub(crate) fn set_ready(name: &AppName, ready: Vec<Endpoint>) -> Command {
@@ -104,7 +107,7 @@ impl LedgerApps {
     }
 
     /// Writes the list `SERVICES` of a snapshot, unless it is empty.
-    pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+    pub(super) fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         if *self == LedgerApps::default() {
             return object;
         }
@@ -113,7 +116,7 @@ impl LedgerApps {
         let removed = self.removed.iter().map(|name| (format!("{RECORD_PREFIX}{name}"), Json::null()));
         object.each("SERVICES", &records.chain(ready).chain(removed).collect::<Vec<_>>(), |(name, value), out| {
             out.push(b'\n');
-            Object::begin(out).text("NAME", name).json("VALUE", value).close();
+            ObjectWriter::begin(out).text("NAME", name).json("VALUE", value).close();
         })
     }
 

@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, Object, ServerId, is_valid_name, quote};
+use mutirao_wire::{JsonReader, LEASE_TTL, Lease, MAX_LEASES, MAX_QUOTE, ObjectWriter, ServerId, is_valid_name, quote};
 
 use super::{LedgerRefusal, check_name, contradicts};
 
@@ -179,10 +179,10 @@ impl LeaseTable {
     }
 
     /// Writes all leases as a list of objects.
-    pub(super) fn write<'o>(&self, key: &str, object: Object<'o>) -> Object<'o> {
+    pub(super) fn write<'o>(&self, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         object.each(key, &self.0, |(name, state), out| {
             out.push(b'\n');
-            let mut object = Object::begin(out).text("NAME", name);
+            let mut object = ObjectWriter::begin(out).text("NAME", name);
             if let Some(holder) = &state.holder {
                 object = object.text("HOLDER", holder);
             }
@@ -200,7 +200,7 @@ impl LeaseTable {
             let state = LeaseState {
                 holder: object.maybe_text("HOLDER")?,
                 fence: object.positive("FENCE")?,
-                fence_offset: object.maybe_number("AHEAD")?,
+                fence_offset: object.number_or_zero("AHEAD")?,
                 updated_index: object.positive("HEARD")?,
                 ttl: object.millis("TTL_MS")?,
                 tick: object.number("TICK")?,

@@ -2,7 +2,7 @@
 //! texts.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
+use mutirao_wire::{JsonReader, NewMember, ObjectWriter, RaftId, SettingName, group_id, raft_ids};
 
 use super::apps::LedgerApps;
 use super::leases::LeaseTable;
@@ -17,19 +17,19 @@ impl Ledger {
     /// Writes the whole ledger as text.
     pub(crate) fn text(&self) -> String {
         let mut out = Vec::new();
-        let mut object = Object::begin(&mut out).number("FORMAT", FORMAT).number("INDEX", self.index);
+        let mut object = ObjectWriter::begin(&mut out).number("FORMAT", FORMAT).number("INDEX", self.index);
         if let Some((id, name)) = &self.group {
             object = object.text("GROUP_ID", id.as_str()).text("GROUP", name);
         }
         let object = object.number("NEXT_RAFT_ID", self.next_raft_id);
         let object = object.each("MEMBERS", &self.members, |(id, member), out| {
             out.push(b'\n');
-            member.fields(Object::begin(out).number("RAFT_ID", id.0)).close();
+            member.fields(ObjectWriter::begin(out).number("RAFT_ID", id.0)).close();
         });
         let object = object.each("LEAVING", &self.leaving, |id, out| out.extend_from_slice(id.to_string().as_bytes()));
         let object = object.each("SETTINGS", &self.settings, |(name, (number, index)), out| {
             out.push(b'\n');
-            let object = Object::begin(out).text("NAME", name.as_str());
+            let object = ObjectWriter::begin(out).text("NAME", name.as_str());
             object.json("VALUE", &name.value(*number)).number("INDEX", *index).close();
         });
         let object = if self.fence_offset > 0 { object.number("AHEAD", self.fence_offset) } else { object };
@@ -51,7 +51,7 @@ impl Ledger {
             index: object.number("INDEX")?,
             group,
             members: read_unique(&object, "MEMBERS", |member| {
-                Ok((RaftId(member.positive("RAFT_ID")?), NewMember::of(member)?))
+                Ok((RaftId(member.positive("RAFT_ID")?), NewMember::from_object(member)?))
             })?,
             leaving: raft_ids(&object, "LEAVING")?.into_iter().collect::<SortedSet<RaftId>>(),
             next_raft_id: object.positive("NEXT_RAFT_ID")?,
@@ -61,7 +61,7 @@ impl Ledger {
                 Ok((name, (name.read(&setting.json("VALUE"))?, setting.positive("INDEX")?)))
             })?,
             leases: LeaseTable::read("LEASES", &object)?,
-            fence_offset: object.maybe_number("AHEAD")?,
+            fence_offset: object.number_or_zero("AHEAD")?,
             workers: WorkerRecords::read(&object)?,
             apps: LedgerApps::read(&object)?,
         };

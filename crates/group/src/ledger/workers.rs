@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
-    Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, Object, ServerId, quote,
+    Adoption, Json, JsonReader, LentWorker, LoanId, MAX_ADOPTED_WORKERS, MAX_LOANS, MAX_QUOTE, ObjectWriter, ServerId,
+    quote,
 };
 
 use super::{LedgerRefusal, contradicts};
@@ -125,14 +126,14 @@ impl WorkerRecords {
     }
 
     /// Writes the adoptions, open loans and ended loans to a snapshot.
-    pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+    pub(super) fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         let object = object.each("ADOPTED", self.adopted.values(), |adoption, out| {
             out.push(b'\n');
-            adoption.fields(Object::begin(out)).close();
+            adoption.fields(ObjectWriter::begin(out)).close();
         });
         let object = object.each("LOANS", self.loans.values(), |loan, out| {
             out.push(b'\n');
-            loan.fields(Object::begin(out)).close();
+            loan.fields(ObjectWriter::begin(out)).close();
         });
         object.each("ENDED", &self.ended, |loan_id, out| {
             out.extend_from_slice(Json::string(loan_id.as_str()).as_str().as_bytes())

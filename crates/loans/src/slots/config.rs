@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_wire::files::WRAPPER;
-use mutirao_wire::slots::{GUEST, Method};
+use mutirao_wire::files::WRAPPER_SERVICE;
+use mutirao_wire::slots::{GUEST_METHOD, QualifiedMethod};
 use mutirao_wire::{Address, Json, ServiceName};
 
 use crate::whole::{Lend, LoanConfig};
@@ -63,16 +63,16 @@ pub struct NeighbourGrant {
 
 impl NeighbourGrant {
     /// Whether this master's jobs of `method` may run on the neighbour's workers.
-    pub(super) fn may_borrow_for(&self, method: &Method) -> bool {
+    pub(super) fn may_borrow_for(&self, method: &QualifiedMethod) -> bool {
         self.methods.is_empty() || self.patterns_for(method).next().is_some()
     }
 
     /// Whether the neighbour's jobs of `method` may run on this master's workers.
-    pub(super) fn may_lend_for(&self, method: &Method) -> bool {
+    pub(super) fn may_lend_for(&self, method: &QualifiedMethod) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
             // This master could not unwrap the job. A worker of another release might, and find a command in it.
-            (WRAPPER, _) => false,
+            (WRAPPER_SERVICE, _) => false,
             ("shell", _) if self.sandboxed && self.methods.is_empty() => true,
             // A command can read the secret of its worker, so the pattern must name `shell`.
             ("shell", _) => self.patterns_for(method).any(|pattern| pattern.starts_with("shell.")),
@@ -81,12 +81,12 @@ impl NeighbourGrant {
     }
 
     /// The method that a worker runs instead of `method`, if the job must be sandboxed.
-    pub(super) fn sandboxed_method(&self, method: &Method) -> Option<ServiceName> {
+    pub(super) fn sandboxed_method(&self, method: &QualifiedMethod) -> Option<ServiceName> {
         (self.sandboxed && method.service.as_str() == "shell")
-            .then(|| ServiceName::new(GUEST).expect("a name of letters"))
+            .then(|| ServiceName::new(GUEST_METHOD).expect("a name of letters"))
     }
 
-    fn patterns_for(&self, method: &Method) -> impl Iterator<Item = &String> {
+    fn patterns_for(&self, method: &QualifiedMethod) -> impl Iterator<Item = &String> {
         let name = method.to_string();
         let fits = move |pattern: &&String| match pattern.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),

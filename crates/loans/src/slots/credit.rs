@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::ServerId;
-use mutirao_wire::favours::{Favours, MAX_TOTAL};
-use mutirao_wire::slots::Side;
+use mutirao_wire::credit::{CreditTotals, MAX_TOTAL};
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 
 use crate::whole::WholeLoan;
@@ -41,14 +41,14 @@ struct PartnerCredit {
 }
 
 impl PartnerCredit {
-    fn change(&mut self, side: Side, change: i32, now: Time) {
+    fn change(&mut self, side: LoanSide, change: i32, now: Time) {
         let elapsed = now.since(self.since);
         self.lent.total = self.lent.total_after(elapsed);
         self.borrowed.total = self.borrowed.total_after(elapsed);
         self.since = now;
         let slot_time = match side {
-            Side::Lender => &mut self.lent,
-            Side::Borrower => &mut self.borrowed,
+            LoanSide::Lender => &mut self.lent,
+            LoanSide::Borrower => &mut self.borrowed,
         };
         slot_time.slots = slot_time.slots.saturating_add_signed(change);
     }
@@ -63,23 +63,23 @@ impl PartnerCredit {
 pub struct CreditAccount {
     rows: SortedMap<ServerId, PartnerCredit>,
     /// The whole workers currently on loan, each with its partner and slot count.
-    whole: SortedMap<(Side, ServerId), (ServerId, i32)>,
+    whole: SortedMap<(LoanSide, ServerId), (ServerId, i32)>,
     is_unsaved: bool,
 }
 
 impl CreditAccount {
     /// Restores the totals of the previous run, with no slots in use.
-    pub fn restored(mut stored: Vec<Favours>) -> CreditAccount {
+    pub fn restored(mut stored: Vec<CreditTotals>) -> CreditAccount {
         stored.order_by_key(|credit| Reverse(credit.exchanged()));
         let idle = |total| SlotTime { total, slots: 0 };
-        let rows = stored.into_iter().take(MAX_PARTNERS).map(|Favours { peer, name, lent, borrowed, .. }| {
+        let rows = stored.into_iter().take(MAX_PARTNERS).map(|CreditTotals { peer, name, lent, borrowed, .. }| {
             (peer, PartnerCredit { name, since: Time::ZERO, lent: idle(lent), borrowed: idle(borrowed) })
         });
         CreditAccount { rows: rows.collect(), ..CreditAccount::default() }
     }
 
     /// Adjusts the number of slots in use by `change`, from `now` on. `side` is this master's role.
-    pub fn change(&mut self, side: Side, (partner, name): (&ServerId, &str), change: i32, now: Time) {
+    pub fn change(&mut self, side: LoanSide, (partner, name): (&ServerId, &str), change: i32, now: Time) {
         if self.rows.len() >= MAX_PARTNERS && !self.rows.contains_key(partner) {
             self.evict_smallest();
         }
@@ -125,9 +125,9 @@ impl CreditAccount {
     }
 
     /// The totals up to `now`, ordered by partner and starting after the partner `after`, if given.
-    pub fn totals(&self, after: Option<&ServerId>, now: Time) -> impl Iterator<Item = Favours> {
+    pub fn totals(&self, after: Option<&ServerId>, now: Time) -> impl Iterator<Item = CreditTotals> {
         let rows = self.rows.iter().skip_while(move |(partner, _)| Some(*partner) <= after);
-        rows.map(move |(partner, row)| Favours {
+        rows.map(move |(partner, row)| CreditTotals {
             peer: partner.clone(),
             name: row.name.clone(),
             lent: row.lent.total_after(now.since(row.since)),
@@ -139,8 +139,8 @@ impl CreditAccount {
 
     /// Like [`CreditAccount::totals`], but with one entry per master. A neighbour has a row for each address and token
     /// that it has used. The rows are stored separately, so that no master gains priority by claiming another's id.
-    pub fn by_master(&self, after: Option<&ServerId>, now: Time) -> Vec<Favours> {
-        let mut entries: Vec<Favours> = Vec::new();
+    pub fn by_master(&self, after: Option<&ServerId>, now: Time) -> Vec<CreditTotals> {
+        let mut entries: Vec<CreditTotals> = Vec::new();
         let mut indices = SortedMap::new();
         for row in self.totals(None, now) {
             let tag = row.peer.tag().rsplit('/').next().unwrap_or_default();
@@ -165,7 +165,7 @@ impl CreditAccount {
     }
 
     /// Returns the totals to persist.
-    pub fn save(&mut self, now: Time) -> Vec<Favours> {
+    pub fn save(&mut self, now: Time) -> Vec<CreditTotals> {
         self.is_unsaved = !self.rows.values().all(PartnerCredit::is_idle);
         self.totals(None, now).collect()
     }
@@ -193,18 +193,18 @@ mod tests {
 
     /// Formats each partner's name with the seconds lent and borrowed.
     fn seconds(account: &CreditAccount, now: Time) -> Vec<String> {
-        let text = |it: Favours| format!("{} {} {}", it.name, it.lent.as_secs(), it.borrowed.as_secs());
+        let text = |it: CreditTotals| format!("{} {} {}", it.name, it.lent.as_secs(), it.borrowed.as_secs());
         account.totals(None, now).map(text).collect()
     }
 
     #[test]
     fn slot_time_adds_up_by_partner_and_side() {
         let mut account = CreditAccount::default();
-        account.change(Side::Lender, (&id("B"), "beta"), 1, at(10));
-        account.change(Side::Lender, (&id("B"), "beta"), 1, at(12));
-        account.change(Side::Borrower, (&id("C"), "gamma"), 1, at(12));
+        account.change(LoanSide::Lender, (&id("B"), "beta"), 1, at(10));
+        account.change(LoanSide::Lender, (&id("B"), "beta"), 1, at(12));
+        account.change(LoanSide::Borrower, (&id("C"), "gamma"), 1, at(12));
         assert_eq!(seconds(&account, at(15)), ["beta 8 0", "gamma 0 3"]);
-        account.change(Side::Lender, (&id("B"), "renamed"), -2, at(15));
+        account.change(LoanSide::Lender, (&id("B"), "renamed"), -2, at(15));
         assert_eq!(seconds(&account, at(20)), ["renamed 8 0", "gamma 0 8"]);
         assert_eq!(account.totals(Some(&id("B")), at(20)).map(|it| it.peer).collect::<Vec<_>>(), [id("C")]);
     }
@@ -212,8 +212,8 @@ mod tests {
     #[test]
     fn a_whole_worker_counts_with_the_slots_that_it_had_when_it_left() {
         let [partner, large, third_party] = ["B", "large", "foreign"].map(id);
-        let lent = WholeLoan { side: Side::Lender, worker: &large, partner: (&partner, "beta") };
-        let guest = WholeLoan { side: Side::Borrower, worker: &third_party, partner: (&partner, "B") };
+        let lent = WholeLoan { side: LoanSide::Lender, worker: &large, partner: (&partner, "beta") };
+        let guest = WholeLoan { side: LoanSide::Borrower, worker: &third_party, partner: (&partner, "B") };
         let mut account = CreditAccount::default();
         account.set_whole_loans([lent].into_iter(), &|_| Some(4), at(0));
         account.set_whole_loans([lent, guest].into_iter(), &|_| None, at(10));
@@ -227,30 +227,30 @@ mod tests {
         let mut account = CreditAccount::default();
         account.set_whole_loans([].into_iter(), &|_| None, at(0));
         assert!(!account.is_unsaved());
-        account.change(Side::Lender, (&id("B"), "beta"), 2, at(0));
+        account.change(LoanSide::Lender, (&id("B"), "beta"), 2, at(0));
         let stored = account.save(at(5));
         assert!(account.is_unsaved(), "its slots are still in use");
-        account.change(Side::Lender, (&id("B"), "beta"), -2, at(6));
+        account.change(LoanSide::Lender, (&id("B"), "beta"), -2, at(6));
         account.save(at(10));
         assert!(!account.is_unsaved());
 
         let mut account = CreditAccount::restored(stored);
         assert_eq!((seconds(&account, at(50)), account.is_unsaved()), (vec!["beta 10 0".to_owned()], false));
-        account.change(Side::Lender, (&id("B"), "beta"), 1, at(50));
+        account.change(LoanSide::Lender, (&id("B"), "beta"), 1, at(50));
         assert_eq!(seconds(&account, at(51)), ["beta 11 0"]);
     }
 
     #[test]
     fn suspended_time_earns_no_credit() {
         let mut account = CreditAccount::default();
-        account.change(Side::Borrower, (&id("B"), "beta"), 1, at(0));
+        account.change(LoanSide::Borrower, (&id("B"), "beta"), 1, at(0));
         account.compensate_for_suspend(Duration::from_secs(30_000), at(30_007));
         assert_eq!(seconds(&account, at(30_007)), ["beta 0 7"]);
     }
 
     #[test]
     fn the_idle_partner_with_the_least_slot_time_is_evicted() {
-        let credit = |nth: usize| Favours {
+        let credit = |nth: usize| CreditTotals {
             peer: id(&nth.to_string()),
             name: String::new(),
             lent: Duration::from_secs(nth as u64),
@@ -259,8 +259,8 @@ mod tests {
             borrowed_slots: 0,
         };
         let mut account = CreditAccount::restored((0..=MAX_PARTNERS).map(credit).collect());
-        account.change(Side::Borrower, (&id("1"), "busy"), 1, at(0));
-        account.change(Side::Lender, (&id("new"), "new"), 1, at(0));
+        account.change(LoanSide::Borrower, (&id("1"), "busy"), 1, at(0));
+        account.change(LoanSide::Lender, (&id("new"), "new"), 1, at(0));
         assert_eq!(["0", "1", "2", "new"].map(|it| account.rows.contains_key(&id(it))), [false, true, false, true]);
         assert_eq!((account.rows.len(), account.borrowed_from(&id("1"), at(9))), (MAX_PARTNERS, MAX_TOTAL));
     }
@@ -269,7 +269,7 @@ mod tests {
     fn a_master_has_one_entry_for_all_its_addresses() {
         let mut account = CreditAccount::default();
         for peer in ["a:1/3fa9c1d2", "b:1/77777777", "c:1/3fa9c1d2"] {
-            account.change(Side::Lender, (&id(peer), "beta"), 1, at(0));
+            account.change(LoanSide::Lender, (&id(peer), "beta"), 1, at(0));
         }
         let lent = |after: Option<ServerId>| {
             Vec::from_iter(account.by_master(after.as_ref(), at(5)).iter().map(|it| it.lent.as_secs()))

@@ -12,7 +12,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::REQUEST_TIMEOUT;
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output};
-use mutirao_wire::slots::{Hello, Side, SlotMessage};
+use mutirao_wire::slots::{LoanSide, SlotHello, SlotMessage};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{Address, Body, Host, MAX_NAME_BYTES, Message, ServerId};
 
@@ -132,7 +132,7 @@ impl SlotPartner {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct SlotLink {
     /// Whether this master is the lender or the borrower on this link.
-    side: Side,
+    side: LoanSide,
     /// The remote address, if this master opened the link.
     outbound_address: Option<Address>,
     /// The partner and its timeout. `None` before its HELLO.
@@ -159,9 +159,9 @@ struct ConnectTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SlotLinks {
     /// This master's HELLO. Its `side` is set separately for each link.
-    pub(super) hello: Hello,
+    pub(super) hello: SlotHello,
     table: SortedMap<LinkId, SlotLink>,
-    targets: SortedMap<(Side, Address), ConnectTarget>,
+    targets: SortedMap<(LoanSide, Address), ConnectTarget>,
     /// The permissions of the inbound links on which a neighbour has presented its token.
     grants: SortedMap<LinkId, NeighbourGrant>,
     opened_count: u64,
@@ -169,7 +169,7 @@ pub(super) struct SlotLinks {
 }
 
 impl SlotLinks {
-    pub(super) fn new(hello: Hello) -> SlotLinks {
+    pub(super) fn new(hello: SlotHello) -> SlotLinks {
         SlotLinks {
             hello,
             table: SortedMap::new(),
@@ -182,7 +182,7 @@ impl SlotLinks {
 
     /// Adds a neighbour that this master should stay connected to.
     pub(super) fn add_neighbour(&mut self, address: &Address, grant: &NeighbourGrant) {
-        for side in Side::ALL {
+        for side in LoanSide::ALL {
             self.targets.insert(
                 (side, address.clone()),
                 ConnectTarget { grant: Some(grant.clone()), ..ConnectTarget::default() },
@@ -192,7 +192,7 @@ impl SlotLinks {
 
     /// Stops connecting to an address. Returns its links, which the caller must close.
     pub(super) fn remove_target(&mut self, address: &Address) -> Vec<LinkId> {
-        Side::ALL.into_iter().filter_map(|side| self.targets.remove(&(side, address.clone()))?.link).collect()
+        LoanSide::ALL.into_iter().filter_map(|side| self.targets.remove(&(side, address.clone()))?.link).collect()
     }
 
     pub(super) fn set_grant(&mut self, link: LinkId, grant: NeighbourGrant) {
@@ -200,7 +200,7 @@ impl SlotLinks {
     }
 
     /// Opens a link to an address, unless one exists or the reconnect backoff has not elapsed.
-    pub(super) fn connect(&mut self, side: Side, address: &Address, now: Time) {
+    pub(super) fn connect(&mut self, side: LoanSide, address: &Address, now: Time) {
         if self.targets.len() >= 2 * MAX_LINKS {
             self.targets.retain(|_, target| target.link.is_some() || target.grant.is_some());
         }
@@ -225,7 +225,7 @@ impl SlotLinks {
 
     /// When this master may next connect to `address` as a borrower. `None` if it already has a link.
     pub(super) fn next_connect_at(&self, address: &Address) -> Option<Time> {
-        match self.targets.get(&(Side::Borrower, address.clone())) {
+        match self.targets.get(&(LoanSide::Borrower, address.clone())) {
             Some(target) => target.link.is_none().then_some(target.retry_at),
             None => Some(Time::ZERO),
         }
@@ -264,7 +264,7 @@ impl SlotLinks {
         if let Some(side) = self.table.get(&link).map(|it| it.side) {
             self.send(
                 link,
-                SlotMessage::Hello(Hello { side, is_quiet: self.is_in_circle(link), ..self.hello.clone() }),
+                SlotMessage::Hello(SlotHello { side, is_quiet: self.is_in_circle(link), ..self.hello.clone() }),
                 now,
             );
         }
@@ -274,10 +274,10 @@ impl SlotLinks {
     pub(super) fn on_hello(
         &mut self,
         link: LinkId,
-        hello: Hello,
+        hello: SlotHello,
         known: KnownPeerInfo,
         now: Time,
-    ) -> Result<(Side, SlotPartner), &'static str> {
+    ) -> Result<(LoanSide, SlotPartner), &'static str> {
         let side = hello.side.opposite();
         if !self.table.contains_key(&link) {
             if link.is_outbound() || self.table.len() >= MAX_LINKS {
@@ -314,7 +314,7 @@ impl SlotLinks {
             Some(grant) if grant.circle.is_some() => grant.name.clone(),
             _ => hello.name,
         };
-        if grant.is_some() && side == Side::Borrower {
+        if grant.is_some() && side == LoanSide::Borrower {
             self.out.log_limited(LogLevel::Info, "neighbours", format!("neighbour {name} is connected"));
         }
         let timeout = hello.timeout.clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1);
@@ -326,10 +326,10 @@ impl SlotLinks {
             name,
             is_recognised: known_address.is_some(),
             address: entry.outbound_address.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
-            accepts_progress: hello.takes_progress,
-            accepts_starved: hello.takes_starved,
-            accepts_raise: hello.takes_raise,
-            accepts_needs: hello.takes_needs,
+            accepts_progress: hello.accepts_progress,
+            accepts_starved: hello.accepts_starved,
+            accepts_raise: hello.accepts_raise,
+            accepts_needs: hello.accepts_needs,
             is_quiet: hello.is_quiet && self.is_in_circle(link),
             // The token is sent in an HTTP request head, so it must be validated.
             transfer_token: hello
@@ -343,7 +343,7 @@ impl SlotLinks {
     }
 
     /// Records that a message has arrived. Returns this master's side and the partner's id, or `None` before its HELLO.
-    pub(super) fn on_message(&mut self, link: LinkId, now: Time) -> Option<(Side, ServerId)> {
+    pub(super) fn on_message(&mut self, link: LinkId, now: Time) -> Option<(LoanSide, ServerId)> {
         let entry = self.table.get_mut(&link)?;
         entry.last_received = now;
         Some((entry.side, entry.partner.as_ref()?.0.clone()))
@@ -366,7 +366,7 @@ impl SlotLinks {
     }
 
     /// Handles an error message from the partner by closing the link.
-    pub(super) fn on_error(&mut self, link: LinkId, reason: String, now: Time) -> Option<(Side, ServerId)> {
+    pub(super) fn on_error(&mut self, link: LinkId, reason: String, now: Time) -> Option<(LoanSide, ServerId)> {
         let key = self.table.get(&link).and_then(|it| Some((it.side, it.outbound_address.clone()?)));
         let ended = self.on_closed(link, &reason, now);
         if let Some(target) = key.and_then(|key| self.targets.get_mut(&key)).filter(|_| ended.is_none()) {
@@ -378,7 +378,7 @@ impl SlotLinks {
 
     /// Handles a link that closed or failed to open. Returns this master's role and the partner's id, if its HELLO had
     /// arrived.
-    pub(super) fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) -> Option<(Side, ServerId)> {
+    pub(super) fn on_closed(&mut self, link: LinkId, reason: &str, now: Time) -> Option<(LoanSide, ServerId)> {
         let is_in_circle = self.is_in_circle(link);
         self.grants.remove(&link);
         let SlotLink { side, outbound_address, partner, .. } = self.table.remove(&link)?;
@@ -395,7 +395,7 @@ impl SlotLinks {
                 now + if is_offline { CIRCLE_RECONNECT_DELAY } else { RECONNECT_BACKOFF.pause(target.failures) };
             target.failures = target.failures.saturating_add(1);
             let is_new_error = target.last_error.as_deref() != Some(reason);
-            if target.grant.is_some() && side == Side::Borrower && is_new_error {
+            if target.grant.is_some() && side == LoanSide::Borrower && is_new_error {
                 let text = format!("neighbour {address} is not connected: {reason}; it is called again");
                 self.out.log_limited(LogLevel::Warn, "neighbours", text);
             }
@@ -443,18 +443,19 @@ impl SlotLinks {
     /// Whether the latest link to any lender in this cluster has failed. Version 0.1 refuses slot links.
     pub(super) fn has_failed_lender_link(&self) -> bool {
         let has_failed = |target: &ConnectTarget| target.grant.is_none() && target.last_error.is_some();
-        self.targets.iter().any(|((side, _), target)| *side == Side::Borrower && has_failed(target))
+        self.targets.iter().any(|((side, _), target)| *side == LoanSide::Borrower && has_failed(target))
     }
 
     /// The neighbours that this master connects to, each with the last error if it is disconnected.
     pub(super) fn neighbours(&self) -> impl Iterator<Item = (&Address, &NeighbourGrant, Option<&str>)> {
-        let targets = self.targets.iter().filter(|((side, _), _)| *side == Side::Lender);
+        let targets = self.targets.iter().filter(|((side, _), _)| *side == LoanSide::Lender);
         targets.filter_map(|((_, address), it)| Some((address, it.grant.as_ref()?, it.last_error.as_deref())))
     }
 
     /// The neighbours that cannot be reached, each with the reason.
     pub(super) fn unreachable_neighbours(&self) -> impl Iterator<Item = (&Address, &str)> {
-        let neighbours = self.targets.iter().filter(|((side, _), it)| *side == Side::Borrower && it.grant.is_some());
+        let neighbours =
+            self.targets.iter().filter(|((side, _), it)| *side == LoanSide::Borrower && it.grant.is_some());
         neighbours.filter_map(|((_, address), target)| Some((address, target.last_error.as_deref()?)))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Outbox;
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoanId, LoanState, LoanView, ServerId};
 
@@ -17,7 +17,7 @@ use super::credit::CreditAccount;
 const LINGER: Duration = Duration::from_secs(1);
 
 /// Identifies a loan by this master's role, the partner and the worker.
-type SlotLoanKey = (Side, ServerId, ServerId);
+type SlotLoanKey = (LoanSide, ServerId, ServerId);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct SlotLoan {
@@ -37,15 +37,15 @@ struct SlotLoan {
 
 impl SlotLoan {
     fn id(&self) -> LoanId {
-        LoanId::new(format!("{}{}", LoanView::OF_SLOTS, self.number)).expect("short and without blanks")
+        LoanId::new(format!("{}{}", LoanView::SLOT_LOAN_PREFIX, self.number)).expect("short and without blanks")
     }
 
-    fn describe(&self, side: Side) -> String {
+    fn describe(&self, side: LoanSide) -> String {
         let SlotLoan { slots, partner_name, worker_name, .. } = self;
         let slots = if *slots == 1 { "1 slot".to_owned() } else { format!("{slots} slots") };
         match side {
-            Side::Lender => format!("{slots} of {worker_name} lent to {partner_name}"),
-            Side::Borrower => format!("{slots} of {worker_name} borrowed from {partner_name}"),
+            LoanSide::Lender => format!("{slots} of {worker_name} lent to {partner_name}"),
+            LoanSide::Borrower => format!("{slots} of {worker_name} borrowed from {partner_name}"),
         }
     }
 }
@@ -63,7 +63,7 @@ impl SlotLoanTable {
     /// Records that a job has started on `slots` slots. The partner and the worker are given as (id, name).
     pub(super) fn begin(
         &mut self,
-        side: Side,
+        side: LoanSide,
         partner: (&ServerId, &str),
         (worker, worker_name): (&ServerId, &str),
         slots: u32,
@@ -88,8 +88,10 @@ impl SlotLoanTable {
             last_used: now,
         };
         let (kind, detail) = match side {
-            Side::Lender => (EventKind::WorkerLent, format!("free slots of {worker_name} are lent to {}", partner.1)),
-            Side::Borrower => {
+            LoanSide::Lender => {
+                (EventKind::WorkerLent, format!("free slots of {worker_name} are lent to {}", partner.1))
+            }
+            LoanSide::Borrower => {
                 out.notice(SlotNotice::WorkerName { worker: worker.clone(), name: worker_name.to_owned() });
                 (EventKind::WorkerBorrowed, format!("free slots of {worker_name} are borrowed from {}", partner.1))
             }
@@ -103,7 +105,7 @@ impl SlotLoanTable {
     /// Records that a job on `slots` slots has finished.
     pub(super) fn end(
         &mut self,
-        side: Side,
+        side: LoanSide,
         partner: &ServerId,
         worker: &ServerId,
         slots: u32,
@@ -125,11 +127,11 @@ impl SlotLoanTable {
     /// Records whether a lender is connected. Its slots earn no credit while it is disconnected, because their jobs may
     /// have been stopped.
     pub(super) fn set_lender_connected(&mut self, lender: &ServerId, is_linked: bool, now: Time) {
-        let loans = self.loans.iter_mut().filter(|((side, it, _), _)| *side == Side::Borrower && it == lender);
+        let loans = self.loans.iter_mut().filter(|((side, it, _), _)| *side == LoanSide::Borrower && it == lender);
         for (_, loan) in loans {
             let uncounted = if is_linked { 0 } else { loan.slots };
             let change = loan.uncounted.cast_signed() - uncounted.cast_signed();
-            self.account.change(Side::Borrower, (lender, &loan.partner_name), change, now);
+            self.account.change(LoanSide::Borrower, (lender, &loan.partner_name), change, now);
             loan.uncounted = uncounted;
         }
     }
@@ -144,7 +146,7 @@ impl SlotLoanTable {
                 return true;
             }
             let SlotLoan { worker_name, partner_name, done, .. } = &*loan;
-            let way = if *side == Side::Lender { "back from" } else { "given back to" };
+            let way = if *side == LoanSide::Lender { "back from" } else { "given back to" };
             let span = Seconds(loan.last_used.since(loan.since));
             let detail = format!(
                 "the slots of {worker_name} are {way} {partner_name}: loan {}, after {span} s; jobs done: {done}",
@@ -159,13 +161,13 @@ impl SlotLoanTable {
     }
 
     /// Pauses or resumes counting slots towards the lending credit. Counting must be resumed before their job ends.
-    pub(super) fn set_counted(&mut self, side: Side, partner: &ServerId, slots: u32, counts: bool, now: Time) {
+    pub(super) fn set_counted(&mut self, side: LoanSide, partner: &ServerId, slots: u32, counts: bool, now: Time) {
         let change = if counts { slots.cast_signed() } else { -slots.cast_signed() };
         self.account.change(side, (partner, partner.as_str()), change, now);
     }
 
     pub(super) fn borrowed_worker_name(&self, partner: &ServerId, worker: &ServerId) -> Option<&str> {
-        Some(&self.loans.get(&(Side::Borrower, partner.clone(), worker.clone()))?.worker_name)
+        Some(&self.loans.get(&(LoanSide::Borrower, partner.clone(), worker.clone()))?.worker_name)
     }
 
     /// Whether a worker is in any loan.
@@ -181,7 +183,7 @@ impl SlotLoanTable {
 
     /// The names of a borrowed worker and of its lender.
     pub(super) fn names_of(&self, worker: &ServerId) -> Option<(&str, &str)> {
-        let (_, loan) = self.loans.iter().find(|((side, _, it), _)| *side == Side::Borrower && it == worker)?;
+        let (_, loan) = self.loans.iter().find(|((side, _, it), _)| *side == LoanSide::Borrower && it == worker)?;
         Some((&loan.worker_name, &loan.partner_name))
     }
 
@@ -191,26 +193,26 @@ impl SlotLoanTable {
         running.map(move |((side, partner, worker), loan)| LoanView {
             loan_id: loan.id(),
             worker: worker.clone(),
-            out: *side == Side::Lender,
+            out: *side == LoanSide::Lender,
             peer: partner.to_string(),
             status: LoanState::Active,
             epoch: None,
             lease: None,
             agreed: false,
             age: now.since(loan.since),
-            done: if *side == Side::Borrower { loan.done } else { 0 },
+            done: if *side == LoanSide::Borrower { loan.done } else { 0 },
             reason: loan.describe(*side),
         })
     }
 
     /// Maps each worker with running jobs on loan to one of the partners involved.
-    pub(super) fn workers(&self, side: Side) -> SortedMap<&ServerId, &ServerId> {
+    pub(super) fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
         let running = self.loans.iter().filter(|((it, ..), loan)| *it == side && loan.slots > 0);
         running.map(|((_, partner, worker), _)| (worker, partner)).collect()
     }
 
     /// The number of slots currently lent or borrowed, depending on `side`.
-    pub(super) fn slots(&self, side: Side) -> usize {
+    pub(super) fn slots(&self, side: LoanSide) -> usize {
         self.loans.iter().filter(|((it, ..), _)| *it == side).map(|(_, loan)| loan.slots as usize).sum()
     }
 }
@@ -224,11 +226,11 @@ mod tests {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let [lender, worker] = ["B", "w"].map(|id| ServerId::new(id).unwrap());
         let mut loan_table = SlotLoanTable::default();
-        loan_table.begin(Side::Borrower, (&lender, "beta"), (&worker, "w"), 2, &mut Outbox::default(), at(0));
+        loan_table.begin(LoanSide::Borrower, (&lender, "beta"), (&worker, "w"), 2, &mut Outbox::default(), at(0));
         loan_table.set_lender_connected(&lender, false, at(3));
-        loan_table.end(Side::Borrower, &lender, &worker, 1, false, at(13));
+        loan_table.end(LoanSide::Borrower, &lender, &worker, 1, false, at(13));
         loan_table.set_lender_connected(&lender, true, at(20));
-        loan_table.end(Side::Borrower, &lender, &worker, 1, true, at(21));
+        loan_table.end(LoanSide::Borrower, &lender, &worker, 1, true, at(21));
         assert_eq!(loan_table.account.borrowed_from(&lender, at(99)), Duration::from_secs(2 * 3 + 1));
     }
 }

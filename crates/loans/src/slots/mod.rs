@@ -62,8 +62,8 @@ pub use links::{FileRoute, KnownPeerInfo, LenderCandidate};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::setup::Origin;
-use mutirao_wire::slots::Method;
+use mutirao_wire::setup::NeighbourOrigin;
+use mutirao_wire::slots::QualifiedMethod;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, LoanId, Needs, OutputTaken, ServerId};
 pub use state_machine::SlotLoans;
@@ -71,7 +71,7 @@ pub use state_machine::SlotLoans;
 /// Describes a ready queue: waiting jobs that have the same method and needs, and may use the same workers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReadyQueueInfo {
-    pub method: Method,
+    pub method: QualifiedMethod,
     /// Identifies the ready queue for as long as it has jobs.
     pub number: u32,
     /// Whether the jobs may run only on this master's workers.
@@ -94,7 +94,7 @@ pub struct WaitingJobs {
     /// The workers among [`SlotLoans::offered_workers`] that must not get these jobs.
     pub except: Vec<ServerId>,
     /// The user who submitted the jobs. `None` outside a lab.
-    pub user: Option<mutirao_wire::slots::Standing>,
+    pub user: Option<mutirao_wire::slots::UserShare>,
 }
 
 /// Notices from [`SlotLoans`] to the rest of the node.
@@ -110,13 +110,13 @@ pub enum SlotNotice {
     /// Acknowledge to a local worker how much of a guest's output was received.
     OutputAck { worker: ServerId, taken: OutputTaken },
     /// Send a guest's raised limits to a local worker.
-    RaiseLimits { worker: ServerId, limits: mutirao_wire::schedule::Limits },
+    RaiseLimits { worker: ServerId, limits: mutirao_wire::schedule::AttemptLimits },
     /// A lender is running an attempt that this master is not tracking. Respond immediately with
     /// [`SlotLoans::resolve_claim`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has finished. `neighbour` is this cluster's name for the lender, if the lender is
     /// a neighbour.
-    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<Origin> },
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<NeighbourOrigin> },
     /// A lender's worker cannot run an attempt, because it lacks something that the job requires.
     Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
     /// A lender has abandoned an attempt that this master is not tracking, perhaps because of a restart.
@@ -128,7 +128,7 @@ pub enum SlotNotice {
     /// Output from an attempt on a borrowed slot. Acknowledge it with TAKEN on this link.
     Output(LinkId, JobOutput),
     /// A progress report from an attempt on a borrowed slot.
-    Progress(mutirao_wire::Progress),
+    Progress(mutirao_wire::AttemptProgress),
     /// A neighbour's job has ended on a local worker.
     GuestEnded(Box<mutirao_wire::guests::GuestView>),
     /// A neighbour has connected to this master, or has disconnected for the reason in `gone`.

@@ -4,7 +4,7 @@
 
 use mutirao_wire::Needs;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Method, Refusal};
+use mutirao_wire::slots::{QualifiedMethod, SlotRefusal};
 
 use super::ReadyQueueInfo;
 
@@ -21,7 +21,7 @@ const TOO_OLD: &str = "has no worker that is new enough for the options of a job
 const TOO_SMALL: &str = "has no worker for a job that needs ";
 const NOT_ALLOWED: &str = "does not allow ";
 
-pub(super) fn method_not_allowed(method: &Method) -> String {
+pub(super) fn method_not_allowed(method: &QualifiedMethod) -> String {
     format!("{NOT_ALLOWED}`{method}` to this neighbour")
 }
 
@@ -30,12 +30,12 @@ pub(super) fn needs_unmet(needs: &Needs) -> String {
 }
 
 /// Creates a refusal that applies to all jobs.
-pub(super) fn for_all_jobs(cause: Cause, detail: impl Into<String>) -> Refusal {
-    Refusal { cause, detail: detail.into(), ..Refusal::default() }
+pub(super) fn for_all_jobs(cause: Cause, detail: impl Into<String>) -> SlotRefusal {
+    SlotRefusal { cause, detail: detail.into(), ..SlotRefusal::default() }
 }
 
 /// Joins all refusals into one text, to follow the lender's name. `None` if there are none.
-pub(super) fn to_text(refusals: &[Refusal]) -> Option<String> {
+pub(super) fn to_text(refusals: &[SlotRefusal]) -> Option<String> {
     let mut seen = mutirao_sorted::SortedSet::new();
     let clauses = refusals.iter().map(|refusal| refusal.detail.clone()).filter(|clause| seen.insert(clause.clone()));
     clauses.reduce(|earlier, clause| format!("{earlier}, and {clause}"))
@@ -43,14 +43,14 @@ pub(super) fn to_text(refusals: &[Refusal]) -> Option<String> {
 
 /// The first refusal that applies to the jobs of this ready queue. Earlier releases send only `text`.
 pub(super) fn find_applicable<'a>(
-    refusals: &'a [Refusal],
+    refusals: &'a [SlotRefusal],
     text: &'a str,
     ready_queue: &ReadyQueueInfo,
 ) -> Option<(Cause, &'a str)> {
     if refusals.is_empty() {
-        return mutirao_wire::sentences::of_refusal(text, &ready_queue.method, &ready_queue.needs);
+        return mutirao_wire::message_text::refusal_cause(text, &ready_queue.method, &ready_queue.needs);
     }
-    let concerns = |refusal: &&Refusal| {
+    let concerns = |refusal: &&SlotRefusal| {
         refusal.method.as_ref().is_none_or(|method| *method == ready_queue.method && refusal.needs == ready_queue.needs)
     };
     refusals.iter().find(concerns).map(|refusal| (refusal.cause, refusal.detail.as_str()))

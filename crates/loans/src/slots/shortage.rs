@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
-use mutirao_wire::slots::{Standing, Want};
+use mutirao_wire::slots::{SlotRequest, UserShare};
 use mutirao_wire::time::Time;
 
 use super::{ReadyQueueInfo, WaitingJobs};
@@ -41,7 +41,7 @@ struct QueueBacklog {
     is_slow: bool,
     can_run_locally: bool,
     except: Vec<ServerId>,
-    user: Option<Standing>,
+    user: Option<UserShare>,
     /// Whether slots should be borrowed. This stays set until the ready queue is empty.
     needs_slots: bool,
 }
@@ -125,7 +125,7 @@ impl ShortageTracker {
 
     /// The next user in fair-share order among those whose jobs `want` covers and who can use all the workers that it
     /// allows.
-    pub(super) fn next_user(&self, want: &Want) -> Option<&Standing> {
+    pub(super) fn next_user(&self, want: &SlotRequest) -> Option<&UserShare> {
         let ready_queues = self
             .demand()
             .filter(|(ready_queue, _)| ready_queue.method == want.method && ready_queue.needs == want.needs);

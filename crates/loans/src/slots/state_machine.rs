@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
-use mutirao_wire::slots::{Hello, Side, SlotMessage};
+use mutirao_wire::slots::{LoanSide, SlotHello, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};
 
@@ -39,7 +39,7 @@ pub struct SlotLoans {
 
 impl SlotLoans {
     /// `own` is the HELLO that this master sends to its partners. Its `side` is ignored.
-    pub fn new(own: Hello, policy: SlotPolicy, neighbours: &[NeighbourConfig]) -> SlotLoans {
+    pub fn new(own: SlotHello, policy: SlotPolicy, neighbours: &[NeighbourConfig]) -> SlotLoans {
         let mut links = SlotLinks::new(own);
         for neighbour in neighbours.iter() {
             links.add_neighbour(&neighbour.address, &neighbour.grant);
@@ -100,7 +100,7 @@ impl SlotLoans {
         }
         if let Some(grant) = grant {
             self.links.add_neighbour(address, grant);
-            mutirao_wire::slots::Side::ALL.into_iter().for_each(|side| self.links.connect(side, address, now));
+            mutirao_wire::slots::LoanSide::ALL.into_iter().for_each(|side| self.links.connect(side, address, now));
         }
         self.needs_flush = true;
     }
@@ -145,22 +145,22 @@ impl SlotLoans {
     }
 
     /// Handles a partner's HELLO. Closes any earlier link to the same partner in the same role.
-    pub fn on_hello(&mut self, link: LinkId, hello: Hello, known: KnownPeerInfo, now: Time) {
+    pub fn on_hello(&mut self, link: LinkId, hello: SlotHello, known: KnownPeerInfo, now: Time) {
         self.needs_flush = true;
         let (side, partner) = match self.links.on_hello(link, hello, known, now) {
             Ok(accepted) => accepted,
             Err(reason) => return self.reject(link, reason, now),
         };
         let earlier = match side {
-            Side::Borrower => self.borrowing.link_of(&partner.id),
-            Side::Lender => self.lending.link_of(&partner.id),
+            LoanSide::Borrower => self.borrowing.link_of(&partner.id),
+            LoanSide::Lender => self.lending.link_of(&partner.id),
         };
         if let Some(earlier) = earlier {
             self.disconnect(earlier, "a newer connection replaces it", now);
         }
         match side {
-            Side::Borrower => self.on_lender_connected(link, partner, now),
-            Side::Lender => self.on_borrower_connected(link, partner, now),
+            LoanSide::Borrower => self.on_lender_connected(link, partner, now),
+            LoanSide::Lender => self.on_borrower_connected(link, partner, now),
         }
         self.notify_inbound_neighbour(link, None);
     }
@@ -169,8 +169,8 @@ impl SlotLoans {
     pub fn on_message(&mut self, link: LinkId, message: SlotMessage, now: Time) {
         self.needs_flush = true;
         let is_valid = match self.links.on_message(link, now) {
-            Some((Side::Borrower, partner)) => self.on_lender_message(link, &partner, message, now),
-            Some((Side::Lender, partner)) => self.on_borrower_message(&partner, message, now),
+            Some((LoanSide::Borrower, partner)) => self.on_lender_message(link, &partner, message, now),
+            Some((LoanSide::Lender, partner)) => self.on_borrower_message(&partner, message, now),
             None => false,
         };
         if !is_valid {
@@ -212,10 +212,10 @@ impl SlotLoans {
         self.links.close(link);
     }
 
-    fn on_partner_disconnected(&mut self, link: LinkId, ended: Option<(Side, ServerId)>, now: Time) {
+    fn on_partner_disconnected(&mut self, link: LinkId, ended: Option<(LoanSide, ServerId)>, now: Time) {
         match ended {
-            Some((Side::Borrower, partner)) => self.on_lender_disconnected(link, &partner, now),
-            Some((Side::Lender, partner)) => self.on_borrower_disconnected(link, &partner, now),
+            Some((LoanSide::Borrower, partner)) => self.on_lender_disconnected(link, &partner, now),
+            Some((LoanSide::Lender, partner)) => self.on_borrower_disconnected(link, &partner, now),
             None => {}
         }
     }
@@ -226,7 +226,7 @@ impl SlotLoans {
     }
 
     /// The workers whose slots this master is currently lending or borrowing, each with one of the partners involved.
-    pub fn workers(&self, side: Side) -> SortedMap<&ServerId, &ServerId> {
+    pub fn workers(&self, side: LoanSide) -> SortedMap<&ServerId, &ServerId> {
         self.loan_table.workers(side)
     }
 
@@ -321,8 +321,8 @@ impl StateMachine for SlotLoans {
     }
 
     fn check_invariants(&self) {
-        self.borrowing.check_invariants(self.loan_table.slots(Side::Borrower));
-        self.lending.check_invariants(self.loan_table.slots(Side::Lender));
+        self.borrowing.check_invariants(self.loan_table.slots(LoanSide::Borrower));
+        self.lending.check_invariants(self.loan_table.slots(LoanSide::Lender));
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<SlotNotice>> {

@@ -85,7 +85,7 @@ pub use lender::WorkerOffer;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::LoanPeer;
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
     Returned, ServerId, ServiceName, WorkerMove,
@@ -152,7 +152,7 @@ pub fn third_party_loan_limit(lease: Duration) -> Duration {
 #[derive(Clone, Copy, Debug)]
 pub struct WholeLoan<'a> {
     /// Whether this master is the lender or the borrower.
-    pub side: Side,
+    pub side: LoanSide,
     pub worker: &'a ServerId,
     /// The other master's id and name.
     pub partner: (&'a ServerId, &'a str),

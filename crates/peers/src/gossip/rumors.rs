@@ -65,7 +65,7 @@ impl Gossip {
     pub fn spread_value(&mut self, note: ValueNote, now: Time) {
         self.advance(now);
         self.rumors.waiting.retain(|it| !matches!(&it.update, GossipUpdate::Value(old) if old.key == note.key));
-        self.enqueue(note.bytes(), GossipUpdate::Value(note));
+        self.enqueue(note.encoded_len(), GossipUpdate::Value(note));
     }
 
     /// Announces a value to several members immediately, because they will need it if this node dies.
@@ -84,10 +84,10 @@ impl Gossip {
             _ => true,
         });
         // Drop an oversized profile. The digests then differ, so other members pull it.
-        if rumor.bytes() > PAYLOAD_BYTES {
+        if rumor.encoded_len() > PAYLOAD_BYTES {
             rumor.profile = None;
         }
-        self.enqueue(rumor.bytes(), GossipUpdate::Member(rumor));
+        self.enqueue(rumor.encoded_len(), GossipUpdate::Member(rumor));
     }
 
     fn enqueue(&mut self, bytes: usize, update: GossipUpdate) {

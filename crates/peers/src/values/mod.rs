@@ -19,7 +19,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::gossip::ValueNote;
-use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_of, piece};
+use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_name_of, piece};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, DRAIN_PREFIX, ErrorCode, SHARE_PREFIX, ServerId};
 pub use table::{ValueRecord, ValueTable};
@@ -135,7 +135,7 @@ impl SharedValues {
     /// Whether one of the cluster's own records fits into the space reserved for its kind. `is_lease` tests whether a
     /// lease exists.
     fn fits_reserve(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
-        let (prefixes, limit) = match lease_of(key) {
+        let (prefixes, limit) = match lease_name_of(key) {
             // The limit includes `MAX_KEYS`, because clients can fill their own quota with such keys.
             Some(lease) if is_lease(lease) => ([SCHEDULE_PREFIX, RUN_PREFIX], MAX_KEYS + MAX_RECORDS),
             _ if is_admin_key(key) => ([SHARE_PREFIX, DRAIN_PREFIX], MAX_RECORDS),
@@ -164,7 +164,7 @@ impl SharedValues {
             (has_keys && old.is_none()) || (has_bytes && size > old.map_or(0, |old| old.size()))
         };
         let own = || self.table.live().values().filter(|record| is_own(&record.key));
-        let is_record = lease_of(key).is_some() && size <= MAX_RECORD_BYTES;
+        let is_record = lease_name_of(key).is_some() && size <= MAX_RECORD_BYTES;
         // No user can be over the limit while half of the space is free, so the first test usually avoids the search.
         is_too_much(self.table.live().len(), self.table.bytes)
             && is_too_much(own().count(), own().map(|it| it.size()).sum())

@@ -65,7 +65,7 @@ pub use children::adopt_orphans;
 #[cfg(unix)]
 pub use children::raise_descriptor_limit;
 use mutirao_wire::time::Time;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub use unix::{ProcessTree, TreeWaiter};
@@ -162,7 +162,7 @@ pub struct TreeExit {
     /// The pids and names of some of the processes that had to be stopped after the first process exited on its own.
     pub left_behind: Vec<String>,
     /// The resource usage of a measured tree. `None` if its watchdog was a thread.
-    pub usage: Option<Usage>,
+    pub usage: Option<ResourceUsage>,
     /// The tree's memory use in bytes, if it was killed for exceeding its limit.
     pub excess_memory: Option<u64>,
     /// If the OOM killer may have hit a measured tree, this is an upper bound on its largest process, in bytes.

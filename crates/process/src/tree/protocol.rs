@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use mutirao_wire::time::Time;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -117,7 +117,7 @@ pub(super) enum WatchdogReport {
         killed: bool,
         left_behind: Vec<String>,
         survivors: Vec<String>,
-        usage: Option<Usage>,
+        usage: Option<ResourceUsage>,
         excess: Option<u64>,
         oom_suspect: Option<u64>,
         busy_threads: u32,

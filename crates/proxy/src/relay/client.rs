@@ -14,7 +14,7 @@ use mio::net::TcpStream;
 use mutirao_http_framing::{Head, Reader, field_space};
 use mutirao_transport::stream::TransportStream;
 use mutirao_wire::time::Time;
-use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
+use mutirao_wire::{HEAD_DEADLINE, SniffedProtocol, detect_protocol};
 
 use super::access_log::{AccessLogEntry, LoggedRequest};
 use super::event_loop::LoopContext;
@@ -95,9 +95,9 @@ impl ClientConn {
             SocketInput::Nothing => return Ok(self),
             SocketInput::End => return Err(ErrorKind::UnexpectedEof.into()),
         };
-        match (judge(&first), &cx.common.tls) {
-            (Opening::Open, _) if first.len() < 8 => self.socket.put_back(&first, true),
-            (Opening::Tls, Some(tls)) => {
+        match (detect_protocol(&first), &cx.common.tls) {
+            (SniffedProtocol::Undecided, _) if first.len() < 8 => self.socket.put_back(&first, true),
+            (SniffedProtocol::Tls, Some(tls)) => {
                 self.socket = self.socket.layered(|socket| tls.accept(socket, &first))?;
                 self.phase = ClientPhase::Idle;
             }

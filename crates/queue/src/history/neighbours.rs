@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::{GuestView, NeighbourView};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{EventKind, ServerId};
 
@@ -50,7 +50,7 @@ impl History {
     pub fn inbound_neighbours(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
         let mut seen = SortedSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {
-            if !shown::is_of_neighbour(&record.text) {
+            if !for_display::is_about_neighbour(&record.text) {
                 return None;
             }
             let RecordPayload::Event { kind, .. } = record.payload else { return None };

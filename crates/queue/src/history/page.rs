@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::Order;
 use mutirao_state_machine::{Identity, JobNumber};
-use mutirao_wire::sentences::shown;
+use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
@@ -164,7 +164,7 @@ impl History {
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
             RecordPayload::Event { kind, loan } => {
-                let detail = match (shown::with_own_name(text, &master.name), named) {
+                let detail = match (for_display::with_own_name(text, &master.name), named) {
                     (Some(detail), _) if !is_worker => detail,
                     (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),
                     (_, Some((id, name))) => text.replacen(id, name, 1),
@@ -174,7 +174,7 @@ impl History {
             }
             RecordPayload::Guest(guest) => {
                 let task = (Some(guest.service.clone()), Some(guest.method.clone()));
-                (Some(guest.attempt.job_id.to_string()), None, task, guest.sentence())
+                (Some(guest.attempt.job_id.to_string()), None, task, guest.describe())
             }
             RecordPayload::Incident { app, .. } => {
                 (Some(app.to_string()), None, (Some(app.clone()), None), text.to_string())
@@ -208,5 +208,5 @@ fn is_id_prefix(id: &str, text: &str) -> bool {
 fn omits_name(kind: EventKind, detail: &str) -> bool {
     use EventKind::*;
     matches!(kind, PeerAlive | PeerTimeout | PeerLeft | PeerReplaced | PeerForgotten | WorkerQuarantined)
-        || shown::is_count(detail)
+        || for_display::is_omitted_count(detail)
 }

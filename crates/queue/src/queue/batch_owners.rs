@@ -1,9 +1,9 @@
 //! Determines who owns each batch, from its jobs and from the marks set by submitting clients and other masters.
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
 use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::is_optional;
-use mutirao_wire::people::{MAX_PEOPLE, Naming, full_name, short_name};
 use mutirao_wire::{BatchName, JobOptions, Submit};
 
 use super::job::Job;
@@ -44,7 +44,7 @@ impl BatchUsers {
     }
 
     pub(super) fn contributors(&self) -> Vec<String> {
-        self.contributors.keys().take(MAX_PEOPLE).cloned().collect()
+        self.contributors.keys().take(MAX_LISTED_USERS).cloned().collect()
     }
 }
 
@@ -52,7 +52,7 @@ impl Queue {
     /// A batch's owners, based only on its jobs on this master.
     pub fn local_owners(&self, name: &BatchName) -> Vec<String> {
         let owners = self.batches.all.get(name).into_iter().flat_map(|batch| batch.users.owners.keys());
-        owners.take(MAX_PEOPLE).cloned().collect()
+        owners.take(MAX_LISTED_USERS).cloned().collect()
     }
 
     /// The owners of a batch in the whole cluster, sorted.
@@ -64,7 +64,7 @@ impl Queue {
         if all.is_empty() {
             all.extend(batch.users.former_owners.keys());
         }
-        all.into_iter().take(MAX_PEOPLE).cloned().collect()
+        all.into_iter().take(MAX_LISTED_USERS).cloned().collect()
     }
 
     /// The full names of the other batches with the same short name as this one. Scans all batches.
@@ -75,7 +75,7 @@ impl Queue {
         };
         let similar =
             self.batches.all.keys().filter(|other| *other != name && other.as_str().ends_with(short.as_str()));
-        similar.filter_map(matching_full_name).take(MAX_PEOPLE).collect()
+        similar.filter_map(matching_full_name).take(MAX_LISTED_USERS).collect()
     }
 
     /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
@@ -100,7 +100,7 @@ impl Queue {
         let Some((after, user)) = job.after().zip(job.options().and_then(|options| options.owner_of_batch())) else {
             return false;
         };
-        let resolver = Naming { person: user, owners: &|name| self.owners_of(name) };
-        after.names.iter().any(|name| resolver.to_read(after.alias_of(name).unwrap_or(name)) != *name)
+        let resolver = BatchNameResolver { user, owners: &|name| self.owners_of(name) };
+        after.names.iter().any(|name| resolver.resolve_for_read(after.alias_of(name).unwrap_or(name)) != *name)
     }
 }

@@ -10,7 +10,7 @@ use std::ops::Bound;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobEnd, JobNumber, StoredState};
-use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, NewPlace, Undo};
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, NewPosition, UndoOptions};
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, ServiceName, SetName};
@@ -295,7 +295,7 @@ impl Queue {
             // succeed.
             status: job.status().filter(|_| job.has_failed()).or(job.shown_status()).unwrap_or(JobStatus::Queued),
             identity: options.identity.clone(),
-            place: options.place(),
+            position: options.position(),
             is_outdated: is_current != Some(true) || self.has_shadowed_dependency(job),
             is_undecided: is_current.is_none(),
             changed: None,
@@ -345,8 +345,8 @@ impl Queue {
         &mut self,
         name: &BatchName,
         remove: &[JobId],
-        moves: &[NewPlace],
-        undo: &Undo,
+        moves: &[NewPosition],
+        undo: &UndoOptions,
         now: Time,
     ) -> Result<u64, ErrorAnswer> {
         let member = |id| self.number(id).filter(|number| self.table.get(*number).and_then(Job::batch) == Some(name));
@@ -355,7 +355,7 @@ impl Queue {
         let to_restore = Vec::from_iter(undo.restore.iter().filter_map(displaced));
         let to_remove = BTreeSet::from_iter(remove.iter().filter_map(member));
         let to_move = Vec::from_iter(
-            moves.iter().filter_map(|it| Some((member(&it.job_id).or_else(|| displaced(&it.job_id))?, it.place))),
+            moves.iter().filter_map(|it| Some((member(&it.job_id).or_else(|| displaced(&it.job_id))?, it.position))),
         );
         self.check_accepted(to_remove.iter().chain(to_move.iter().map(|(number, _)| number)))?;
         for (number, position) in to_move {
@@ -382,8 +382,8 @@ impl Queue {
     }
 
     pub(super) fn move_job(&mut self, number: JobNumber, position: u64, now: Time) {
-        if self.options_of(number).and_then(JobOptions::place) != Some(position) {
-            self.change_options(number, now, |options| options.set_place(position));
+        if self.options_of(number).and_then(JobOptions::position) != Some(position) {
+            self.change_options(number, now, |options| options.set_position(position));
             self.invalidate_outputs(number);
         }
     }

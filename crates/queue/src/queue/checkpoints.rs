@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::checkpoint::time_to_stop;
-use mutirao_wire::command::Summary;
+use mutirao_wire::checkpoint::max_stop_time;
+use mutirao_wire::command::CommandSummary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobOptions, JobTask, MAX_JSON_BYTES, ServiceName, Submit};
 
@@ -25,8 +25,8 @@ impl Job {
     /// How long the job's command may take to stop, given `CHECKPOINT` and `STOP_WITHIN_MS`.
     #[inline]
     pub(super) fn time_to_stop(&self) -> Duration {
-        let after_term = self.options().and_then(JobOptions::time_after_term);
-        after_term.map_or(Duration::ZERO, |time| time_to_stop(time, self.has_checkpoint()))
+        let after_term = self.options().and_then(JobOptions::stop_grace_period);
+        after_term.map_or(Duration::ZERO, |time| max_stop_time(time, self.has_checkpoint()))
     }
 }
 
@@ -52,7 +52,7 @@ impl Queue {
     /// Validates a new job's `CHECKPOINT` and `STOP_WITHIN_MS`, and adds the resource requirement and file set that
     /// they imply.
     pub(super) fn prepare_checkpoint(&self, submit: &Submit, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
-        if options.time_after_term().is_none() {
+        if options.stop_grace_period().is_none() {
             return Ok(());
         }
         let invalid = |what: &str| {
@@ -65,7 +65,7 @@ impl Queue {
         if submit.params.as_str().len() > MAX_PARAMS_BYTES {
             return Err(invalid(&format!("has at most {MAX_PARAMS_BYTES} bytes of `PARAMS`")));
         }
-        if options.checkpoint.is_some() && Summary::of(&submit.params).states_dir {
+        if options.checkpoint.is_some() && CommandSummary::of(&submit.params).specifies_dir {
             let detail = "a job with `CHECKPOINT` runs in a directory of its own; expected no `dir` in `PARAMS`";
             return Err(refusal(JobTask::Submit, ErrorCode::BadField, detail));
         }

@@ -4,7 +4,7 @@
 //! node. All further services share one row.
 
 use mutirao_state_machine::attempts::PlacementScope;
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::job_classes::JobClassId;
@@ -71,7 +71,7 @@ impl Queue {
         method: ServiceName,
         options: Option<&JobOptions>,
         needs: Needs,
-        time: TimeNeed,
+        time: TimeRequirement,
     ) -> JobClassId {
         let class = self.classes.acquire(service, method, options, needs, time);
         if self.classes.is_used_once(class) {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_wire::batch::digest;
-use mutirao_wire::command::Summary;
+use mutirao_wire::command::CommandSummary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Json, ServerId};
 
@@ -21,7 +21,7 @@ pub(super) struct MissingDatasets(VecDeque<(u64, ServerId, Time)>);
 impl MissingDatasets {
     /// Records that a worker lacks the datasets named in `params`. Returns all workers that are known to lack them.
     pub(super) fn record(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
-        let Summary { datasets_in_place, environment, .. } = Summary::of(params);
+        let CommandSummary { datasets_in_place, environment, .. } = CommandSummary::of(params);
         let datasets = digest(environment.into_iter().flatten().chain(datasets_in_place));
         self.0.retain(|(other, by, time)| now.since(*time) < ENTRY_TTL && (*other, by) != (datasets, worker));
         if self.0.len() >= MAX_ENTRIES {

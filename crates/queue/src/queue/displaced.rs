@@ -5,7 +5,7 @@
 //! and earlier releases see a job without a batch. Displaced jobs are evicted first when space is needed.
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::command::Summary;
+use mutirao_wire::command::CommandSummary;
 use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, JobId, JobStatus, Json, SetName};
@@ -32,7 +32,7 @@ impl Job {
     pub(super) fn is_restorable(&self) -> bool {
         self.ok_result().is_some_and(|result| result.member(ATTACHED_FIELD).is_some())
             && self.options().is_some_and(|options| options.identity.is_some())
-            && !Summary::of(&self.params()).states_dir
+            && !CommandSummary::of(&self.params()).specifies_dir
     }
 }
 

@@ -214,7 +214,7 @@ impl Queue {
             }
         }
         // Only a run on a local worker can show whether the sandbox caused the failure.
-        if is_borrowed && may_retry && is_command && cause == Cause::Confined && self.can_run_locally(class, others) {
+        if is_borrowed && may_retry && is_command && cause == Cause::Sandboxed && self.can_run_locally(class, others) {
             let error = last_error(detail, result.as_ref());
             self.fail(
                 number,

@@ -10,7 +10,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::slots::Standing;
+use mutirao_wire::slots::UserShare;
 use mutirao_wire::{JobStatus, QueueName};
 
 use super::job::Job;
@@ -164,11 +164,11 @@ impl Queue {
     }
 
     /// The slot usage and weight of the user who owns this job class. `None` outside a lab.
-    pub fn user_share_of(&self, class: JobClassId) -> Option<Standing> {
+    pub fn user_share_of(&self, class: JobClassId) -> Option<UserShare> {
         self.table.subtotals.user_usage.as_ref()?;
         let (user, queue) = self.share_key(class);
         let slots = self.slots_of(user).try_into().unwrap_or(u32::MAX);
-        Some(Standing { user: user.to_owned(), slots, weight: self.share(queue).weight.max(1).into() })
+        Some(UserShare { user: user.to_owned(), slots, weight: self.share(queue).weight.max(1).into() })
     }
 
     /// Whether the waiting job `one` may use capacity that is reserved for `other`.

@@ -8,7 +8,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::MemoryEstimates;
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Attempt, JobStatus, ServerId};
 
 use super::job::Job;
@@ -111,7 +111,8 @@ impl Queue {
         cause: Cause,
     ) {
         let (Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. }) = outcome else { return };
-        let peak = Usage::of(result).map(|usage| usage.peak_memory.min(mutirao_wire::needs::MAX_MEMORY));
+        let peak =
+            ResourceUsage::from_result(result).map(|usage| usage.peak_memory.min(mutirao_wire::needs::MAX_MEMORY));
         if cause == Cause::OutOfMemory {
             return self.record_oom_kill(number, worker, peak.unwrap_or(0));
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
 
 use super::SubmitResult;
@@ -42,7 +42,7 @@ impl Queue {
         // The master's default timeout, however long, does not restrict which workers a job may use.
         let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
         let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
-        let needs = Needs::of_job(&submit, options);
+        let needs = Needs::for_job(&submit, options);
         let time = self.time_requirement(timeout, &submit.params, stored.as_ref());
         let Submit { service, method, params, .. } = submit;
         let class = self.acquire_class(service, method, options, needs, time);
@@ -158,7 +158,7 @@ impl Queue {
         }
         let options = extras.as_ref().map(|extras| &extras.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());
-        let needs = Needs::of_job(&submit, options);
+        let needs = Needs::for_job(&submit, options);
         let timeout = submit.timeout.unwrap_or(self.config.job_timeout);
         let time = self.time_requirement(timeout, &submit.params, extras.as_ref().map(|extras| &extras.stored));
         self.check_capacity(&submit, options, &needs, time)?;
@@ -224,7 +224,7 @@ impl Queue {
         submit: &Submit,
         options: Option<&JobOptions>,
         needs: &Needs,
-        time: TimeNeed,
+        time: TimeRequirement,
     ) -> Result<(), ErrorAnswer> {
         let QueueConfig { max_jobs, max_bytes, .. } = self.config;
         let full = |detail: String| Err(refusal(JobTask::Submit, ErrorCode::QueueFull, detail));

@@ -7,9 +7,9 @@ use mutirao_state_machine::{JobEnd, StoredState};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::may_be_resident;
 use mutirao_wire::files::ATTACHED_FIELD;
-use mutirao_wire::sentences;
+use mutirao_wire::message_text;
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{
     After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, abridge,
 };
@@ -345,9 +345,9 @@ impl Job {
     }
 
     /// The resource usage of the job's final attempt.
-    pub(super) fn usage(&self) -> Option<Usage> {
+    pub(super) fn usage(&self) -> Option<ResourceUsage> {
         let JobState::Ended(end) = &self.state else { return None };
-        Usage::of(end.result.as_ref()?)
+        ResourceUsage::from_result(end.result.as_ref()?)
     }
 
     /// Why the attempt before the running or final one failed.
@@ -547,7 +547,7 @@ impl Job {
         }
         self.state = JobState::Queued;
         let stated = lines.next().map(|code| Cause::parse(code).unwrap_or_default());
-        let why = reason.map(|reason| (stated.unwrap_or_else(|| sentences::of_end(status, &reason)), reason));
+        let why = reason.map(|reason| (stated.unwrap_or_else(|| message_text::end_cause(status, &reason)), reason));
         self.end(end, attempt, why, at);
     }
 
@@ -562,7 +562,8 @@ impl Job {
         // Earlier releases misread an empty line before the code as a failure, so the code is omitted if the reason
         // implies it.
         let cause = self.end_cause();
-        let is_implied = self.failure_reason.as_ref().is_none_or(|why| sentences::of_end(end.status, why) == cause);
+        let is_implied =
+            self.failure_reason.as_ref().is_none_or(|why| message_text::end_cause(end.status, why) == cause);
         let code = if is_implied { String::new() } else { format!("\n{}", cause.as_str()) };
         let earlier = self.earlier_failure().unwrap_or_default();
         match (self.took_ms(), worker.unwrap_or_default()) {
@@ -610,7 +611,7 @@ impl Job {
         let (worker, result, reason) = match &self.state {
             JobState::Running(run) => (Some(run.worker.clone()), None, Some(self.reason(now))),
             JobState::Ended(end) => {
-                let result = end.result.as_ref().map(Usage::removed_from);
+                let result = end.result.as_ref().map(ResourceUsage::strip_from);
                 (end.worker.clone(), result, self.failure_reason.as_deref().map(str::to_owned))
             }
             _ => (None, None, Some(self.reason(now))),

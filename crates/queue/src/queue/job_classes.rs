@@ -5,7 +5,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
 use super::placement_stats::PlacementStats;
@@ -60,11 +60,11 @@ struct WorkloadKey {
     owner: Option<String>,
     is_local: bool,
     needs: Needs,
-    time: TimeNeed,
+    time: TimeRequirement,
 }
 
 impl WorkloadKey {
-    fn new(method: ServiceName, options: Option<&JobOptions>, needs: Needs, time: TimeNeed) -> WorkloadKey {
+    fn new(method: ServiceName, options: Option<&JobOptions>, needs: Needs, time: TimeRequirement) -> WorkloadKey {
         WorkloadKey {
             method,
             queue: options.and_then(JobOptions::named_queue).cloned(),
@@ -121,7 +121,7 @@ impl JobClasses {
         method: &ServiceName,
         options: Option<&JobOptions>,
         needs: &Needs,
-        time: TimeNeed,
+        time: TimeRequirement,
     ) -> Option<JobClassId> {
         let workload =
             self.workloads.get(service)?.get(&WorkloadKey::new(method.clone(), options, needs.clone(), time))?;
@@ -136,7 +136,7 @@ impl JobClasses {
         method: ServiceName,
         options: Option<&JobOptions>,
         needs: Needs,
-        time: TimeNeed,
+        time: TimeRequirement,
     ) -> JobClassId {
         let key = WorkloadKey::new(method, options, needs, time);
         // Consecutive jobs often belong to the same workload.
@@ -241,7 +241,7 @@ impl JobClasses {
 
     /// How much time the jobs of a class need.
     #[inline]
-    pub(super) fn time(&self, class: JobClassId) -> TimeNeed {
+    pub(super) fn time(&self, class: JobClassId) -> TimeRequirement {
         self.entry(class).key.time
     }
 
@@ -317,7 +317,7 @@ mod tests {
         let name = |text| ServiceName::new(text).unwrap();
         let mut names = JobClasses::default();
         let take = |names: &mut JobClasses, method| {
-            names.acquire(name("query"), name(method), None, Needs::default(), TimeNeed::default())
+            names.acquire(name("query"), name(method), None, Needs::default(), TimeRequirement::default())
         };
         let one = take(&mut names, "a");
         let two = take(&mut names, "a");
@@ -325,9 +325,12 @@ mod tests {
         assert!(one == two && one != other);
         assert_eq!((names.total_refs(), names.task_name(other)), (3, "query.b".to_owned()));
         names.release(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeNeed::default()), Some(one));
+        assert_eq!(
+            names.find(&name("query"), &name("a"), None, &Needs::default(), TimeRequirement::default()),
+            Some(one)
+        );
         names.release(one);
-        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeNeed::default()), None);
+        assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeRequirement::default()), None);
         assert!(names.has_service(&name("query")) && !names.has_service(&name("a")));
         names.check_invariants();
         assert_eq!(take(&mut names, "c"), one, "its number is used again");

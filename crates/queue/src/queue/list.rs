@@ -100,7 +100,7 @@ impl Queue {
                     peak_memory: usage.map(|usage| usage.peak_memory),
                     past: self.describe_wait(number, now),
                     traffic: self.transfer_progress(number, now),
-                    sent_facts: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
+                    sent_codes: if view.reason.is_some() { self.cause(number).into() } else { Default::default() },
                     view,
                 });
                 if let Some(printed) = job.partial_output().filter(|_| query.output) {
@@ -110,7 +110,7 @@ impl Queue {
                     record.result_omitted =
                         record.view.result.take_if(|it| it.as_str().len() > MAX_LISTED_RESULT_BYTES).is_some();
                 }
-                let size = record.fit();
+                let size = record.shrink_to_limit();
                 Some((record, size))
             });
         RecordsAnswer { jobs, more }

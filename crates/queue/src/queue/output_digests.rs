@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobSetBuilder};
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::batch::{digest, sort_by_place};
+use mutirao_wire::batch::{digest, sort_by_position};
 use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Json, ServiceName};
 
 use super::dependencies::DependencyCondition;
@@ -129,7 +129,7 @@ impl Queue {
             return Arc::clone(known);
         }
         let mut jobs = self.dependency_jobs(name);
-        sort_by_place(&mut jobs, |(_, job)| job.options()?.place());
+        sort_by_position(&mut jobs, |(_, job)| job.options()?.position());
         let mut all = OutputDigests::default();
         let texts =
             jobs.into_iter().enumerate().map(|(nth, (number, job))| self.add_job_outputs(number, job, nth, &mut all));
@@ -141,7 +141,7 @@ impl Queue {
     /// read from that job.
     fn add_job_outputs(&self, number: JobNumber, job: &Job, nth: usize, all: &mut OutputDigests) -> String {
         let JobState::Ended(end) = &job.state else { return String::new() };
-        let result = end.result.as_ref().map_or_else(Json::null, Usage::removed_from);
+        let result = end.result.as_ref().map_or_else(Json::null, ResourceUsage::strip_from);
         let options = job.options();
         let is_truncated = result.as_str() == RESULT_IN_FILE || result.as_str().contains("_LEFT_OUT\"");
         let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));

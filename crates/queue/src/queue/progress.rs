@@ -2,7 +2,7 @@
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
-use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
+use mutirao_wire::{AttemptProgress, JobStatus, Json, MAX_JSON_BYTES};
 
 use super::job::{Job, JobState};
 use super::state_machine::Queue;
@@ -18,7 +18,7 @@ impl Job {
 impl Queue {
     /// Records the latest attempt's output so far. The final report of a stopped attempt arrives after the job has
     /// finished, and replaces its result.
-    pub fn on_progress(&mut self, Progress { attempt, result }: Progress, now: Time) {
+    pub fn on_progress(&mut self, AttemptProgress { attempt, result }: AttemptProgress, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let is_match = |job: &&Job| job.attempt == attempt.attempt && job.attempt > 0;
         let Some(job) = self.table.get(number).filter(is_match) else { return };
@@ -66,7 +66,7 @@ mod tests {
         let (_, _, number) = queue.waiting().next().unwrap();
         let attempt = queue.start(number, &worker, now).unwrap().attempt;
         let partial_output =
-            |attempt: &Attempt, text| Progress { attempt: attempt.clone(), result: Json::string(text) };
+            |attempt: &Attempt, text| AttemptProgress { attempt: attempt.clone(), result: Json::string(text) };
         let result = |queue: &Queue| queue.view(number, now, false).unwrap().result;
         queue.on_progress(partial_output(&attempt, "first"), now);
         queue.on_progress(partial_output(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);

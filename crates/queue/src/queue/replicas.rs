@@ -309,7 +309,7 @@ impl Queue {
             run,
             result,
             reason,
-            place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::place),
+            place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::position),
             seen: job.after().and_then(|after| after.seen.clone()),
             displaced_from: job.displaced_from().cloned(),
         }))

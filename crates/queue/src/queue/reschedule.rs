@@ -5,9 +5,9 @@
 //! count.
 
 use mutirao_state_machine::{JobNumber, Outcome};
-use mutirao_wire::schedule::{Limits, Reschedule, Schedule, Scheduled};
+use mutirao_wire::schedule::{AttemptLimits, Reschedule, SchedulingInfo, SchedulingOptions};
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Attempt, BatchName, ErrorAnswer, ErrorCode, MAX_JOB_TIME, Needs, ServerId, ServiceName};
 
 use super::FinishResult;
@@ -20,9 +20,14 @@ impl Job {
         self.options()?.needs.memory()
     }
 
-    pub(super) fn schedule(&self) -> Schedule {
+    pub(super) fn schedule(&self) -> SchedulingOptions {
         let timeout = Some(self.timeout());
-        Schedule { priority: self.priority.into(), timeout, memory: self.memory(), attempts: Some(self.attempts) }
+        SchedulingOptions {
+            priority: self.priority.into(),
+            timeout,
+            memory: self.memory(),
+            attempts: Some(self.attempts),
+        }
     }
 
     fn may_be_running(&self) -> bool {
@@ -30,7 +35,7 @@ impl Job {
     }
 
     /// The original limits of the current attempt, if they have been raised.
-    pub(super) fn original_limits(&self) -> Option<&Limits> {
+    pub(super) fn original_limits(&self) -> Option<&AttemptLimits> {
         let limits = self.extras.as_ref()?.stored.started_with.as_deref()?;
         (limits.attempt.attempt == self.attempt && self.may_be_running()).then_some(limits)
     }
@@ -54,10 +59,10 @@ impl Queue {
 
     /// The scheduling options that BATCH lists for a job. `None` if they cannot be changed here, as for a parked
     /// replica.
-    pub(super) fn scheduling_info(&self, number: JobNumber, job: &Job) -> Option<Scheduled> {
+    pub(super) fn scheduling_info(&self, number: JobNumber, job: &Job) -> Option<SchedulingInfo> {
         let has_capacity = self.ready_queues.remaining_capacity(None) > Some(MAX_READY_QUEUES / 4 * 3);
         (has_capacity && self.can_reschedule(number, job) && !self.replicas.parked.contains_key(&number)).then(|| {
-            Scheduled {
+            SchedulingInfo {
                 current: job.schedule(),
                 submitted: job.extras.as_ref().and_then(|extras| extras.stored.submitted.as_deref().copied()),
                 default_timeout: self.config.job_timeout,
@@ -91,7 +96,7 @@ impl Queue {
     fn set_schedule(
         &mut self,
         number: JobNumber,
-        schedule: Schedule,
+        schedule: SchedulingOptions,
         identity: &ServiceName,
     ) -> Result<(), ErrorAnswer> {
         let Some(job) = self.table.get(number) else { return Ok(()) };
@@ -105,11 +110,12 @@ impl Queue {
             timeout > job.timeout() || schedule.memory.unwrap_or(u64::MAX) > job.memory().unwrap_or(u64::MAX);
         if is_higher && job.may_be_running() && job.original_limits().is_none() {
             let attempt = Attempt { job_id: self.id(number), attempt: job.attempt };
-            stored.started_with = Some(Box::new(Limits { attempt, timeout: job.timeout(), memory: job.memory() }));
+            stored.started_with =
+                Some(Box::new(AttemptLimits { attempt, timeout: job.timeout(), memory: job.memory() }));
             self.starts.raised_limits.insert(number);
         }
         let submit = self.as_submitted(job, timeout);
-        let needs = Needs::of_job(&submit, Some(&stored.options));
+        let needs = Needs::for_job(&submit, Some(&stored.options));
         let time = self.time_requirement(timeout, &submit.params, Some(&stored));
         let known = self.classes.find(&submit.service, &submit.method, Some(&stored.options), &needs, time);
         // The second half of the ready queues is subject to per-user quotas, which only submissions check.
@@ -161,11 +167,11 @@ impl Queue {
     }
 
     /// For a job whose limits were raised during its attempt, the worker and the new limits to apply.
-    pub fn raised_limits(&self, number: JobNumber) -> Option<(&ServerId, Limits)> {
+    pub fn raised_limits(&self, number: JobNumber) -> Option<(&ServerId, AttemptLimits)> {
         let job = self.table.get(number).filter(|job| job.original_limits().is_some())?;
         let (nth, worker) = job.running()?;
         let attempt = Attempt { job_id: self.id(number), attempt: self.promoted_attempt(number).unwrap_or(nth) };
-        Some((worker, Limits { attempt, timeout: job.timeout(), memory: job.memory() }))
+        Some((worker, AttemptLimits { attempt, timeout: job.timeout(), memory: job.memory() }))
     }
 
     /// Requeues a job whose attempt was killed for exceeding a limit that has since been raised. Returns `None` for any
@@ -184,7 +190,7 @@ impl Queue {
         let has_exited = result.as_ref().is_some_and(|it| it.member("EXIT").or(it.member("SIGNAL")).is_some());
         let timed_out =
             *retry && (old.timeout..job.timeout()).contains(&(self.attempt_age(attempt, now) + TIMEOUT_MARGIN));
-        let peak = result.as_ref().and_then(Usage::of).map_or(0, |usage| usage.peak_memory);
+        let peak = result.as_ref().and_then(ResourceUsage::from_result).map_or(0, |usage| usage.peak_memory);
         let exceeded_memory = old.memory.is_some_and(|old| peak > old) && job.memory().is_none_or(|new| peak <= new);
         if has_exited || !(timed_out || exceeded_memory) {
             return None;

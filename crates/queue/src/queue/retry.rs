@@ -6,12 +6,14 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::command::Summary;
+use mutirao_wire::command::CommandSummary;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::timeline::AttemptState;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, Retry, Revision, Submit, is_shell};
+use mutirao_wire::{
+    ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, RetryRequest, Revision, Submit, is_shell,
+};
 
 use super::job::Job;
 use super::state_machine::{Queue, refusal, wrong_state};
@@ -36,7 +38,7 @@ fn revision(first_attempt: u32, timeout: Duration, options: &JobOptions) -> Revi
 impl Queue {
     /// Like [`Queue::kick`], but can change the job's options and retry cancelled jobs. On error, the queue is
     /// unchanged.
-    pub fn retry(&mut self, number: JobNumber, retry: &Retry, now: Time) -> Result<(), ErrorAnswer> {
+    pub fn retry(&mut self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
         let job = self.accepted_job(number, JobTask::Kick)?;
         let is_cancelled = match job.status() {
             Some(JobStatus::Buried | JobStatus::Nok) => false,
@@ -57,8 +59,8 @@ impl Queue {
             let checked = self.prepare_dependencies(&submit, &mut options.clone());
             checked.map_err(|error| ErrorAnswer { code: ErrorCode::BadField, ..error })?;
         }
-        let needs = Needs::of_job(&submit, Some(&options));
-        let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(&options));
+        let needs = Needs::for_job(&submit, Some(&options));
+        let time = TimeRequirement::for_job(submit.timeout, &submit.params, Some(&options));
         self.check_requeue_capacity(self.classes.find(&submit.service, &submit.method, Some(&options), &needs, time))?;
         let first_attempt = job.attempt.saturating_add(1);
         if !is_cancelled {
@@ -98,8 +100,8 @@ impl Queue {
             self.table
                 .change(number, |job| job.extras.get_or_insert_default().replaced_files = Some(Box::new(replaced)));
         }
-        let needs = Needs::of_job(&submit, Some(&options));
-        let class = self.acquire_class(submit.service, submit.method, Some(&options), needs, time.after(None));
+        let needs = Needs::for_job(&submit, Some(&options));
+        let class = self.acquire_class(submit.service, submit.method, Some(&options), needs, time.after_losses(None));
         if is_open {
             self.count_open_job(class);
             self.count_closed_job(before);
@@ -134,7 +136,7 @@ impl Queue {
 
 /// Checks that the job would actually receive the inputs in this file set.
 fn check_files(set: &str, submit: &Submit) -> Result<(), ErrorAnswer> {
-    let has_dir = Summary::of(&submit.params).states_dir;
+    let has_dir = CommandSummary::of(&submit.params).specifies_dir;
     let detail = if is_optional(set) {
         "`FILES` begins with _; expected a set with inputs"
     } else if has_dir && is_shell(&submit.service, &submit.method) {

@@ -5,7 +5,7 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::cause::{Cause, CauseCodes};
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, SetName, Share,
     literal,
@@ -69,7 +69,7 @@ impl Queue {
     }
 
     /// Extends the reason why a job is waiting with the effects of its user's and its queue's share.
-    pub fn explain_share(&self, number: JobNumber, codes: Facts, mut reason: String) -> (Facts, String) {
+    pub fn explain_share(&self, number: JobNumber, codes: CauseCodes, mut reason: String) -> (CauseCodes, String) {
         let queue = self.queue_of(number);
         let name = queue.map_or(DEFAULT_QUEUE, ServiceName::as_str);
         let Share { weight, limit } = self.share(queue);

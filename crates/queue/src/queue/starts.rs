@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::attempts::DispatchGate;
 use mutirao_state_machine::{JobNumber, JobWrite, Output};
-use mutirao_wire::command::{has_room_for_files, with_default_locale, with_one_thread};
+use mutirao_wire::command::{has_space_for_files, with_default_locale, with_one_thread};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, ServerId, Watch, is_shell};
@@ -108,11 +108,11 @@ impl Queue {
         let mut params = job.params.clone()?;
         // A job that asks for one slot is sent without needs, because any worker can run it. So the thread limit goes
         // into its parameters.
-        if job.options().is_some_and(|options| options.needs.states_one_slot()) {
+        if job.options().is_some_and(|options| options.needs.has_explicit_single_slot()) {
             params = with_one_thread(&params).filter(|params| params.as_str().len() <= MAX_JSON_BYTES)?;
         }
         let with_locale = self.starts.locale.as_ref().and_then(|locale| with_default_locale(&params, locale));
-        with_locale.filter(has_room_for_files).or(Some(params))
+        with_locale.filter(has_space_for_files).or(Some(params))
     }
 
     /// Starts the next attempt of this job on `worker`. `None` if the job is not waiting. The assignment must not be

@@ -186,7 +186,11 @@ impl Queue {
 
     fn why_delayed(&self, number: JobNumber) -> Option<(Cause, String)> {
         let (cause, reason) = self.why_parked(number).or_else(|| self.why_blocked(number))?;
-        debug_assert_eq!(mutirao_wire::sentences::of_delay(&reason), cause, "earlier releases look for the words");
+        debug_assert_eq!(
+            mutirao_wire::message_text::delay_cause(&reason),
+            cause,
+            "earlier releases look for the words"
+        );
         Some((cause, reason))
     }
 

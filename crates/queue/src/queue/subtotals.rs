@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::TimeNeed;
+use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{
     BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName,
     ServiceName, Submit, literal,
@@ -181,8 +181,8 @@ impl Queue {
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
         // Ready queues are not counted per user, but a user has no more of them than unfinished jobs, and no more than
         // exist in total.
-        let needs = Needs::of_job(submit, Some(options));
-        let time = TimeNeed::of_job(submit.timeout, &submit.params, Some(options));
+        let needs = Needs::for_job(submit, Some(options));
+        let time = TimeRequirement::for_job(submit.timeout, &submit.params, Some(options));
         let free_queues = self.ready_queues.remaining_capacity(self.classes.find(
             &submit.service,
             &submit.method,

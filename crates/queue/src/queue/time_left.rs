@@ -1,13 +1,13 @@
 //! Handles jobs that were interrupted because their worker's lifetime expired. Such attempts do not count, but the job
-//! then requires a worker with more time left, and eventually one without a time limit. Each [`TimeNeed`] has its own
-//! ready queue, so no job blocks one that needs less time.
+//! then requires a worker with more time left, and eventually one without a time limit. Each [`TimeRequirement`] has
+//! its own ready queue, so no job blocks one that needs less time.
 
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Time, spoken};
-use mutirao_wire::time_left::{CutShort, TimeNeed};
+use mutirao_wire::time_left::{TimeLimitLosses, TimeRequirement};
 use mutirao_wire::{Attempt, JobStatus, Json, StoredOptions};
 
 use super::failure_attribution::AlternativeWorkers;
@@ -48,7 +48,7 @@ impl RecentDurations {
 }
 
 impl Job {
-    fn time_limit_losses(&self) -> Option<CutShort> {
+    fn time_limit_losses(&self) -> Option<TimeLimitLosses> {
         self.extras.as_ref()?.stored.cut_short
     }
 }
@@ -56,15 +56,15 @@ impl Job {
 impl Queue {
     /// How much time the jobs of a class need.
     #[inline]
-    pub fn required_time(&self, class: JobClassId) -> TimeNeed {
+    pub fn required_time(&self, class: JobClassId) -> TimeRequirement {
         let placement = self.classes.placement(class);
         let usual = if placement.is_batch { placement.durations.median } else { Duration::ZERO };
-        TimeNeed { usual, ..self.classes.time(class) }
+        TimeRequirement { usual, ..self.classes.time(class) }
     }
 
     /// How much time one job of a class needs. A job with a checkpoint can make use of any remaining time.
     #[inline]
-    pub fn job_required_time(&self, class: JobClassId, number: JobNumber) -> TimeNeed {
+    pub fn job_required_time(&self, class: JobClassId, number: JobNumber) -> TimeRequirement {
         let need = self.required_time(class);
         let is_resumable = !need.usual.is_zero() && self.table.get(number).is_some_and(Job::has_checkpoint);
         if is_resumable { self.classes.time(class) } else { need }
@@ -76,10 +76,10 @@ impl Queue {
         timeout: Duration,
         params: &Json,
         stored: Option<&StoredOptions>,
-    ) -> TimeNeed {
+    ) -> TimeRequirement {
         let is_stated = timeout != self.config.job_timeout || stored.is_some_and(|stored| stored.is_limit_stated);
-        TimeNeed::of_job(is_stated.then_some(timeout), params, stored.map(|stored| &stored.options))
-            .after(stored.and_then(|stored| stored.cut_short))
+        TimeRequirement::for_job(is_stated.then_some(timeout), params, stored.map(|stored| &stored.options))
+            .after_losses(stored.and_then(|stored| stored.cut_short))
     }
 
     /// Requeues a running job because its worker has reached its time limit.
@@ -104,7 +104,11 @@ impl Queue {
             .and_then(Job::time_limit_losses)
             .is_some_and(|losses| losses.checkpoint != Some(digest))
         {
-            self.set_time_limit_losses(number, Some(CutShort { checkpoint: Some(digest), ..CutShort::default() }), now);
+            self.set_time_limit_losses(
+                number,
+                Some(TimeLimitLosses { checkpoint: Some(digest), ..TimeLimitLosses::default() }),
+                now,
+            );
         }
     }
 
@@ -113,7 +117,7 @@ impl Queue {
         let Some(number) = self.number(&attempt.job_id) else { return };
         // A checkpointing job is not buried, because its final checkpoint may still be in transit.
         let is_too_long = |job: &Job| {
-            !job.has_checkpoint() && job.state == JobState::Queued && self.required_time(job.class).is_endless
+            !job.has_checkpoint() && job.state == JobState::Queued && self.required_time(job.class).needs_unlimited
         };
         if self.table.get(number).is_some_and(is_too_long) && others.local.is_empty() && !others.may_borrow {
             // Reset the record, because the user may have longer allocations by the time of a retry.
@@ -125,7 +129,7 @@ impl Queue {
 
     /// Sets and persists a job's record of interruptions. A waiting job moves to the ready queue for its new time
     /// requirement, and keeps its urgency.
-    fn set_time_limit_losses(&mut self, number: JobNumber, losses: Option<CutShort>, now: Time) {
+    fn set_time_limit_losses(&mut self, number: JobNumber, losses: Option<TimeLimitLosses>, now: Time) {
         self.table.change(number, |job| job.extras.get_or_insert_default().stored.cut_short = losses);
         self.rewrite(number, now);
         let Some(job) = self.table.get(number).filter(|job| job.state == JobState::Queued) else { return };
@@ -133,7 +137,7 @@ impl Queue {
         let options = job.options().cloned();
         let (service, method) = self.method_of(old);
         let needs = self.needs_of(old).clone();
-        let time = self.classes.time(old).after(losses);
+        let time = self.classes.time(old).after_losses(losses);
         let new = self
             .acquire_class(service.clone(), method.clone(), options.as_ref(), needs, time)
             .workload()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
-use mutirao_wire::traffic::Traffic;
+use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, BatchName};
 
 use super::job::Job;
@@ -17,11 +17,11 @@ use super::state_machine::Queue;
 const REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The latest transfer report for each job, with its attempt number and expiry time.
-pub(super) type TransferReports = SortedMap<JobNumber, (u32, Time, Traffic)>;
+pub(super) type TransferReports = SortedMap<JobNumber, (u32, Time, TransferProgress)>;
 
 impl Queue {
     /// Records a worker's transfer report. It is ignored unless the attempt is running.
-    pub fn on_transfer_report(&mut self, attempt: &Attempt, traffic: Traffic, now: Time) {
+    pub fn on_transfer_report(&mut self, attempt: &Attempt, traffic: TransferProgress, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let is_match = |job: &&Job| job.running().is_some_and(|(nth, _)| nth == attempt.attempt);
         let Some(job) = self.table.get(number).filter(is_match) else { return };
@@ -34,16 +34,17 @@ impl Queue {
     }
 
     /// The current transfers of a job.
-    pub fn transfer_progress(&self, number: JobNumber, now: Time) -> Traffic {
+    pub fn transfer_progress(&self, number: JobNumber, now: Time) -> TransferProgress {
         let runs = |attempt: u32| self.running_attempt(number).is_some_and(|(nth, _)| nth == attempt);
         match self.traffic.get(&number) {
             Some((attempt, expires, traffic)) if now < *expires && runs(*attempt) => *traffic,
-            _ => Traffic::default(),
+            _ => TransferProgress::default(),
         }
     }
 
-    pub(super) fn batch_transfer_progress(&self, batch: &BatchName, now: Time) -> Traffic {
+    pub(super) fn batch_transfer_progress(&self, batch: &BatchName, now: Time) -> TransferProgress {
         let jobs = self.traffic.keys().filter(|number| self.table.get(**number).and_then(Job::batch) == Some(batch));
-        jobs.map(|number| self.transfer_progress(*number, now)).fold(Traffic::default(), Traffic::plus)
+        jobs.map(|number| self.transfer_progress(*number, now))
+            .fold(TransferProgress::default(), TransferProgress::plus)
     }
 }

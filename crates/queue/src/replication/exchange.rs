@@ -10,8 +10,8 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, COPY_JOBS, COPY_ROOM, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS, MAX_QUOTE,
-    Original, ServerId, SetName, literal, quote,
+    Address, Body, COPY_MAX_BYTES, COPY_MAX_JOBS, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS,
+    MAX_QUOTE, Original, ServerId, SetName, literal, quote,
 };
 
 use super::partner::{PendingCopyRequest, PendingPush, ReplicationPartner, SyncStage};
@@ -44,11 +44,11 @@ impl Replicator {
     pub(super) fn send(&mut self, id: &ServerId, queue: &mut Queue) {
         let mut in_flight = PendingCopyRequest::default();
         let mut jobs = Vec::new();
-        let mut remaining_bytes = COPY_ROOM;
+        let mut remaining_bytes = COPY_MAX_BYTES;
         let Some(partner) = self.partners.get_mut(id) else { return };
         let had_changes = partner.has_unsent_changes();
         while had_changes
-            && in_flight.forget.len() < COPY_JOBS / 4
+            && in_flight.forget.len() < COPY_MAX_JOBS / 4
             && let Some(job) = partner.forget.pop_first()
         {
             // Assume the worst case, in which every character is escaped.
@@ -56,7 +56,7 @@ impl Replicator {
             in_flight.forget.push(job);
         }
         let unsent: Vec<JobNumber> =
-            partner.unsent.iter().copied().take(if had_changes { COPY_JOBS } else { 0 }).collect();
+            partner.unsent.iter().copied().take(if had_changes { COPY_MAX_JOBS } else { 0 }).collect();
         let mut started = SortedSet::new();
         // A file transfer does not name its receiver, so it waits for an answer that confirms which master is at the
         // address.
@@ -104,7 +104,7 @@ impl Replicator {
                 };
                 continue;
             }
-            let is_partial = replica.fit();
+            let is_partial = replica.shrink_to_limit();
             let Some(left) = remaining_bytes.checked_sub(replica.size()) else { break };
             remaining_bytes = left;
             if !is_partial {

@@ -269,7 +269,7 @@ impl Replicator {
                 has_newer_options: queue
                     .replica_of(number, true, self.now)
                     .and_then(|it| it.spec)
-                    .is_some_and(|it| it.is_newer()),
+                    .is_some_and(|it| it.has_newer_option()),
                 primary,
                 backups: Vec::new(),
                 other_senders: Vec::new(),

@@ -1,4 +1,4 @@
-//! Separates the batches of a lab's users, by the rules of [`Naming`].
+//! Separates the batches of a lab's users, by the rules of [`BatchNameResolver`].
 //!
 //! Batch names in requests are translated to the stored names, and those in answers to the names that the reader would
 //! type. This prevents accidents, not attacks: `users` restricts untrusted users.
@@ -9,7 +9,7 @@ use mutirao_auth::Rights;
 use mutirao_core::CoreView;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::batch::{BatchChange, Gaps, marked_batch};
-use mutirao_wire::people::{Alias, Naming, SEPARATOR, full_name, named_owner, not_on_purpose};
+use mutirao_wire::batch_names::{BatchAlias, BatchNameResolver, SEPARATOR, full_name, full_name_required, named_owner};
 use mutirao_wire::shared::Publish;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission};
@@ -53,8 +53,8 @@ impl LabBatchNames {
             return Ok(());
         }
         self.reserved.retain(|_, (_, until)| *until > now);
-        let resolver = Naming { person: user, owners: &|name| self.owners(name, node) };
-        let read = |name: &mut BatchName| *name = resolver.to_read(name);
+        let resolver = BatchNameResolver { user, owners: &|name| self.owners(name, node) };
+        let read = |name: &mut BatchName| *name = resolver.resolve_for_read(name);
         match body {
             Body::SubmitWith(with) => {
                 resolve_job(&resolver, &mut with.options)?;
@@ -75,7 +75,7 @@ impl LabBatchNames {
                     *name = stored;
                 }
                 BatchChange::Remove { name } => {
-                    let stored = resolver.to_read(name);
+                    let stored = resolver.resolve_for_read(name);
                     if !rights.has(Permission::Admin) {
                         require_full_name(&resolver, name, &stored)?;
                     }
@@ -85,7 +85,7 @@ impl LabBatchNames {
             },
             Body::Read(query) if query.key.starts_with(OPEN_PREFIX) => {
                 let Some(name) = marked_batch(&query.key) else { return Ok(()) };
-                rename_mark(&mut query.key, &name, &resolver.to_read(&name))?;
+                rename_mark(&mut query.key, &name, &resolver.resolve_for_read(&name))?;
             }
             Body::Publish(publish) if publish.key.starts_with(OPEN_PREFIX) => {
                 let Some(name) = marked_batch(&publish.key) else { return Ok(()) };
@@ -104,8 +104,8 @@ impl LabBatchNames {
     /// Replaces the stored batch names in an answer with the names that its reader uses.
     pub(super) fn translate_answer(&self, rights: &Rights, answer: &mut Body, node: CoreView<'_>) {
         let Some(user) = self.user(rights) else { return };
-        let resolver = Naming { person: user, owners: &|name| self.owners(name, node) };
-        let show = |name: &mut BatchName| *name = resolver.shown(name);
+        let resolver = BatchNameResolver { user, owners: &|name| self.owners(name, node) };
+        let show = |name: &mut BatchName| *name = resolver.display_name(name);
         match answer {
             Body::RecordsAnswer(page) => {
                 for JobOptions { batch, after, .. } in page.jobs.iter_mut().map(|job| &mut job.options) {
@@ -128,7 +128,7 @@ impl LabBatchNames {
     }
 }
 
-fn resolve_job(resolver: &Naming<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
+fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
     if let Some(name) = options.batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;
         // A limit on the queue with this name applies to all users.
@@ -136,23 +136,27 @@ fn resolve_job(resolver: &Naming<'_>, options: &mut JobOptions) -> Result<(), Er
             options.queue.get_or_insert(name);
         }
         options.batch = Some(stored);
-        options.batch_owner = Some(owner).filter(|owner| owner != resolver.person);
+        options.batch_owner = Some(owner).filter(|owner| owner != resolver.user);
     }
     let Some(after) = &mut options.after else { return Ok(()) };
-    let aliases = after.names.iter().map(|name| Alias { batch: resolver.to_read(name), name: name.clone() });
+    let aliases =
+        after.names.iter().map(|name| BatchAlias { batch: resolver.resolve_for_read(name), name: name.clone() });
     // Without an alias, a job would find its user's own batch only under the short name.
     after.aliases =
         aliases.filter(|alias| alias.batch != alias.name || alias.name.as_str().contains(SEPARATOR)).collect();
     for name in after.names.iter_mut().chain(&mut after.any) {
-        *name = resolver.to_read(name);
+        *name = resolver.resolve_for_read(name);
     }
     after.names.sort();
     after.names.dedup();
     Ok(())
 }
 
-fn resolve_write_target(resolver: &Naming<'_>, name: &BatchName) -> Result<(BatchName, String), ErrorAnswer> {
-    resolver.to_write(name).ok_or_else(|| full_name_unavailable(name))
+fn resolve_write_target(
+    resolver: &BatchNameResolver<'_>,
+    name: &BatchName,
+) -> Result<(BatchName, String), ErrorAnswer> {
+    resolver.resolve_for_write(name).ok_or_else(|| full_name_unavailable(name))
 }
 
 fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
@@ -162,10 +166,14 @@ fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
 }
 
 /// Jobs may be removed from another user's batch only if the request uses the batch's full name.
-fn require_full_name(resolver: &Naming<'_>, name: &BatchName, stored: &BatchName) -> Result<(), ErrorAnswer> {
+fn require_full_name(
+    resolver: &BatchNameResolver<'_>,
+    name: &BatchName,
+    stored: &BatchName,
+) -> Result<(), ErrorAnswer> {
     let owners = (resolver.owners)(stored);
-    match owners.iter().find(|owner| *owner != resolver.person) {
-        Some(other) if named_owner(&owners, name).is_none() => Err(not_on_purpose(other, name)),
+    match owners.iter().find(|owner| *owner != resolver.user) {
+        Some(other) if named_owner(&owners, name).is_none() => Err(full_name_required(other, name)),
         _ => Ok(()),
     }
 }

@@ -23,10 +23,10 @@ use mutirao_auth::{Revocations, Rights, SecretKey, TokenAuthority, unauthorized}
 use mutirao_core::{CoreInput, CoreView, ForbiddenRequest};
 use mutirao_state_machine::LinkId;
 use mutirao_store::{DataDir, revocations};
-use mutirao_wire::cause::Extra;
+use mutirao_wire::batch_names::CancelledBy;
+use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::people::Sender;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName,
@@ -281,7 +281,7 @@ impl AccessGate<'_> {
                 return AccessVerdict::Pass;
             }
             (Ok(()), body @ Body::Cancel(_)) => {
-                let subject = rights.owner().map(|name| Extra::Sender(Sender { person: name.to_owned() }));
+                let subject = rights.owner().map(|name| ExtraKeys::Sender(CancelledBy { user: name.to_owned() }));
                 // A master that forwards a cancellation supplies the name of the original caller.
                 let sender = if rights == Rights::All { extra } else { subject };
                 if let Some(sender) = sender {

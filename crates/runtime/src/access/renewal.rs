@@ -9,7 +9,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::expiry::ExpiryWarnings;
 use mutirao_transport::{Certificates, TokenFile};
-use mutirao_wire::expiry::{CredentialKind, ExpiryQuery, Lifetime, Urgency};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryQuery, ExpiryUrgency};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Permission, RequestId, Token};
@@ -44,7 +44,7 @@ pub(super) struct PresentedCredentials {
     /// A description of the node that has connected. Empty for clients.
     holder: String,
     /// The caller's certificates. TLS presents them only once, so the caller reports renewed ones itself.
-    certificates: Vec<Lifetime>,
+    certificates: Vec<CredentialLifetime>,
     /// The token that this node used in its last challenge.
     pub(super) token: Option<Token>,
     /// When to offer the token again, if it was refused.
@@ -61,7 +61,7 @@ pub(super) struct CallerCredentials {
 }
 
 struct TrackedCredential {
-    lifetime: Lifetime,
+    lifetime: CredentialLifetime,
     warned: ExpiryWarnings,
     /// When a connection last used the credential, in seconds since 1970.
     last_seen: u64,
@@ -152,7 +152,7 @@ impl AccessGate<'_> {
             && !report.expiry
         {
             // Six is enough for a proxy: a certificate and a CA each for its site, its registry and its backends.
-            presented.certificates = report.own.iter().take(6).map(|it| it.clone().of("")).collect();
+            presented.certificates = report.own.iter().take(6).map(|it| it.clone().with_holder("")).collect();
         } else if presented.certificates.is_empty() {
             presented.certificates.extend(connection.stream.peer_lifetime());
         }
@@ -180,7 +180,7 @@ impl AccessGate<'_> {
     fn check_callers(&mut self) {
         let now = wall_clock().as_secs();
         let own = self.access.certificates.as_ref().map(Certificates::lifetimes).unwrap_or_default();
-        let is_own_authority = |it: &Lifetime| it.kind == CredentialKind::Authority && own.contains(it);
+        let is_own_authority = |it: &CredentialLifetime| it.kind == CredentialKind::Authority && own.contains(it);
         let mut current = Vec::new();
         for (_, connection) in self.sockets.connections.iter() {
             let Some(access) = connection.access.as_ref().filter(|it| !it.credentials.holder.is_empty()) else {
@@ -188,13 +188,13 @@ impl AccessGate<'_> {
             };
             let rights = connection.http.as_ref().map_or(&access.rights, |session| &session.caller.rights);
             let certificates = access.credentials.certificates.iter().filter(|it| !is_own_authority(it)).cloned();
-            current.extend(certificates.chain(rights.lifetime()).map(|it| it.of(&access.credentials.holder)));
+            current.extend(certificates.chain(rights.lifetime()).map(|it| it.with_holder(&access.credentials.holder)));
         }
         let known = &mut self.access.callers.known;
         // Remember disconnected callers, so that one that keeps reconnecting does not repeat the warnings.
         known.retain(|_, it| {
             it.is_listed = it.lifetime.expires <= it.last_seen + LAPSE_SECONDS;
-            it.lifetime.urgency(now) >= Urgency::Soon && now < it.lifetime.expires + LISTED_SECONDS
+            it.lifetime.urgency(now) >= ExpiryUrgency::Soon && now < it.lifetime.expires + LISTED_SECONDS
                 || now < it.last_seen + LAPSE_SECONDS
         });
         for lifetime in most_urgent_of_each(current) {
@@ -208,7 +208,7 @@ impl AccessGate<'_> {
     }
 
     /// Lists the lifetimes of this node's credentials, and optionally of its callers', most urgent first.
-    pub(crate) fn lifetimes(&mut self, with_callers: bool, limit: usize) -> Vec<Lifetime> {
+    pub(crate) fn lifetimes(&mut self, with_callers: bool, limit: usize) -> Vec<CredentialLifetime> {
         let view = self.core.view();
         let name = format!("{} {}", view.config().role.as_str(), view.identity().name);
         let calls = self.access.neighbours.iter().enumerate();
@@ -218,7 +218,7 @@ impl AccessGate<'_> {
             let (token, certificates) = self.access.credentials_for(neighbour);
             let own =
                 certificates.into_iter().flat_map(Certificates::lifetimes).chain(token.and_then(TokenFile::lifetime));
-            all.extend(own.map(|it| it.of(&holder)));
+            all.extend(own.map(|it| it.with_holder(&holder)));
         }
         if with_callers {
             self.check_callers();

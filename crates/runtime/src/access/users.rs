@@ -8,12 +8,12 @@
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
 use mutirao_wire::batch::{BatchChange, marked_batch};
-use mutirao_wire::cause::Extra;
-use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
+use mutirao_wire::cause::ExtraKeys;
+use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_name_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
-    Permission, Retry, Role, ServiceName, Submit, WhyQuery, literal, quote,
+    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, literal, quote,
 };
 use serde_json::{Map, Value};
 
@@ -181,7 +181,7 @@ fn authorise_job(
     Ok(())
 }
 
-fn authorise_retry(user: &UserClaims, retry: &mut Retry, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+fn authorise_retry(user: &UserClaims, retry: &mut RetryRequest, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     resolve_own_job(user, &mut retry.job, node)?;
     retry.files = retry.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
     let Some((service, method)) = node.method_of(&retry.job) else { return Ok(()) };
@@ -220,7 +220,7 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
     if !user.may_use_value(key) {
         return Err(user.outside_prefixes_error(key));
     }
-    if lease_of(key).is_some() && !is_single_chunk(publish) {
+    if lease_name_of(key).is_some() && !is_single_chunk(publish) {
         return Err(forbidden("the record of a schedule must come in one piece, so that it can get its owner"));
     }
     check_quota(user, publish, node)
@@ -266,5 +266,5 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
 /// Whether the user may receive an event, which is only the case if it reports the end of one of their jobs.
 pub(super) fn may_receive(user: &UserClaims, event: &Body, node: CoreView<'_>) -> bool {
     let Body::Explained(explained) = event else { return false };
-    matches!(&explained.1, Extra::Job(job) if node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
+    matches!(&explained.1, ExtraKeys::Job(job) if node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
 }

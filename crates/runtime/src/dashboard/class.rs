@@ -20,7 +20,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_transport::Certificates;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, Opening, judge};
+use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, SniffedProtocol, detect_protocol};
 use serde_json::Value;
 
 use crate::Listener;
@@ -151,7 +151,7 @@ impl ClassConnection<'_> {
         socket.set_read_timeout(Some(TICK))?;
         socket.set_write_timeout(Some(HEAD_DEADLINE))?;
         let first = self.read_prefix(&mut socket)?;
-        if judge(&first) != Opening::Tls {
+        if detect_protocol(&first) != SniffedProtocol::Tls {
             return self.serve(&mut socket, first, false);
         }
         let invalid = |cause| io::Error::new(ErrorKind::InvalidData, cause);
@@ -171,7 +171,7 @@ impl ClassConnection<'_> {
     /// Reads until the protocol is known.
     fn read_prefix(&self, stream: &mut (impl Read + Write)) -> io::Result<Vec<u8>> {
         let mut first = Vec::new();
-        while judge(&first) == Opening::Open {
+        while detect_protocol(&first) == SniffedProtocol::Undecided {
             first.extend(self.read(stream)?);
         }
         Ok(first)
@@ -192,7 +192,7 @@ impl ClassConnection<'_> {
     }
 
     fn serve(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>, encrypted: bool) -> io::Result<()> {
-        if judge(&input) != Opening::Http {
+        if detect_protocol(&input) != SniffedProtocol::Http {
             return self.read_reports(stream, input);
         }
         let mut exchange = SupervisorExchange { reader: Default::default(), sites: &self.server.sites, encrypted };

@@ -17,9 +17,9 @@ use mutirao_store::credit::CreditStore;
 use mutirao_store::guests::GuestWriter;
 use mutirao_store::peers::PeersStore;
 use mutirao_store::{DataDir, Writer};
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::time::Time;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{DialectMemory, Role};
 
 use self::history::HistorySaver;
@@ -38,7 +38,7 @@ const END_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 fn is_end_of_command(write: &JobWrite) -> bool {
     let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
-    end.result.as_ref().and_then(Usage::of).is_some()
+    end.result.as_ref().and_then(ResourceUsage::from_result).is_some()
 }
 
 /// A node's persistent stores. There are none with `--ephemeral`, and most exist only on masters.
@@ -217,7 +217,7 @@ impl NodeStores {
         );
     }
 
-    pub(crate) fn store_credit(&mut self, totals: Vec<Favours>) {
+    pub(crate) fn store_credit(&mut self, totals: Vec<CreditTotals>) {
         if let Some(store) = &mut self.credit {
             store.save(totals);
         }

@@ -38,7 +38,7 @@ impl Reactor {
         for dialled in step(&mut self.sockets.dialer, &mut context) {
             match dialled {
                 DialResult::Refused { link, address, reason } => {
-                    self.sockets.dialects.unreachable(&address);
+                    self.sockets.dialects.on_unreachable(&address);
                     self.pass_input(Input::LinkRefused { link, reason });
                 }
                 DialResult::Connected { .. } if self.shutdown.is_flushing() => {}

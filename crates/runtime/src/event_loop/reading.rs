@@ -6,7 +6,7 @@
 use std::io::ErrorKind;
 
 use mutirao_state_machine::Input;
-use mutirao_wire::{Body, CloseReason, Decoded, Message, Opening, Permission, Turn};
+use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission, SniffedProtocol, Turn};
 
 use super::reactor::Reactor;
 use crate::access::{AccessVerdict, HandshakeStep};
@@ -183,8 +183,8 @@ impl Reactor {
     #[inline]
     fn switch_protocol(&mut self, slot: usize, input: &[u8]) -> bool {
         let Some(connection) = self.sockets.connections.get(slot) else { return true };
-        match connection.session.opening(input) {
-            Some((Opening::Http, before)) => {
+        match connection.session.sniff(input) {
+            Some((SniffedProtocol::Http, before)) => {
                 let input = [before, input].concat();
                 if self.http().start_session(slot).is_err() {
                     self.close(slot, "the connection broke");
@@ -195,7 +195,7 @@ impl Reactor {
                 }
                 true
             }
-            Some((Opening::Tls, _)) if !connection.stream.is_encrypted() => {
+            Some((SniffedProtocol::Tls, _)) if !connection.stream.is_encrypted() => {
                 let Some(certificates) = self.access.certificates.as_ref().filter(|it| it.serves()) else {
                     return false;
                 };

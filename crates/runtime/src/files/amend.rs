@@ -12,7 +12,7 @@ use mutirao_files::store::{AccessScope, Folder};
 use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreePath, listing, refused};
 use mutirao_wire::checkpoint::{INHERITED, series_of};
 use mutirao_wire::files::{INPUTS, STDIN_FILE};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{JobId, JobRef};
 
 use super::SharedFiles;
@@ -58,7 +58,7 @@ impl Transfers<'_> {
         let old_set = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
         let keeps_paths = options.is_some_and(|options| options.row.is_some());
         // Jobs that share a set also share the new one, but no two share an inherited checkpoint.
-        let mut text = spelled("% % %", &[&old_set, &keeps_paths, &paths]).0;
+        let mut text = format_stable("% % %", &[&old_set, &keeps_paths, &paths]).0;
         if for_replacement {
             text += job.as_str();
         }

@@ -19,7 +19,7 @@ use mutirao_group::apps::ProcessLaunch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::apps::AppOrders;
-use mutirao_wire::files::{INPUTS, OF_APP, archive_name};
+use mutirao_wire::files::{APP_SET_PREFIX, INPUTS, archive_name};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServiceName, SetName};
 
@@ -73,13 +73,13 @@ impl Transfers<'_> {
     pub(super) fn may_be_used_by_app(&self, set: &str) -> bool {
         let view = self.core.view();
         let is_behind = || view.uptime(self.scheduler.now) < RETENTION || !self.knows_leader();
-        set.starts_with(OF_APP) && (is_behind() || view.app_inputs().any(|used| used == set))
+        set.starts_with(APP_SET_PREFIX) && (is_behind() || view.app_inputs().any(|used| used == set))
     }
 
     /// Releases the sets that no app uses any more, and fetches those that this master lacks.
     pub(super) fn sync_app_inputs(&mut self) {
         let used = Vec::from_iter(self.core.view().app_inputs().filter_map(ServiceName::new));
-        let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_APP));
+        let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(APP_SET_PREFIX));
         for set in released.chain(used.iter().cloned()) {
             self.files.apps.sets.entry(set).or_default().last_used = self.scheduler.now;
         }

@@ -11,7 +11,7 @@ use mutirao_files::store::{AccessScope, Folder};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::files::{attempt_of, folder_of};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobStatus};
 
@@ -93,7 +93,7 @@ impl Transfers<'_> {
             return Ok(TransferGrant::Nothing { wait: false });
         };
         let folders = vec![Folder { set: set.to_string(), folder: folder_of(&job), roots: vec![*root] }];
-        let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
+        let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
         Ok(TransferGrant::Write(WriteGrant { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }))
     }
 }

@@ -12,7 +12,7 @@ use mutirao_files::store::{AccessScope, Folder};
 use mutirao_files::{Object, refused};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::checkpoint::{folder_of, series_of};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
@@ -105,7 +105,7 @@ impl Transfers<'_> {
     /// Whether this attempt must wait because a newer checkpoint may still arrive. The wait does not count towards its
     /// time limit.
     pub(super) fn awaits_checkpoint(&mut self, attempt: &Attempt) -> bool {
-        let after_term = self.core.view().job_options(&attempt.job_id).and_then(|options| options.time_after_term());
+        let after_term = self.core.view().job_options(&attempt.job_id).and_then(|options| options.stop_grace_period());
         let savers = &mut self.files.savers;
         let waits =
             after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.scheduler.now));
@@ -136,7 +136,7 @@ impl Transfers<'_> {
         if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {
             self.files.savers.0.remove(job);
         }
-        let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
+        let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
         self.files.savers.on_report(&attempt, lender, request.saving == Some(false), self.scheduler.now);
         self.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::Uploading));
         if let Some(why) = &request.unsaved {

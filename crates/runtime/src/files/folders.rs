@@ -16,8 +16,8 @@ use mutirao_files::local::LocalObjects;
 use mutirao_files::sets::{FolderKind, PackedTree, Unpacker};
 use mutirao_files::store::{AccessScope, Folder, ObjectPin, StoreWriter};
 use mutirao_files::{KeepaliveFn, KeepaliveReader, MAX_ENTRIES, Object, Tree, TreePath, refused};
-use mutirao_wire::batch::sort_by_place;
-use mutirao_wire::files::{INPUTS, Listing, folder_of, is_optional};
+use mutirao_wire::batch::sort_by_position;
+use mutirao_wire::files::{FolderListing, INPUTS, folder_of, is_optional};
 use mutirao_wire::{JobId, JobStatus, Json};
 
 use super::SharedFiles;
@@ -55,14 +55,14 @@ pub(super) enum StoredFolder {
     Roots(Vec<Object>),
     Attached(Tree, LocalObjects),
     /// Plain files. The listing is empty if the folder does not exist.
-    Plain(Listing),
+    Plain(FolderListing),
 }
 
 /// A view of a folder as plain files, regardless of how it is stored.
 pub(super) struct PlainFolder<'a> {
     shared: &'a SharedFiles,
     location: FolderRef,
-    pub(super) listing: Listing,
+    pub(super) listing: FolderListing,
     /// If the folder is not stored as plain files: how to assemble them, and their bytes if those are not in the store.
     packed: Option<(Arc<PackedTree>, Option<LocalObjects>)>,
 }
@@ -143,7 +143,7 @@ impl SharedFiles {
             }
         };
         let version = Some(version).filter(|_| !packed.0.files.is_empty());
-        let listing = Listing { version, max_bytes: Some(max_bytes), ..packed.0.listing() };
+        let listing = FolderListing { version, max_bytes: Some(max_bytes), ..packed.0.listing() };
         Ok(PlainFolder { shared: self, location, listing, packed: Some(packed) })
     }
 
@@ -185,7 +185,12 @@ impl SharedFiles {
     }
 
     /// Imports plain files into the object store, once per version of their folder.
-    fn import(&self, location: &FolderRef, listing: &Listing, keepalive: KeepaliveFn<'_>) -> io::Result<Vec<Object>> {
+    fn import(
+        &self,
+        location: &FolderRef,
+        listing: &FolderListing,
+        keepalive: KeepaliveFn<'_>,
+    ) -> io::Result<Vec<Object>> {
         let Some(version) = &listing.version else { return Ok(Vec::new()) };
         let folder = format!("{} {version}", location.folder);
         self.imports.with_lock(&format!("{} {folder}", location.set), keepalive, || {
@@ -321,7 +326,7 @@ impl SharedFiles {
 }
 
 /// Checks that a set's plain input files exist and are fully uploaded.
-pub(super) fn check_inputs(listing: &Listing) -> io::Result<()> {
+pub(super) fn check_inputs(listing: &FolderListing) -> io::Result<()> {
     if let Some(name) = listing.partial.keys().next() {
         return Err(refused(format!("the upload of `{name}` was not complete when the job began")));
     }
@@ -362,7 +367,7 @@ pub(super) fn headers(dependencies: &[DependencyJob]) -> Vec<(DependencyHeader, 
 /// the positions are ambiguous, the order of acceptance is kept.
 fn in_input_order(jobs: &[DependencyJob]) -> Vec<&DependencyJob> {
     let mut jobs = Vec::from_iter(jobs);
-    sort_by_place(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
+    sort_by_position(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
     jobs
 }
 

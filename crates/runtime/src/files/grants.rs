@@ -10,9 +10,9 @@ use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, disconnect_error};
 use mutirao_files::refused;
 use mutirao_files::store::{AccessScope, Folder};
 use mutirao_os::wall_clock;
-use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
+use mutirao_wire::files::{APP_SET_PREFIX, INPUTS, attempt_of, folder_of, is_optional};
 use mutirao_wire::slots::SPECULATIVE_STEP;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Json, Permission, ServerId, ServiceName};
 
 use super::amend::AmendGrant;
@@ -92,7 +92,7 @@ pub(super) fn to_io_error(error: ErrorAnswer) -> io::Error {
 fn scope_of(rights: &Rights) -> AccessScope {
     match rights.user() {
         Some(user) => AccessScope::of(&format!("user {}", user.name())),
-        None => AccessScope::of(&spelled("clients %", &[&rights.method_patterns()]).0),
+        None => AccessScope::of(&format_stable("clients %", &[&rights.method_patterns()]).0),
     }
 }
 
@@ -183,7 +183,8 @@ impl Transfers<'_> {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
             both.is_some_and(|(ticket, secret)| secret.ticket_allows(ticket, set, "*", false, wall_clock().as_secs()))
         };
-        let name = ServiceName::new(set).filter(|_| !set.starts_with(OF_APP) && (is_replica || !is_optional(set)));
+        let name =
+            ServiceName::new(set).filter(|_| !set.starts_with(APP_SET_PREFIX) && (is_replica || !is_optional(set)));
         let name =
             name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
         match rights.user() {
@@ -255,7 +256,7 @@ impl Transfers<'_> {
         if request.action == LinkAction::Put {
             let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
-            let scope = AccessScope::of(&spelled("workers %", &[&lender]).0);
+            let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
             return Ok(TransferGrant::Write(WriteGrant {
                 scope,
                 folders,
@@ -303,7 +304,7 @@ impl Transfers<'_> {
         let (set, _) = view.files_of(job, self.scheduler.now)?;
         let dependency_spec = match view.after_of(job) {
             Some(after) => {
-                let tag = view.dependencies_tag(job)? + &spelled(" %", &[&after.methods]).0;
+                let tag = view.dependencies_tag(job)? + &format_stable(" %", &[&after.methods]).0;
                 Some(DependencySpec { job: job.clone(), tag, take: after.take.clone(), params: view.params_of(job)? })
             }
             None => None,

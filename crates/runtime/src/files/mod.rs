@@ -76,8 +76,8 @@ use mutirao_store::{Cipher, DataDir};
 use mutirao_transport::Certificates;
 use mutirao_wire::checkpoint::DEFAULT_MAX_STOP_WITHIN;
 use mutirao_wire::command::{may_have_datasets, may_have_setup};
-use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
-use mutirao_wire::slots::{Side, SlotMessage};
+use mutirao_wire::files::{FileInstructions, INPUTS, attempt_of, folder_of};
+use mutirao_wire::slots::{LoanSide, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
 use transfer_token::TransferToken;
@@ -365,7 +365,7 @@ impl Transfers<'_> {
         match body {
             Body::Job(order) => match self.file_instructions(order, None) {
                 Some(files) => files.wrap(Arc::make_mut(order)),
-                None if FileOrder::may_be_in(&order.service, &order.params) => {
+                None if FileInstructions::may_be_in(&order.service, &order.params) => {
                     self.rewrite_guest_assignment(Arc::make_mut(order))
                 }
                 None => {}
@@ -376,9 +376,9 @@ impl Transfers<'_> {
                 SlotMessage::Run { order, .. } => match self.file_instructions(order, Some(link)) {
                     Some(files) => files.wrap(order),
                     // The job has no files, so any file instructions in its parameters came from a client. Remove them.
-                    None => _ = FileOrder::change(order, |_| false),
+                    None => _ = FileInstructions::change(order, |_| false),
                 },
-                SlotMessage::Hello(hello) if hello.side == Side::Lender => {
+                SlotMessage::Hello(hello) if hello.side == LoanSide::Lender => {
                     hello.files = Some(
                         TransferToken::Parking(link.0, self.files.process_nonce.clone()).sign(self.transfer_key()),
                     );
@@ -398,7 +398,7 @@ impl Transfers<'_> {
     /// Builds the file instructions for an assignment. `to_lender` is the lender's link if the job will run on a
     /// borrowed slot.
     #[inline]
-    fn file_instructions(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileOrder> {
+    fn file_instructions(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileInstructions> {
         let view = self.core.view();
         let (set, mut job) = view.files_of(&order.attempt.job_id, self.scheduler.now)?;
         // This master may store the replica of a guest job, whose files still come from its borrower.
@@ -406,14 +406,14 @@ impl Transfers<'_> {
             return None;
         }
         let options = view.job_options(&job.job_id)?;
-        let mut time_after_term = options.time_after_term();
+        let mut time_after_term = options.stop_grace_period();
         if let Some(worker) = view.speculating_worker(&order.attempt) {
             job.attempt = order.attempt.attempt;
             job.worker = Some(worker.clone());
             // A speculative attempt saves no checkpoint, and a job may be waiting for its slot.
             time_after_term = time_after_term.and(Some(Duration::ZERO));
         }
-        let mut files = FileOrder {
+        let mut files = FileInstructions {
             set: set.to_string(),
             folder: folder_of(&job),
             service: order.service.to_string(),
@@ -428,7 +428,7 @@ impl Transfers<'_> {
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
             owner: (may_have_setup(&order.params) || may_have_datasets(&order.params))
                 .then(|| options.owner.clone().unwrap_or_default()),
-            ..FileOrder::default()
+            ..FileInstructions::default()
         };
         let has_directory = files.has_directory();
         if files.checkpoint.is_some() {
@@ -464,11 +464,11 @@ impl Transfers<'_> {
         let attempt = order.attempt.clone();
         let key = self.transfer_key().clone();
         let slots = self.core.view().slots();
-        let is_guest = |files: &FileOrder| {
+        let is_guest = |files: &FileInstructions| {
             let borrower = files.scope.as_deref().and_then(ServerId::new);
             borrower.zip(slots).is_some_and(|(borrower, slots)| slots.is_guest_of(&borrower, &attempt))
         };
-        let with_own_token = |files: &mut FileOrder| {
+        let with_own_token = |files: &mut FileInstructions| {
             let borrower_token = files.pass.take().filter(|_| attempt_of(&files.folder).as_ref() == Some(&attempt));
             let both = borrower_token.zip(files.scope.clone());
             files.pass = both.map(|(borrower_token, borrower)| {
@@ -476,9 +476,9 @@ impl Transfers<'_> {
             });
             is_guest(files)
         };
-        if !FileOrder::change(order, with_own_token) {
+        if !FileInstructions::change(order, with_own_token) {
             // Without a transfer token, the worker contacts the borrower directly.
-            FileOrder::change(order, |files| {
+            FileInstructions::change(order, |files| {
                 files.pass = None;
                 is_guest(files)
             });

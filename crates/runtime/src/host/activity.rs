@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// The length of a clock tick, the unit of CPU times in `/proc`.
@@ -58,7 +58,7 @@ pub(super) fn own_process_tree() -> Vec<i32> {
 }
 
 /// The CPU time of these processes so far, and their current memory. `None` if there are none, or outside Linux.
-pub(super) fn resource_usage(ids: &[i32]) -> Option<Usage> {
+pub(super) fn resource_usage(ids: &[i32]) -> Option<ResourceUsage> {
     let kibibytes = |id: &i32| {
         // Prefer `smaps_rollup`, which counts shared pages only once but is not readable for every process.
         [("smaps_rollup", "\nPss:"), ("status", "\nVmRSS:")].into_iter().find_map(|(file, key)| {
@@ -68,7 +68,7 @@ pub(super) fn resource_usage(ids: &[i32]) -> Option<Usage> {
     };
     let times = ids.iter().filter_map(|id| Some(linux_process_stats(id.cast_unsigned())?.cpu));
     let cpu = times.reduce(Duration::saturating_add)?;
-    Some(Usage { cpu, peak_memory: ids.iter().filter_map(kibibytes).sum::<u64>() << 10 })
+    Some(ResourceUsage { cpu, peak_memory: ids.iter().filter_map(kibibytes).sum::<u64>() << 10 })
 }
 
 /// Measures the CPU load of all processes except this machine's nodes and their jobs.

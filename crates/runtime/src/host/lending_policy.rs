@@ -13,7 +13,7 @@ use mutirao_core::{CoreInput, LendingBlock};
 use mutirao_os::wall_clock;
 use mutirao_service::Report;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
-use mutirao_wire::guests::measurement;
+use mutirao_wire::guests::usage_report;
 
 use super::activity::{ExternalLoadMeter, is_on_battery, resource_usage};
 use super::throttle::{GuestThrottle, SandboxedGuests};
@@ -207,7 +207,7 @@ impl GuestMonitor {
         if self.due <= started {
             for (_, (attempt, tree), _) in trees {
                 if let Some(usage) = tree.upgrade().and_then(|tree| resource_usage(&tree.members())) {
-                    self.mailbox.progress(measurement(attempt, usage));
+                    self.mailbox.progress(usage_report(attempt, usage));
                 }
             }
             self.due = started + (mutirao_os::now().since(started) * COST_DIVISOR).min(10 * SAMPLE_INTERVAL);

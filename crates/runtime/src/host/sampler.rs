@@ -9,7 +9,7 @@ use std::thread;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_state_machine::{Input, LoadSample};
 use mutirao_wire::Permille;
-use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
+use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
 
 use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
@@ -38,7 +38,7 @@ impl Sampler {
             // Take the first sample early, because LOAD may be requested right after the start.
             let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
             let mut intervals = 1;
-            let mut warn_threshold = LOW_BELOW;
+            let mut warn_threshold = DISK_LOW_BYTES;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
                 // Send the sample once per elapsed interval, so that the moving average responds equally fast in slow
                 // mode.
@@ -66,10 +66,10 @@ impl Sampler {
 /// Warns once when a disk is nearly full and once when it is full, and again only after it has had ample free space.
 fn disk_warning(free: u64, warn_threshold: &mut u64) -> Option<&'static str> {
     let (next, fault) = match free {
-        _ if free >= 2 * LOW_BELOW => (LOW_BELOW, None),
+        _ if free >= 2 * DISK_LOW_BYTES => (DISK_LOW_BYTES, None),
         _ if free >= *warn_threshold => return None,
-        0..FULL_BELOW => (0, Some("full")),
-        _ => (FULL_BELOW, Some("nearly full")),
+        0..DISK_FULL_BYTES => (0, Some("full")),
+        _ => (DISK_FULL_BYTES, Some("nearly full")),
     };
     *warn_threshold = next;
     fault
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_stays_at_a_limit_is_logged_once() {
-        let mut warn_threshold = LOW_BELOW;
+        let mut warn_threshold = DISK_LOW_BYTES;
         let faults =
             [400, 127, 129, 127, 0, 2, 0, 400, 0].map(|mib| disk_warning(mib << 20, &mut warn_threshold).unwrap_or(""));
         assert_eq!(faults, ["", "nearly full", "", "", "full", "", "", "", "full"]);

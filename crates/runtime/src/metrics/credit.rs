@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use mutirao_sorted::Order;
-use mutirao_wire::favours::Favours;
+use mutirao_wire::credit::CreditTotals;
 
 use super::page::MetricValue::{Gauge, TotalSeconds};
 use super::page::MetricsPage;
@@ -12,7 +12,7 @@ use super::page::MetricsPage;
 /// fall when one of them gets its own series.
 const MAX_PEERS: usize = 100;
 
-pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<Favours>) {
+pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<CreditTotals>) {
     account.order_by_key(|credit| Reverse(credit.exchanged()));
     account.truncate(MAX_PEERS);
     let times = page.metric("loan_slot_seconds", "Slot time lent to and borrowed from a peer, across restarts.");
@@ -27,7 +27,7 @@ pub(super) fn add_to(page: &mut MetricsPage, mut account: Vec<Favours>) {
     }
 }
 
-fn labels<'a>(credit: &'a Favours, kind: &'a str) -> [(&'static str, &'a str); 3] {
+fn labels<'a>(credit: &'a CreditTotals, kind: &'a str) -> [(&'static str, &'a str); 3] {
     [("peer", credit.peer.as_str()), ("peer_name", &credit.name), ("kind", kind)]
 }
 
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn the_peers_with_the_most_slot_time_get_series_with_escaped_names() {
-        let credit = |nth: u64| Favours {
+        let credit = |nth: u64| CreditTotals {
             peer: ServerId::new(format!("m{nth}")).unwrap(),
             name: "a\"}\n".to_owned(),
             lent: Duration::from_millis(500 * nth),

@@ -250,7 +250,7 @@ impl SocketConnection {
 
     /// Whether this accepted connection has not yet shown whether it speaks HTTP or lines.
     pub(crate) fn is_protocol_unknown(&self) -> bool {
-        self.http.is_none() && self.session.opening(&[]).is_some()
+        self.http.is_none() && self.session.sniff(&[]).is_some()
     }
 
     /// Whether a request waits for its answer.

@@ -84,7 +84,7 @@ impl Sockets {
         } else {
             self.dialects.confirmed(&address)
         };
-        let session = outbound_session(link, dialect, self.dialects.is_told_course(&address));
+        let session = outbound_session(link, dialect, self.dialects.is_configured_course(&address));
         let mut connection = SocketConnection::new(stream, link, session, now);
         connection.outbound =
             Some(Box::new(OutboundState { address, dialect: None, sent_heartbeat: false, has_received: false }));

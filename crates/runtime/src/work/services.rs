@@ -5,8 +5,8 @@ use mutirao_service::{CallCallback, Failure, Report};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Input, Outcome, RunId};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::inner_call::Withdrawal;
-use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
+use mutirao_wire::inner_call::CallWithdrawal;
+use mutirao_wire::{AttemptProgress, Body, Call, Message, RequestId, ServiceOffer, Stream};
 
 use crate::event_loop::mailbox::{LoopMessage, MailboxSender};
 
@@ -20,7 +20,7 @@ impl Report for MailboxSender {
         self.send(LoopMessage::Input(Input::Printed { run, stream, data, at }));
     }
 
-    fn progress(&self, progress: Progress) {
+    fn progress(&self, progress: AttemptProgress) {
         self.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress))));
     }
 
@@ -78,7 +78,7 @@ impl OpenCalls {
     /// Returns the core inputs that cancel a run's pending calls.
     fn cancellations(&self, run: RunId) -> Vec<Input> {
         let withdraw = |id: &RequestId| {
-            let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
+            let body = Body::Withdrawal(Box::new(CallWithdrawal { withdraw: true }));
             Input::Message { link: SERVICES_LINK, message: Message { id: Some(id.clone()), body } }
         };
         self.open.iter().filter(|(_, (caller, _))| *caller == run).map(|(id, _)| withdraw(id)).collect()

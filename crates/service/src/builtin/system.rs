@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::slots::FEATURES;
+use mutirao_wire::slots::FEATURES_METHOD;
 use mutirao_wire::{Json, ServiceOffer};
 use serde_json::{Value, json};
 use sysinfo::MemoryRefreshKind;
@@ -80,7 +80,7 @@ impl Service for System {
             "get_system_info",
             "get_system_metrics",
             "health_check",
-            FEATURES,
+            FEATURES_METHOD,
         ];
         offer("system", &methods, &methods)
     }
@@ -91,7 +91,7 @@ impl Service for System {
         match method {
             "echo" => Ok(params.clone()),
             "invalidate" => invalidate(&Json::of(params), context),
-            FEATURES => Ok(json!({ "FEATURES": ["lent-slots"] })),
+            FEATURES_METHOD => Ok(json!({ "FEATURES": ["lent-slots"] })),
             "health" | "health_check" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
             "metrics" | "get_system_metrics" => {
                 let (total, used) = self.memory();

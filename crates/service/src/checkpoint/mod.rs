@@ -20,7 +20,7 @@ use mutirao_os::FileStamp;
 use mutirao_process::sandbox::SandboxSpec;
 use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_sorted::Order;
-use mutirao_wire::checkpoint::Unkept;
+use mutirao_wire::checkpoint::UnsavedOutput;
 
 pub use self::validity::CheckpointValidity;
 use super::shell::{is_terminated, signal_of};
@@ -147,7 +147,7 @@ struct CheckpointState {
     outputs: Vec<PathBuf>,
     other_files: HashMap<PathBuf, CheckpointEntry>,
     /// The streams on which the command has printed.
-    printed: Unkept,
+    printed: UnsavedOutput,
 }
 
 impl Checkpoint {

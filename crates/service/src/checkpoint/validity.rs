@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use mutirao_sorted::Order;
 use mutirao_wire::Stream;
-use mutirao_wire::checkpoint::Unkept;
+use mutirao_wire::checkpoint::UnsavedOutput;
 
 use super::{Checkpoint, CheckpointEntry, CheckpointSnapshot, open_without_links};
 
@@ -71,7 +71,7 @@ impl Checkpoint {
     }
 
     /// Adds the output that this attempt wrote outside `snapshot` to that of the `earlier` attempts.
-    pub fn unsaved_outputs(&self, mut earlier: Unkept, snapshot: &CheckpointSnapshot) -> Unkept {
+    pub fn unsaved_outputs(&self, mut earlier: UnsavedOutput, snapshot: &CheckpointSnapshot) -> UnsavedOutput {
         let others = self.other_files();
         let state = self.state();
         earlier.stdout |= state.printed.stdout;

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read};
 
 use mutirao_state_machine::Run;
 use mutirao_wire::Json;
-use mutirao_wire::needs::Allotment;
+use mutirao_wire::needs::ResourceGrant;
 
 use crate::JobFiles;
 
@@ -109,7 +109,7 @@ pub(super) fn request(
     id: u64,
     run: &Run,
     files: Option<&JobFiles>,
-    grant: Option<&Allotment>,
+    grant: Option<&ResourceGrant>,
     timeout_ms: u64,
 ) -> Vec<u8> {
     let mut line = request_prefix(id, run.method.as_str());

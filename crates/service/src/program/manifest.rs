@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::time::{parse_duration, split_unit};
 use mutirao_wire::{MAX_DESCRIPTION, MAX_METHODS, MAX_VERSION, ServiceName, ServiceOffer, quote};
@@ -189,9 +189,11 @@ impl ProgramManifest {
         }
         let mut hash = digest::Context::new(&digest::SHA256);
         let mut buffer = [0; 16 * 1024];
-        let env = Vec::from_iter(self.env.iter().map(|(name, value)| spelled("%: %", &[name, value]).0)).join(", ");
-        let cache = Vec::from_iter(self.cache.iter().map(|(name, time)| spelled("%: %", &[name, time]).0)).join(", ");
-        hash.update(format!("({}, {{{env}}}, {{{cache}}})", spelled("%", &[&self.command]).0).as_bytes());
+        let env =
+            Vec::from_iter(self.env.iter().map(|(name, value)| format_stable("%: %", &[name, value]).0)).join(", ");
+        let cache =
+            Vec::from_iter(self.cache.iter().map(|(name, time)| format_stable("%: %", &[name, time]).0)).join(", ");
+        hash.update(format!("({}, {{{env}}}, {{{cache}}})", format_stable("%", &[&self.command]).0).as_bytes());
         for mut file in self.files().flat_map(File::open) {
             while let Ok(read @ 1..) = file.read(&mut buffer) {
                 hash.update(&buffer[..read]);

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mutirao_os::{FileStamp, remove_all};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::stable_text::format_stable;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
@@ -69,7 +69,7 @@ fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
         return Ok(String::new());
     }
     if found.is_symlink() {
-        return Ok(spelled("link %", &[&fs::read_link(path)?]).0);
+        return Ok(format_stable("link %", &[&fs::read_link(path)?]).0);
     }
     let mut file = File::open(path)?;
     let mut hash = Context::new(&SHA256);
@@ -94,7 +94,7 @@ fn permissions_of(file: &Metadata) -> String {
 }
 
 fn key_of(path: &Path) -> String {
-    spelled("%", &[&path.to_owned()]).0
+    format_stable("%", &[&path.to_owned()]).0
 }
 
 /// Walks the tree below `top` with relative paths, visiting each directory before its entries. `visit` returns whether

@@ -5,9 +5,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use mutirao_wire::conda::Conda;
-use mutirao_wire::setup::Setup;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::conda::CondaEnvironment;
+use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::stable_text::format_stable;
 
 use super::{SetupAccess, SetupKey, SetupLease, contents, locked};
 use crate::{Failure, LocalDataset};
@@ -47,7 +47,7 @@ impl fmt::Debug for JobCondaEnv {
 
 impl JobCondaEnv {
     /// Creates an environment that is not installed yet. For `owner`, see [`SetupAccess::owner`].
-    pub fn new(conda: &Conda, method: &str, owner: String) -> JobCondaEnv {
+    pub fn new(conda: &CondaEnvironment, method: &str, owner: String) -> JobCondaEnv {
         JobCondaEnv { id: conda.id.clone(), owner, method: method.to_owned(), ..JobCondaEnv::default() }
     }
 
@@ -63,8 +63,8 @@ impl JobCondaEnv {
     }
 }
 
-fn run_once_spec() -> Setup {
-    Setup { once: true, ..Setup::default() }
+fn run_once_spec() -> SetupSpec {
+    SetupSpec { once: true, ..SetupSpec::default() }
 }
 
 impl SetupAccess {
@@ -72,7 +72,7 @@ impl SetupAccess {
         // An environment works only at the path at which it was installed.
         let digest = |id: &String| {
             contents::digest_of(
-                spelled("conda (%, %, %)", &[&environment.owner, id, &self.setups.cache_dir]).0.as_bytes(),
+                format_stable("conda (%, %, %)", &[&environment.owner, id, &self.setups.cache_dir]).0.as_bytes(),
             )
         };
         let family = digest(environment.base.get().unwrap_or(&environment.id));

@@ -33,8 +33,8 @@ pub use environment::JobCondaEnv;
 pub use eviction::CacheDisk;
 use mutirao_process::sandbox::SandboxViolation;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::setup::Setup;
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::setup::SetupSpec;
+use mutirao_wire::stable_text::format_stable;
 pub(crate) use products::SetupProducts;
 
 use crate::Failure;
@@ -205,7 +205,7 @@ impl SetupAccess {
     /// The setup's failure, if it failed recently.
     pub(crate) fn acquire(
         &self,
-        setup: &Setup,
+        setup: &SetupSpec,
         python: Option<&str>,
         is_resident: bool,
         is_stopped: impl Fn() -> bool,
@@ -216,7 +216,7 @@ impl SetupAccess {
 
     fn acquire_for(
         &self,
-        setup: &Setup,
+        setup: &SetupSpec,
         key: SetupKey,
         is_stopped: impl Fn() -> bool,
     ) -> Result<Option<SetupLease>, Failure> {
@@ -244,10 +244,16 @@ impl SetupAccess {
 
     /// The cache key of a setup. For a resident command it omits inputs and variables, because that setup updates its
     /// directory itself: Python's packages survive changes to the caller's modules and variables.
-    fn key(&self, setup: &Setup, python: Option<&str>, is_resident: bool, environment: Option<PathBuf>) -> SetupKey {
-        let mut text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
+    fn key(
+        &self,
+        setup: &SetupSpec,
+        python: Option<&str>,
+        is_resident: bool,
+        environment: Option<PathBuf>,
+    ) -> SetupKey {
+        let mut text = format_stable("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
         // A setup's products may contain the path of its conda environment.
-        text.extend(environment.map(|dir| spelled(" in %", &[&dir]).0));
+        text.extend(environment.map(|dir| format_stable(" in %", &[&dir]).0));
         text.extend(self.environment.as_ref().map(|environment| &*environment.id));
         let mut version = String::new();
         if !is_resident {
@@ -280,7 +286,7 @@ impl SetupEntry {
         if let SetupState::Ready(products) = &self.state { Some(Arc::clone(products)) } else { None }
     }
 
-    fn can_serve(&self, setup: &Setup, key: &SetupKey) -> bool {
+    fn can_serve(&self, setup: &SetupSpec, key: &SetupKey) -> bool {
         let has_same_inputs = self.key.family == key.family && self.key.version == key.version;
         match self.state {
             SetupState::Modified => false,
@@ -304,7 +310,7 @@ fn stored_fingerprint(root: &Path, version: &str) -> Option<u64> {
 
 impl SetupTable {
     /// The index of a directory that another job may use or wait for.
-    fn find(&self, setup: &Setup, key: &SetupKey) -> Option<usize> {
+    fn find(&self, setup: &SetupSpec, key: &SetupKey) -> Option<usize> {
         let is_unshared = self.unshared.contains(key);
         self.dirs.iter().position(|entry| entry.can_serve(setup, key) && !(is_unshared && entry.users > 0))
     }
@@ -496,7 +502,7 @@ mod tests {
                 job_files: OnceLock::new(),
                 environment: None,
             };
-            access.acquire(&Setup::default(), None, false, || true)
+            access.acquire(&SetupSpec::default(), None, false, || true)
         }
 
         /// The lease of a job, and whether it had to run the setup.

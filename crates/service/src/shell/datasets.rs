@@ -70,7 +70,7 @@ impl ShellService {
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
         let has_directory = spec.resident.as_ref().is_none_or(|resident| resident.has_outputs);
-        if spec.states_visible_datasets() && (datasets_of(context).is_empty() || !has_directory) {
+        if spec.specifies_visible_datasets() && (datasets_of(context).is_empty() || !has_directory) {
             return Err(Failure::refused(
                 "a command with `datasets` must be a job with FILES, and not resident without `has_outputs`",
             ));

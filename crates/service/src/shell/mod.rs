@@ -27,7 +27,7 @@ use mutirao_process::tree::{self, Handle, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::STDIN_FILE;
-use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
+use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{Json, ServiceOffer, shell};
 use serde_json::Value;
@@ -88,10 +88,10 @@ impl Service for ShellService {
                 "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
             );
         }
-        let methods: &[&str] = match self.policy_for(GUEST) {
-            Some(policy) if policy.has_network => &["run", GUEST, CIRCLE],
-            Some(_) => &["run", GUEST, ISOLATED, CIRCLE],
-            None if takes_guests => &["run", GUEST],
+        let methods: &[&str] = match self.policy_for(GUEST_METHOD) {
+            Some(policy) if policy.has_network => &["run", GUEST_METHOD, CIRCLE_METHOD],
+            Some(_) => &["run", GUEST_METHOD, ISOLATED_METHOD, CIRCLE_METHOD],
+            None if takes_guests => &["run", GUEST_METHOD],
             None => &["run"],
         };
         super::builtin::offer("shell", methods, &[])
@@ -102,7 +102,11 @@ impl Service for ShellService {
     }
 
     fn capabilities(&self) -> Vec<String> {
-        crate::pythons::default_python_names(self.policy_for("run"), self.policy_for(GUEST), self.policy_for(CIRCLE))
+        crate::pythons::default_python_names(
+            self.policy_for("run"),
+            self.policy_for(GUEST_METHOD),
+            self.policy_for(CIRCLE_METHOD),
+        )
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
@@ -137,7 +141,7 @@ pub fn sandboxing_shell(mut policy: SandboxPolicy, private: &[PathBuf]) -> Resul
 impl ShellService {
     fn run_spec(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
         let work = || {
-            if spec.states_preparation() {
+            if spec.specifies_setup_or_resident() {
                 return self.run_with_setup(method, spec, context);
             }
             let prepared = self.prepare_command(build_run_command(spec, context)?, method, spec, context)?;
@@ -151,8 +155,8 @@ impl ShellService {
         let policy = self.sandbox_policy.as_ref()?;
         match method {
             _ if self.sandbox_error.is_some() => None,
-            CIRCLE => Some(&self.without_grants),
-            GUEST | ISOLATED => Some(policy),
+            CIRCLE_METHOD => Some(&self.without_grants),
+            GUEST_METHOD | ISOLATED_METHOD => Some(policy),
             _ => policy.applies_to_all.then_some(policy),
         }
     }
@@ -282,7 +286,7 @@ fn tree_options(sandbox: Option<&SandboxSpec>, context: &Context) -> TreeOptions
         is_measured: true,
         is_detached: true,
         // A guest's sandbox sets the priority itself.
-        is_low_priority: context.0.grant.as_ref().is_some_and(|grant| grant.yields)
+        is_low_priority: context.0.grant.as_ref().is_some_and(|grant| grant.is_low_priority)
             && !sandbox.is_some_and(|sandbox| sandbox.is_guest),
         memory: sandbox.map(|sandbox| sandbox.memory).or(context.memory_limit()),
         ..TreeOptions::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))

@@ -9,9 +9,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_process::tree::TreeExit;
-use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
-use mutirao_wire::slots::{DOUBT, ISOLATED};
-use mutirao_wire::terminal::{DIFFERENCES, Differences};
+use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
+use mutirao_wire::slots::{ISOLATED_METHOD, SANDBOX_VIOLATION};
+use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ pub(super) struct OutputCollector<'a> {
     pub(super) denial_scanner: DenialScanner,
     pub(super) held: HeldOutput,
     /// How the command's environment differs from the submitter's terminal.
-    pub(super) differences: Differences,
+    pub(super) differences: TerminalDifferences,
     /// Why the master should rerun the job in its own lab.
     rerun_reason: Option<String>,
     max_kept: usize,
@@ -64,7 +64,7 @@ impl<'a> OutputCollector<'a> {
             reserved: 0,
             denial_scanner: DenialScanner::default(),
             held: HeldOutput::default(),
-            differences: Differences::default(),
+            differences: TerminalDifferences::default(),
             rerun_reason: None,
             max_kept: kept,
             streams,
@@ -131,7 +131,7 @@ impl<'a> OutputCollector<'a> {
     ) -> Option<String> {
         self.held.has_violation = Some(!violations.is_empty());
         // Be strict with a speculative attempt, whose job also runs elsewhere.
-        let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED;
+        let is_strict = self.denial_scanner.has_found || self.context.0.run.method.as_str() == ISOLATED_METHOD;
         let failure = denial::explain(denied, violations, is_strict);
         if denied.is_none()
             && let Some(why) = denial::describe(violations)
@@ -163,9 +163,9 @@ impl<'a> OutputCollector<'a> {
             }
             self.add_checkpoint_gaps(&mut result);
             if let Some(why) = &self.rerun_reason {
-                result[DOUBT] = why.as_str().into();
+                result[SANDBOX_VIOLATION] = why.as_str().into();
             }
-            if self.differences != Differences::default() {
+            if self.differences != TerminalDifferences::default() {
                 result[DIFFERENCES] = json!(self.differences);
             }
             if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
@@ -183,7 +183,7 @@ impl<'a> OutputCollector<'a> {
     /// Adds to a result the output that the checkpoint does not cover, and the checkpoint paths that never appeared.
     fn add_checkpoint_gaps(&self, result: &mut Value) {
         let Some(workspace) = self.workspace() else { return };
-        if let Some(unsaved) = workspace.unsaved_outputs.get().filter(|unsaved| **unsaved != Unkept::default()) {
+        if let Some(unsaved) = workspace.unsaved_outputs.get().filter(|unsaved| **unsaved != UnsavedOutput::default()) {
             result[INCOMPLETE] = json!(unsaved);
         }
         let unseen = workspace.checkpoint.as_ref().map(|checkpoint| checkpoint.never_seen()).unwrap_or_default();

@@ -16,7 +16,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_process::cgroup::oom_kills;
 use mutirao_process::tree::{self, ProcessTree, TreeExit, spawn_small_thread};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::command::{CommandSpec, Resident};
+use mutirao_wire::command::{CommandSpec, ResidentRequest};
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED};
 use mutirao_wire::{Stream, abridge};
@@ -101,7 +101,7 @@ enum IdlePolicy {
 }
 
 impl IdlePolicy {
-    fn of(resident: &Resident, is_sandboxed: bool) -> IdlePolicy {
+    fn of(resident: &ResidentRequest, is_sandboxed: bool) -> IdlePolicy {
         let time = resident.idle_ms.map_or(IDLE_TIMEOUT, Duration::from_millis);
         match &resident.while_exists {
             _ if is_sandboxed => IdlePolicy::For(time.min(MAX_SANDBOXED_IDLE)),
@@ -164,7 +164,7 @@ impl ResidentPool {
     /// Runs a job in an idle process with a matching key, or in a new process.
     pub(super) fn serve(
         &self,
-        resident: &Resident,
+        resident: &ResidentRequest,
         spec: &CommandSpec,
         lease: &SetupLease,
         context: &Context,
@@ -332,7 +332,7 @@ impl ResidentProcess {
     /// kills before the job.
     fn serve(
         mut self,
-        resident: &Resident,
+        resident: &ResidentRequest,
         caller_dir: Option<&str>,
         kills: Option<u64>,
         context: &Context,
@@ -463,7 +463,7 @@ impl ResidentProcess {
 
     fn exchange(
         &mut self,
-        resident: &Resident,
+        resident: &ResidentRequest,
         inputs: Option<&Path>,
         outputs: &mut OutputCollector<'_>,
     ) -> io::Result<ResidentReply> {
@@ -598,7 +598,7 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let dir = TempDir::new().unwrap();
         let while_exists = Some(dir.path().display().to_string());
-        let resident = Resident { idle_ms: Some(3_600_000), while_exists, ..Resident::default() };
+        let resident = ResidentRequest { idle_ms: Some(3_600_000), while_exists, ..ResidentRequest::default() };
         assert!(IdlePolicy::of(&resident, true).left_after(MAX_SANDBOXED_IDLE).is_zero());
         let idle_policy = IdlePolicy::of(&resident, false);
         assert!(!idle_policy.left_after(2 * hour).is_zero());

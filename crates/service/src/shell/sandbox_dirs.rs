@@ -6,7 +6,7 @@ use std::{env, fs, io};
 
 use mutirao_process::sandbox::{SandboxPolicy, SandboxSpec, homes_dir, missing_namespaces};
 use mutirao_wire::files::OUTPUT_FILE;
-use mutirao_wire::slots::{CIRCLE, GUEST, ISOLATED};
+use mutirao_wire::slots::{CIRCLE_METHOD, GUEST_METHOD, ISOLATED_METHOD};
 use mutirao_wire::text::bytes_text;
 use tempfile::TempDir;
 
@@ -73,7 +73,7 @@ impl SandboxDirs {
         run.0.cap_memory(for_slots(policy.limits.memory));
         let home = private_dir_in(&homes_dir())?;
         command.env("HOME", home.path()).env("TMPDIR", home.path());
-        let may_run_unsandboxed = matches!(method, GUEST | CIRCLE | ISOLATED);
+        let may_run_unsandboxed = matches!(method, GUEST_METHOD | CIRCLE_METHOD | ISOLATED_METHOD);
         if may_run_unsandboxed {
             // Denials are recognised by their English messages. `LANGUAGE` affects only messages, not number formats or
             // sorting.
@@ -89,7 +89,7 @@ impl SandboxDirs {
             shared: policy.shared.clone(),
             devices: Vec::new(),
             has_network: policy.has_network,
-            is_guest: matches!(method, GUEST | CIRCLE),
+            is_guest: matches!(method, GUEST_METHOD | CIRCLE_METHOD),
             may_run_unsandboxed,
             memory: memory.max(for_slots(policy.limits.default_memory)),
             disk: for_slots(policy.limits.disk),

@@ -9,9 +9,9 @@ use std::process::Command;
 use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::sandbox::{SandboxSpec, SandboxViolation};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::command::{CONFINED_VARIABLE, CommandSpec};
+use mutirao_wire::command::{CommandSpec, SANDBOXED_VARIABLE};
 use mutirao_wire::quote;
-use mutirao_wire::terminal::{Differences, SEND_DIRECTORY};
+use mutirao_wire::terminal::{SEND_DIRECTORY, TerminalDifferences};
 
 use super::{SandboxDirs, ShellService, command_of, conda, slurm, terminal};
 use crate::{Context, Failure, SlurmAllocation, locale, set_pwd, set_unless_given};
@@ -23,7 +23,7 @@ pub(super) struct PreparedCommand {
     pub(super) sandbox_dirs: Option<SandboxDirs>,
     /// The worker writes these lines to the standard error of the job before the command starts.
     pub(super) warnings: String,
-    pub(super) differences: Differences,
+    pub(super) differences: TerminalDifferences,
     /// The sandbox violations of the command's setup, which apply to every job that uses it.
     pub(super) violations: Vec<SandboxViolation>,
     /// The job's private subdirectories in the scratch directories of a Slurm allocation.
@@ -32,7 +32,7 @@ pub(super) struct PreparedCommand {
 
 impl PreparedCommand {
     pub(super) fn new(command: Command, sandbox_dirs: Option<SandboxDirs>) -> PreparedCommand {
-        let differences = Differences::default();
+        let differences = TerminalDifferences::default();
         PreparedCommand {
             command,
             sandbox_dirs,
@@ -102,7 +102,7 @@ impl ShellService {
         }
         set_pwd(&mut command);
         // Set this last and unconditionally, so that neither the job nor its conda environment can override it.
-        command.env(CONFINED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
+        command.env(SANDBOXED_VARIABLE, if sandbox_dirs.is_some() { "1" } else { "0" });
         let mut prepared = PreparedCommand::new(command, sandbox_dirs);
         if let Some(allocation) = SlurmAllocation::current() {
             let entered = prepared.set_slurm_variables(allocation, spec, context);

@@ -11,7 +11,9 @@ use std::{env, io};
 use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::terminal::{ENVIRONMENTS, MAX_NAMES, Terminal, Variables, checksum, is_inherited, setting};
+use mutirao_wire::terminal::{
+    ENVIRONMENTS, InheritedVariables, MAX_NAMES, TerminalSnapshot, checksum, is_inherited, setting_checksum,
+};
 
 use super::PreparedCommand;
 use crate::{Context, Failure, locale, set_unless_given};
@@ -33,7 +35,7 @@ pub(super) fn inherit(
     command: &mut Command,
     spec: &CommandSpec,
     context: &Context,
-) -> Result<Option<Variables>, Failure> {
+) -> Result<Option<InheritedVariables>, Failure> {
     if spec.inherited.is_none() {
         return Ok(None);
     }
@@ -81,7 +83,7 @@ impl PreparedCommand {
 
     /// Records how the command's environment differs from the submitter's terminal. Fails if the command would expand a
     /// missing variable.
-    pub(super) fn compare_with(&mut self, terminal: &Terminal, context: &Context) -> Result<(), Failure> {
+    pub(super) fn compare_with(&mut self, terminal: &TerminalSnapshot, context: &Context) -> Result<(), Failure> {
         let is_missing = |name: &&String| self.variable(name).is_none();
         let missing = reportable_names(terminal.required.iter().filter(is_missing));
         if !missing.is_empty() {
@@ -104,7 +106,7 @@ impl PreparedCommand {
             ));
         }
         self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));
-        let differs = |name: &&String| setting(name, &|name| self.variable(name)) != terminal.settings[*name];
+        let differs = |name: &&String| setting_checksum(name, &|name| self.variable(name)) != terminal.settings[*name];
         self.differences.settings = reportable_names(terminal.settings.keys().filter(differs));
         if terminal.boot == Some(boot_id()) && self.sandbox().is_none() {
             let differs =
@@ -121,7 +123,7 @@ impl PreparedCommand {
         Ok(())
     }
 
-    fn compare_directory(&mut self, terminal: &Terminal) {
+    fn compare_directory(&mut self, terminal: &TerminalSnapshot) {
         let (Some(expected), Some(dir)) = (terminal.directory, self.command.get_current_dir()) else { return };
         let is_same = directory_id(dir).and_then(|own| own.is_same(expected));
         if is_same == Some(true) {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::setup::{SETUP_FAILED, Setup, time_limit};
+use mutirao_wire::setup::{SETUP_FAILED, SetupSpec, time_limit};
 use mutirao_wire::time::spoken;
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ pub(super) fn unusable_dir(error: io::Error) -> Failure {
 
 impl ShellService {
     pub(super) fn run_with_setup(&self, method: &str, spec: &CommandSpec, context: &Context) -> Result<Value, Failure> {
-        let setup = spec.check_preparation().map_err(Failure::refused)?;
+        let setup = spec.check_setup().map_err(Failure::refused)?;
         let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
             return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
         };
@@ -88,7 +88,7 @@ impl ShellService {
     fn prepare(
         &self,
         access: &SetupAccess,
-        setup: &Setup,
+        setup: &SetupSpec,
         method: &str,
         spec: &CommandSpec,
         context: &Context,
@@ -139,7 +139,7 @@ impl ShellService {
     /// `hit_oom` if the OOM killer may have hit it.
     fn run_setup(
         &self,
-        setup: &Setup,
+        setup: &SetupSpec,
         method: &str,
         spec: &CommandSpec,
         lease: &SetupLease,

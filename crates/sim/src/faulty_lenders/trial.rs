@@ -8,9 +8,9 @@ use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FETCHED, FETCHING};
-use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED, SlotMessage};
+use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED_METHOD, SlotMessage};
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::{Attempt, Body, JobStatus, Json, Progress, decode};
+use mutirao_wire::{Attempt, AttemptProgress, Body, JobStatus, Json, decode};
 use serde_json::json;
 
 use super::{BorrowingCase, LenderDefect, LenderOutage, SECOND};
@@ -178,7 +178,7 @@ impl BorrowingTrial<'_> {
             let incarnation = self.world.machines[worker].incarnation;
             if let Output::Start(run) = order {
                 let duration = Duration::from_micros(run.params.value()["MICROS"].as_u64().unwrap());
-                let speculative_since = (run.method.as_str() == ISOLATED).then_some(now);
+                let speculative_since = (run.method.as_str() == ISOLATED_METHOD).then_some(now);
                 let command = SimCommand {
                     attempt: run.attempt.unwrap(),
                     duration,
@@ -221,7 +221,7 @@ impl BorrowingTrial<'_> {
 
     fn report(&mut self, key: RunKey, text: &str) -> InvariantResult {
         let attempt = self.commands[&key].attempt.clone();
-        self.deliver(key.0, CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
+        self.deliver(key.0, CoreInput::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
     }
 
     fn handle_event(&mut self, event: TrialEvent) -> InvariantResult {

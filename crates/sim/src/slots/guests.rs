@@ -5,7 +5,7 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{LinkId, Run};
-use mutirao_wire::slots::{Ending, SlotMessage};
+use mutirao_wire::slots::{GuestOutcome, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, EventKind, Json, ServerId};
 
@@ -55,7 +55,7 @@ impl GuestOracle {
                     .insert((host, order.attempt.clone()), (link, uncounted_attempts(host, &order.attempt, world)));
             }
             Some((_, SlotMessage::Stop { attempt, .. })) => _ = self.borrowed.remove(&(host, attempt.clone())),
-            Some((_, SlotMessage::Ended(ended))) if ended.ending == Ending::Returned => {
+            Some((_, SlotMessage::Ended(ended))) if ended.ending == GuestOutcome::Returned => {
                 self.returned.insert((ended.attempt.clone(), ended.worker.clone()));
             }
             _ => {}

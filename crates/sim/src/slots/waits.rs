@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::slots::{Ending, SlotMessage};
+use mutirao_wire::slots::{GuestOutcome, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, ServiceName, WorkerState, WorkerView};
 
@@ -77,7 +77,7 @@ impl WaitOracle {
             self.services.insert(order.attempt.clone(), order.service.clone());
         }
         if let Some((_, SlotMessage::Ended(ended))) = observation.slots_received()
-            && ended.ending == Ending::Nok
+            && ended.ending == GuestOutcome::Nok
             && let Some(service) = self.services.get(&ended.attempt)
             && let Some(worker) = worker_of(ended.worker.as_str())
         {

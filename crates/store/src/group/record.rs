@@ -2,7 +2,7 @@
 
 use mutirao_state_machine::{GroupWrite, Membership, StoredGroup};
 use mutirao_wire::{
-    Command, GroupId, JsonReader, LedgerEntry, LedgerItem, Object, RaftId, ServerId, SnapshotHead, VoterSets,
+    Command, GroupId, JsonReader, LedgerEntry, LedgerItem, ObjectWriter, RaftId, ServerId, SnapshotHead, VoterSets,
     push_object,
 };
 
@@ -103,7 +103,7 @@ fn write_snapshot(head: &SnapshotHead, text: &str, out: &mut String) {
     });
 }
 
-fn write_line(word: &str, out: &mut String, fields: impl FnOnce(Object<'_>) -> Object<'_>) {
+fn write_line(word: &str, out: &mut String, fields: impl FnOnce(ObjectWriter<'_>) -> ObjectWriter<'_>) {
     push_object(out, |outer| outer.object(word, |object| fields(object).close()).close());
     out.push('\n');
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use mutirao_lab::LabResult;
 use mutirao_slurm::commands::last_lines;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::terminal::{MODULES, function_in, is_listed};
+use mutirao_wire::terminal::{MODULES, exported_function_name, is_listed};
 use serde::{Deserialize, Serialize};
 
 /// The variables that tell the `module` command where to find its files.
@@ -96,6 +96,6 @@ impl EnvModules {
 /// Builds a `BASH_ENV` script that defines the shell functions exported in `variables`. Dash strips them from the
 /// environment, so a bash script started through `sh -c` would not see them.
 pub(super) fn function_definitions(variables: &SortedMap<String, String>) -> String {
-    let functions = variables.iter().filter_map(|(name, body)| Some((function_in(name)?, body)));
+    let functions = variables.iter().filter_map(|(name, body)| Some((exported_function_name(name)?, body)));
     functions.map(|(name, body)| format!("{name} {body}\nexport -f {name}\n")).collect()
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use memchr::memmem;
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::text::to_utf8;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
@@ -91,7 +91,7 @@ pub(super) struct TlsConfigs {
     pub(super) server: Option<Arc<ServerConfig>>,
     /// The client configuration. `None` without a CA.
     pub(super) client: Option<Arc<ClientConfig>>,
-    pub(super) lifetimes: Arc<[Lifetime]>,
+    pub(super) lifetimes: Arc<[CredentialLifetime]>,
 }
 
 impl TlsConfigs {

@@ -1,6 +1,6 @@
 //! Reads the validity periods of certificates. The TLS library checks these dates, but does not expose them.
 
-use mutirao_wire::expiry::{CredentialKind, Lifetime};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -9,7 +9,7 @@ const VERSION_TAG: u8 = 0xA0;
 
 /// The validity period, issuer and subject of a certificate. The names are in DER.
 pub(super) struct CertificateInfo {
-    pub(super) lifetime: Lifetime,
+    pub(super) lifetime: CredentialLifetime,
     issuer: Vec<u8>,
     subject: Vec<u8>,
 }
@@ -21,7 +21,7 @@ impl CertificateInfo {
         fields.retain(|field| field.first() != Some(&VERSION_TAG));
         let [_serial, _algorithm, issuer, validity, subject, ..] = &fields[..] else { return None };
         let [begins, expires] = &elements(validity)?[..] else { return None };
-        let lifetime = Lifetime::new(CredentialKind::Certificate, seconds(begins), seconds(expires)?);
+        let lifetime = CredentialLifetime::new(CredentialKind::Certificate, seconds(begins), seconds(expires)?);
         Some(CertificateInfo { lifetime, issuer: issuer.clone(), subject: subject.clone() })
     }
 }
@@ -41,12 +41,12 @@ fn seconds(time: &[u8]) -> Option<u64> {
 ///
 /// If there are several CAs, the chain's issuer is used, or else the one that expires last. An obsolete CA therefore
 /// causes no warning.
-pub(super) fn lifetimes(chain: &[u8], authorities: &[u8]) -> Vec<Lifetime> {
+pub(super) fn lifetimes(chain: &[u8], authorities: &[u8]) -> Vec<CredentialLifetime> {
     let read = |pem| CertificateDer::pem_slice_iter(pem).filter_map(|it| CertificateInfo::read(&it.ok()?));
     let chain: Vec<CertificateInfo> = read(chain).collect();
     let is_issuer = |authority: &CertificateInfo| chain.iter().any(|it| it.issuer == authority.subject);
     let authority = read(authorities).max_by_key(|it| (is_issuer(it), it.lifetime.expires));
-    let authority = authority.map(|it| Lifetime { kind: CredentialKind::Authority, ..it.lifetime });
+    let authority = authority.map(|it| CredentialLifetime { kind: CredentialKind::Authority, ..it.lifetime });
     chain.into_iter().map(|it| it.lifetime).min_by_key(|it| it.expires).into_iter().chain(authority).collect()
 }
 

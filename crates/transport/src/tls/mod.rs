@@ -29,7 +29,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 pub use errors::explain;
 use mio::net::TcpStream;
 use mutirao_wire::Host;
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 pub use stream::TlsStream;
@@ -169,7 +169,7 @@ impl Certificates {
 
     /// The validity periods of the certificate and the CA, with empty holders.
     #[doc(hidden)]
-    pub fn lifetimes(&self) -> Vec<Lifetime> {
+    pub fn lifetimes(&self) -> Vec<CredentialLifetime> {
         self.configs().lifetimes.to_vec()
     }
 
@@ -259,7 +259,7 @@ fn reload(shared: &Weak<CertificateState>, ended: &Receiver<()>, loaded: PemCont
             Certificates(Arc::clone(&shared)).lifetimes().into_iter().zip(paths).zip(&mut warned)
         {
             warned.warn_if_due(
-                &lifetime.of(&format!("this process ({})", path.display())),
+                &lifetime.with_holder(&format!("this process ({})", path.display())),
                 mutirao_os::wall_clock().as_secs(),
             );
         }

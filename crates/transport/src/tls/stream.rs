@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 
 use mio::net::TcpStream;
-use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::expiry::CredentialLifetime;
 use rustls::{Connection, Error};
 
 use super::dates::CertificateInfo;
@@ -170,7 +170,7 @@ impl Transport for TlsStream<TcpStream> {
         self.tls.is_handshaking()
     }
 
-    fn peer_lifetime(&self) -> Option<Lifetime> {
+    fn peer_lifetime(&self) -> Option<CredentialLifetime> {
         Some(CertificateInfo::read(self.tls.peer_certificates()?.first()?)?.lifetime)
     }
 

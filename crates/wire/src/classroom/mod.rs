@@ -1,4 +1,4 @@
-//! Messages that only programs of the classroom use, beside generation 2026/2 in `course`.
+//! Messages used only by classroom programs. Those of generation 2026/2 are in `course`.
 
 pub(crate) mod piggyback;
 pub(crate) mod report;

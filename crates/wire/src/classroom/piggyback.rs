@@ -1,9 +1,10 @@
-//! A variant of 2026/1 in which the answer to a worker's heartbeat carries its task. See docs/protocol/variants.md.
+//! A variant of the 2026/1 classroom protocol in which tasks are piggybacked on heartbeat answers. See
+//! docs/protocol/variants.md.
 
-use crate::declaration::fields::Fields;
-use crate::{Body, Json, MAX_JSON_BYTES, Object, ServerId};
+use crate::declaration::fields::LineFields;
+use crate::{Body, Json, MAX_JSON_BYTES, ObjectWriter, ServerId};
 
-/// A line of the variant in which tasks come with the answers to heartbeats.
+/// A message of the protocol variant that piggybacks tasks on heartbeat answers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Piggyback {
     /// `HEARTBEAT` with this `WORKER_ID`, which asks for a task.
@@ -15,13 +16,14 @@ pub enum Piggyback {
 }
 
 impl Piggyback {
-    /// `None` if the line is not of this variant, or has keys that give it a meaning in another.
-    pub(crate) fn read(fields: &Fields) -> Option<Piggyback> {
+    /// Parses a message of this variant. Returns `None` for any other line, including one with keys that belong to
+    /// another dialect.
+    pub(crate) fn read(fields: &LineFields) -> Option<Piggyback> {
         let json = |key| fields.raw(key).filter(|raw| raw.len() <= MAX_JSON_BYTES).map(Json::trusted);
-        if fields.stands("HAS_TASK") && fields.text("TASK") == Some("HEARTBEAT_ACK") {
+        if fields.has_key("HAS_TASK") && fields.text("TASK") == Some("HEARTBEAT_ACK") {
             return Some(Piggyback::Ack(if fields.flag("HAS_TASK")? { Some(json("DATA")?) } else { None }));
         }
-        let number = || ServerId::new(fields.whole("WORKER_ID")?.to_string());
+        let number = || ServerId::new(fields.integer("WORKER_ID")?.to_string());
         let worker = fields.text("WORKER_ID").map_or_else(number, ServerId::new)?;
         let others = ["SERVER_UUID", "SERVER_ID", "WORKER_UUID", "RESPONSE", "JOB_ID", "KEY", "ID"];
         match fields.text("TASK").filter(|_| others.iter().all(|key| fields.is_absent(key)))? {
@@ -31,9 +33,9 @@ impl Piggyback {
         }
     }
 
-    /// Appends the line, newline included. Like every answer to a heartbeat, that of this node has its id, `own`.
+    /// Appends the line, including its newline. A heartbeat answer includes this node's id, `own`, as in every dialect.
     pub(crate) fn write(&self, own: Option<&ServerId>, out: &mut Vec<u8>) {
-        let line = Object::begin(out);
+        let line = ObjectWriter::begin(out);
         match self {
             Piggyback::Heartbeat(worker) => line.text("WORKER_ID", worker.as_str()).text("TASK", "HEARTBEAT").end(),
             Piggyback::Ack(task) => {

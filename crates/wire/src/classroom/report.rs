@@ -1,10 +1,9 @@
 //! The report for a supervisor: a program that watches all masters of a classroom. A master sends it one JSON object
 //! every ten seconds.
 //!
-//! The report is not a message of the protocol. Nobody answers it, and a node never reads one. The supervisor
-//! determines its format. [`MasterReport`] contains what the core knows at one moment. It comes from the functions that
-//! also answer `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES`. The code around the core adds measurements of the
-//! machine and the current time. [`crate::encode_report`] writes the line.
+//! The report is one-way and not part of the protocol; the supervisor defines its format. The core supplies a
+//! [`MasterReport`], built by the functions that also answer `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES`. The
+//! runtime adds the machine's metrics and the current time, and [`crate::encode_report`] serialises it.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,37 +12,37 @@ use uuid::Uuid;
 
 use crate::{Permille, ServerId};
 
-/// One report.
+/// One periodic report to the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Report {
-    /// The figures of the master.
+    /// The master's statistics.
     pub master: MasterReport,
     /// `performance.system`: measurements of the master's machine.
     pub machine: MachineReport,
-    /// `timestamp`: when the figures were taken, as the time since 1970 in UTC.
+    /// `timestamp`: when the report was created, as the time since the Unix epoch.
     pub taken: Duration,
     /// `message_id`: a new uuid v4 for each report.
     pub message_id: Uuid,
 }
 
-/// The figures of a master at one moment.
+/// A snapshot of a master's statistics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct MasterReport {
-    /// `server_uuid`.
+    /// `server_uuid`: the master's id.
     pub server_id: ServerId,
     /// `cpu.usage_percent`: CPU use of the machine, averaged over some seconds, as in `LOAD`.
     pub cpu: Permille,
-    /// `farm_state.workers`.
+    /// `farm_state.workers`: worker statistics.
     pub workers: WorkersReport,
-    /// `farm_state.tasks`.
+    /// `farm_state.tasks`: job statistics.
     pub tasks: TasksReport,
-    /// `config_thresholds`.
+    /// `config_thresholds`: the master's load thresholds.
     pub thresholds: ThresholdsReport,
     /// `neighbors`: the masters in the registry, sorted by key, as in `NODES`.
     pub neighbours: Vec<NeighbourReport>,
 }
 
-/// The workers of a master. A foreign worker counts as one slot.
+/// The workers of a master. A third-party worker counts as one slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct WorkersReport {
     /// `total_registered`: all workers that `WORKERS` lists, including borrowed ones.
@@ -52,37 +51,37 @@ pub struct WorkersReport {
     pub utilization: Permille,
     /// `workers_alive`: workers that are not AWAY.
     pub alive: u64,
-    /// `workers_idle`: workers that are IDLE: they run nothing and take new work.
+    /// `workers_idle`: the number of IDLE workers, which have no jobs and accept new ones.
     pub idle: u64,
-    /// `workers_failed`: workers that are QUARANTINED, because they failed fast while others succeeded, or AWAY,
-    /// because they are silent. A worker that is silent for so long that it counts as lost is no longer registered.
+    /// `workers_failed`: workers that are QUARANTINED (they failed fast while others succeeded) or AWAY (unresponsive).
+    /// A worker that has been unresponsive long enough to count as lost is no longer registered.
     pub failed: u64,
-    /// `workers_home`: the master's own workers that are with it, as `LOCAL` in `LOANS`.
+    /// `workers_home`: the master's own workers that are not lent out, as `LOCAL` in `LOANS`.
     pub home: u64,
     /// `workers_available_capacity`: jobs that the master could hand out now. This is the number of free slots of
     /// workers that are IDLE or BUSY.
     pub available: u64,
-    /// `borrowed_workers`, `workers_borrowed`, `workers_received`: one item for each worker that is not with its owner.
-    /// Workers that this master lends come first.
+    /// `borrowed_workers`, `workers_borrowed`, `workers_received`: one item for each lent or borrowed worker. Lent
+    /// workers come first.
     pub away_from_home: Vec<BorrowedWorker>,
 }
 
-/// A worker that is not with its owner.
+/// A lent or borrowed worker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BorrowedWorker {
-    /// `direction`: `out` (true) for a worker of this master that is promised, on its way, or with a borrower. `in`
-    /// (false) for a worker of another master that is here.
+    /// `direction`: `out` (true) for a worker of this master that is promised to, moving to or working for a borrower.
+    /// `in` (false) for a worker borrowed from another master.
     pub out: bool,
-    /// `peer_uuid`: the other master. This is its id, or the name that it or its worker uses.
+    /// `peer_uuid`: the other master's id, or the name by which it or its worker refers to it.
     pub peer: String,
 }
 
-/// The jobs of a master.
+/// A master's job statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub struct TasksReport {
-    /// `tasks_pending`: jobs that wait for a worker, as `PENDING` in `LOAD`.
+    /// `tasks_pending`: the number of jobs waiting for a worker, like `PENDING` in `LOAD`.
     pub pending: u64,
-    /// `tasks_running`: jobs that run, as `RUNNING` in `LOAD`.
+    /// `tasks_running`: the number of running jobs, like `RUNNING` in `LOAD`.
     pub running: u64,
     /// `tasks_completed`: jobs that ended OK. Includes those in `JOBS` and those whose results the master has deleted
     /// since it started.
@@ -94,15 +93,15 @@ pub struct TasksReport {
     pub oldest: Duration,
 }
 
-/// The thresholds at which a master acts.
+/// A master's load thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ThresholdsReport {
-    /// `max_task`: with more pending jobs than this, the master asks for workers. The option `--capacity`.
+    /// `max_task` (`--capacity`): the number of pending jobs above which the master requests workers.
     pub max_tasks: u64,
-    /// `release_task`: with fewer pending jobs than this, the master returns borrowed workers. The option `--release`.
+    /// `release_task` (`--release`): the number of pending jobs below which the master returns borrowed workers.
     pub release_tasks: u64,
-    /// `warn_cpu_percent`: with a higher CPU use than this, the master redirects clients. The option `--cpu-threshold`;
-    /// 100 if it never redirects.
+    /// `warn_cpu_percent` (`--cpu-threshold`): the CPU use above which the master redirects clients, or 100 if it never
+    /// does.
     pub warn_cpu: Permille,
     /// `warn_memory_percent`: always 100, because a master never acts on its memory use.
     pub warn_memory: Permille,
@@ -115,12 +114,12 @@ pub struct NeighbourReport {
     pub server: String,
     /// `status`: `available` (true) if the other master is ALIVE, else `unavailable`.
     pub available: bool,
-    /// `last_heartbeat`: when the other master last answered, as the time before [`Report::taken`]. `None`, which is
-    /// `null` on the wire, if it never answered.
+    /// `last_heartbeat`: how long before [`Report::taken`] the other master last answered. `None` (`null` on the wire)
+    /// if it never has.
     pub silent: Option<Duration>,
 }
 
-/// Measurements of the machine.
+/// System metrics of the master's machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct MachineReport {
     /// `hostname`.
@@ -130,11 +129,11 @@ pub struct MachineReport {
     /// `load_average_1m`, in thousandths: number of processes that run or are ready to run, averaged over one minute.
     /// Zero on systems that do not measure it.
     pub load_1m: u64,
-    /// `load_average_5m`, in thousandths: the same number, averaged over five minutes.
+    /// `load_average_5m`, in thousandths: the five-minute load average.
     pub load_5m: u64,
-    /// `cpu.count_logical`.
+    /// `cpu.count_logical`: the number of logical cores.
     pub logical_cores: u64,
-    /// `cpu.count_physical`. The number of logical cores if it is not known.
+    /// `cpu.count_physical`: the number of physical cores, or of logical cores if that is unknown.
     pub physical_cores: u64,
     /// `memory.total_mb`. In bytes here, in units of 2^20 bytes on the wire.
     pub memory_total: u64,
@@ -156,18 +155,18 @@ pub struct Iso8601(pub Duration);
 impl fmt::Display for Iso8601 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Days in 400 years, after which the calendar repeats.
-        const CYCLE: u64 = 146_097;
+        const DAYS_PER_CYCLE: u64 = 146_097;
         let seconds = self.0.as_secs();
         // Here a year begins in March, so that a leap day is its last day.
         let days = seconds / 86_400 + 719_468;
-        let day = days % CYCLE;
-        let year = (day - day / 1460 + day / 36_524 - day / (CYCLE - 1)) / 365;
+        let day = days % DAYS_PER_CYCLE;
+        let year = (day - day / 1460 + day / 36_524 - day / (DAYS_PER_CYCLE - 1)) / 365;
         let day_of_year = day - (365 * year + year / 4 - year / 100);
-        // The five months from March have 153 days, and so have the five months from August.
+        // March to July and August to December both have 153 days.
         let month = (5 * day_of_year + 2) / 153;
         let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
         let (month, next) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-        let year = year + days / CYCLE * 400 + next;
+        let year = year + days / DAYS_PER_CYCLE * 400 + next;
         let hour = seconds / 3600 % 24;
         let minute = seconds / 60 % 60;
         let second = seconds % 60;
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn timestamps_match_the_calendar() {
         for (seconds, expected) in [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399, "2000-02-28T23:59:59Z"),

@@ -1,14 +1,15 @@
-//! The dialect of 2026/2 whose `version` is "1.0", and the first exercise of 2026/2, which differs in its envelope.
-//! Both have only registration and heartbeats. See docs/protocol/variants.md.
+//! Two minimal classroom dialects of generation 2026/2: the one with `version` "1.0", and that of the first exercise,
+//! which has a different envelope. Both support only registration and heartbeats. See docs/protocol/variants.md.
 //!
-//! The edge hands on each [`Line`] unread, because even the answer to a broken one needs the node's name and the time.
+//! The connection's codec passes each [`Line`] on unparsed, because even the answer to a malformed line needs the
+//! node's name and the time.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::declaration::fields::Fields;
+use crate::declaration::fields::LineFields;
 use crate::{Body, Iso8601, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId, quote};
 
 /// A worker that is silent for this long is offline.
@@ -18,9 +19,9 @@ pub const OFFLINE_AFTER: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Line(Box<str>);
 
-/// What a line says.
+/// The parsed content of a line.
 #[derive(Debug)]
-pub enum Said {
+pub enum Version1Message {
     Register {
         worker: ServerId,
         label: String,
@@ -33,28 +34,28 @@ pub enum Said {
     HeartbeatAck {
         seq: u64,
     },
-    /// An `error`, a rejection or an invalid answer, with its payload for people. It is never answered.
+    /// An `error`, a rejection or an invalid answer, with its payload as display text. It is never answered.
     Refused(String),
 }
 
 /// The `code` and `detail` of an `error`.
-pub(crate) type Fault = (&'static str, String);
+pub(crate) type Version1Error = (&'static str, String);
 
-/// What is needed to write to the sender of a line.
+/// The addressing information needed to reply to the sender of a line.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Sender {
+pub struct Version1Peer {
     pub label: String,
     pub request_id: Option<String>,
-    /// `None` in the first exercise.
+    /// The sender's group. `None` in the format of the first exercise.
     group: Option<String>,
 }
 
 impl Line {
-    /// Whether a line that no other dialect can read is meant to be of this one.
-    pub(crate) fn is_meant(fields: &Fields) -> bool {
+    /// Whether a line that no other dialect can parse appears to be intended for this dialect.
+    pub(crate) fn matches_dialect(fields: &LineFields) -> bool {
         let labels = ["group", "source", "destination"].into_iter().filter_map(|key| fields.text(key));
-        let is_exercise = fields.stands("msg_id") && fields.stands("origin");
-        fields.is_absent("TASK") && if fields.stands("version") { labels.count() >= 2 } else { is_exercise }
+        let is_exercise = fields.has_key("msg_id") && fields.has_key("origin");
+        fields.is_absent("TASK") && if fields.has_key("version") { labels.count() >= 2 } else { is_exercise }
     }
 
     pub(crate) fn message(text: &str) -> Message {
@@ -67,10 +68,13 @@ impl Line {
     }
 
     #[doc(hidden)]
-    pub fn read(&self) -> (Sender, Result<Said, Fault>) {
+    pub fn read(&self) -> (Version1Peer, Result<Version1Message, Version1Error>) {
         match serde_json::from_str(&self.0) {
-            Ok(line) => (Sender::of(&line), read(&line)),
-            Err(_) => (Sender::of(&Value::Null), Err(("invalid_json", "the line is not JSON in UTF-8".to_owned()))),
+            Ok(line) => (Version1Peer::from_line(&line), read(&line)),
+            Err(_) => (
+                Version1Peer::from_line(&Value::Null),
+                Err(("invalid_json", "the line is not JSON in UTF-8".to_owned())),
+            ),
         }
     }
 }
@@ -80,28 +84,30 @@ fn is_exercise(line: &Value) -> bool {
 }
 
 /// Reads a request of the first exercise, in which `origin` names the worker.
-fn read_exercise(kind: &str, line: &Value) -> Result<Said, Fault> {
+fn read_exercise(kind: &str, line: &Value) -> Result<Version1Message, Version1Error> {
     let worker = line["origin"]["uuid"].as_str().and_then(ServerId::new);
     let worker = worker.ok_or(("invalid_envelope", "`origin` must have a `uuid`".to_owned()))?;
     match kind {
-        "register_worker" => Ok(Said::Register { worker, label: Sender::of(line).label }),
-        "heartbeat" => Ok(Said::Heartbeat { worker, seq: line["payload"]["seq"].as_u64().unwrap_or_default() }),
+        "register_worker" => Ok(Version1Message::Register { worker, label: Version1Peer::from_line(line).label }),
+        "heartbeat" => {
+            Ok(Version1Message::Heartbeat { worker, seq: line["payload"]["seq"].as_u64().unwrap_or_default() })
+        }
         _ => Err(("unknown_type", "expected the type register_worker or heartbeat".to_owned())),
     }
 }
 
-fn read(line: &Value) -> Result<Said, Fault> {
+fn read(line: &Value) -> Result<Version1Message, Version1Error> {
     let kind = line["type"].as_str().unwrap_or_default();
     let payload = &line["payload"];
-    // Answers are not checked, so that two programs never trade errors.
+    // Never reject an answer, so that two programs cannot exchange errors endlessly.
     match (kind, payload["status"].as_str(), payload["seq"].as_u64()) {
         ("registration_ack", Some("registered" | "reconnected" | "already_registered"), _) => {
-            return Ok(Said::Registered);
+            return Ok(Version1Message::Registered);
         }
-        ("heartbeat_ack", _, Some(seq)) => return Ok(Said::HeartbeatAck { seq }),
+        ("heartbeat_ack", _, Some(seq)) => return Ok(Version1Message::HeartbeatAck { seq }),
         ("error" | "registration_ack" | "heartbeat_ack", ..) => {
             let cause = payload.get("code").or(payload.get("reason")).unwrap_or(payload);
-            return Ok(Said::Refused(quote(&format!("{cause}: {}", payload["detail"]), MAX_QUOTE)));
+            return Ok(Version1Message::Refused(quote(&format!("{cause}: {}", payload["detail"]), MAX_QUOTE)));
         }
         _ if is_exercise(line) => return read_exercise(kind, line),
         _ => {}
@@ -118,19 +124,19 @@ fn read(line: &Value) -> Result<Said, Fault> {
     let worker = payload["worker_id"].as_str().and_then(ServerId::new).ok_or_else(|| invalid("worker_id", "a UUID"));
     match kind {
         "register_worker" => {
-            let label = label(&payload["label"]).ok_or_else(|| invalid("label", "a string that is not empty"));
-            Ok(Said::Register { worker: worker?, label: label? })
+            let label = sanitise_label(&payload["label"]).ok_or_else(|| invalid("label", "a string that is not empty"));
+            Ok(Version1Message::Register { worker: worker?, label: label? })
         }
         "heartbeat" => {
             let seq = payload["seq"].as_u64().ok_or_else(|| invalid("seq", "a whole number"));
-            Ok(Said::Heartbeat { worker: worker?, seq: seq? })
+            Ok(Version1Message::Heartbeat { worker: worker?, seq: seq? })
         }
         _ => Err(("unknown_type", "expected the type register_worker or heartbeat".to_owned())),
     }
 }
 
-/// A string, shortened to a name that is safe to show.
-fn label(value: &Value) -> Option<String> {
+/// Converts a JSON string into a truncated name that is safe to display.
+fn sanitise_label(value: &Value) -> Option<String> {
     let mut label = quote(value.as_str()?, MAX_NAME_BYTES);
     while label.len() > MAX_NAME_BYTES {
         label.pop();
@@ -138,18 +144,18 @@ fn label(value: &Value) -> Option<String> {
     Some(label).filter(|label| !label.is_empty())
 }
 
-impl Sender {
-    fn of(line: &Value) -> Sender {
-        let text = |value: &Value| label(value).unwrap_or_else(|| "unknown".to_owned());
-        let request_id = label(&line["request_id"]);
+impl Version1Peer {
+    fn from_line(line: &Value) -> Version1Peer {
+        let text = |value: &Value| sanitise_label(value).unwrap_or_else(|| "unknown".to_owned());
+        let request_id = sanitise_label(&line["request_id"]);
         if is_exercise(line) {
-            return Sender { label: text(&line["origin"]["label"]), request_id, group: None };
+            return Version1Peer { label: text(&line["origin"]["label"]), request_id, group: None };
         }
-        Sender { label: text(&line["source"]), request_id, group: Some(text(&line["group"])) }
+        Version1Peer { label: text(&line["source"]), request_id, group: Some(text(&line["group"])) }
     }
 
-    /// A message to this sender, in its envelope, from the node with the id `own` and the name `source`. `id` names
-    /// the message, and also the request if there is no `request_id` to repeat.
+    /// Builds a message to this peer in the peer's envelope format, from the node with id `own` and name `source`. `id`
+    /// is the message id, and also the request id if there is no `request_id` to echo.
     pub fn message(&self, own: &str, source: &str, (kind, payload): (&str, Value), id: Uuid, unix_ms: u64) -> Message {
         let timestamp = format!("{:.3}", Iso8601(Duration::from_millis(unix_ms))).replace('Z', "+00:00");
         let request_id = self.request_id.clone().unwrap_or_else(|| id.to_string());
@@ -169,8 +175,8 @@ pub fn error(code: &str, detail: &str) -> (&'static str, Value) {
     ("error", json!({"code": code, "detail": detail}))
 }
 
-/// The type and payload that accept a worker.
-pub fn accepted(
+/// The type and payload of a successful registration answer.
+pub fn registration_ack(
     status: &str,
     worker: &ServerId,
     label: &str,
@@ -182,8 +188,8 @@ pub fn accepted(
     ("registration_ack", payload)
 }
 
-/// The error with which the edge ends a connection. The edge knows neither names nor the time.
-pub(crate) fn last_error(code: &str, detail: &str) -> Message {
+/// The error that the codec sends before closing a connection. The codec knows neither the node names nor the time.
+pub(crate) fn closing_error(code: &str, detail: &str) -> Message {
     let id = uuid::Builder::from_random_bytes([0; 16]).into_uuid();
-    Sender::of(&Value::Null).message("", "master", error(code, detail), id, 0)
+    Version1Peer::from_line(&Value::Null).message("", "master", error(code, detail), id, 0)
 }

@@ -2,39 +2,39 @@
 
 use std::fmt;
 
-use crate::declaration::codecs::{Hex, Id};
+use crate::declaration::codecs::{Hex, IdString};
 use crate::declaration::declare::{Sparse, declare, words};
 use crate::{Address, Body, LeaseAction, MembersAction, Presence, Role};
 
 words! {
-    /// What the sender of a message must be allowed to do.
+    /// A permission that the sender of a message may be required to have.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum Permission of "public, read, submit, work, admin or node" {
-        /// Nothing: everybody may send it.
+        /// No permission needed: anyone may send the message.
         Public = "public",
-        /// Look at the state of the cluster.
+        /// Read the state of the cluster.
         Read = "read",
         /// Submit and change jobs, call services, and hold leases.
         Submit = "submit",
-        /// Work for a master.
+        /// Act as a worker.
         Work = "work",
-        /// Change the cluster.
+        /// Administer the cluster.
         Admin = "admin",
-        /// Speak as a master: vote, lend workers and give orders.
+        /// Act as a master: vote, lend workers and send them commands.
         Node = "node",
     }
 }
 
 impl Body {
-    /// The permission that the sender of this message needs. Messages that name none are for nodes only.
+    /// The permission that the sender of this message needs. Messages without a declared permission are for nodes only.
     pub fn permission(&self) -> Permission {
-        let speaking_as = |presence: &Option<Box<Presence>>| match presence.as_deref() {
+        let for_role = |presence: &Option<Box<Presence>>| match presence.as_deref() {
             None => Permission::Public,
             Some(Presence { role: Role::Worker, .. }) => Permission::Work,
             Some(_) => Permission::Node,
         };
         match self {
-            // These need more than the other requests of their declaration.
+            // These requests need a higher permission than the one declared for their task.
             Body::Publish(it) if it.key.starts_with(crate::SHARE_PREFIX) => Permission::Admin,
             Body::Publish(it) if it.key.starts_with(crate::DRAIN_PREFIX) => Permission::Admin,
             Body::Settings(query) if query.value.is_some() => Permission::Admin,
@@ -43,16 +43,16 @@ impl Body {
             Body::Auth(auth) if matches!(**auth, Auth::Revoke { .. }) => Permission::Admin,
             Body::Auth(auth) if matches!(**auth, Auth::Revoked { .. }) => Permission::Node,
 
-            // The core checks that the worker really has this order.
+            // The core checks that the originating work is really assigned to this worker.
             Body::InnerCall(call) if call.origin.is_some() => Permission::Work,
 
-            // These have several dialects, and so no declaration.
+            // These messages exist in several dialects, so they have no declaration.
             Body::Heartbeat(heartbeat) if heartbeat.listens.is_some() => Permission::Node,
             Body::Heartbeat(heartbeat) if heartbeat.presence.is_none() && heartbeat.sender.is_some() => {
                 Permission::Node
             }
-            Body::Heartbeat(heartbeat) => speaking_as(&heartbeat.presence),
-            Body::HeartbeatAnswer(answer) => speaking_as(&answer.presence),
+            Body::Heartbeat(heartbeat) => for_role(&heartbeat.presence),
+            Body::HeartbeatAnswer(answer) => for_role(&answer.presence),
             Body::Course(envelope) => envelope.payload.permission(),
             Body::Explained(_) => self.bare().permission(),
             Body::Login(_) => Permission::Public,
@@ -80,12 +80,12 @@ impl Body {
 pub struct Token(Box<str>);
 
 impl Token {
-    /// Takes the text of a token, without the white space around it. Only a node checks whether it is valid.
+    /// Wraps a token, trimming surrounding whitespace. Validation is left to the node that receives it.
     pub fn new(text: impl AsRef<str>) -> Token {
         Token(text.as_ref().trim().into())
     }
 
-    /// The text. It must not go into logs or errors.
+    /// The raw token. It must not appear in logs or errors.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -98,37 +98,37 @@ impl fmt::Debug for Token {
 }
 
 declare! {
-    /// `AUTH` with `ACTION`.
+    /// An `AUTH` request with an `ACTION`: a token revocation or a step of the handshake between nodes.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum Auth by "ACTION" of "REVOKE, CHALLENGE, PROVE or REVOKED" {
-        /// `REVOKE`: accept a token no longer, nor those that were obtained with it.
+        /// `REVOKE`: stop accepting a token and any tokens obtained with it.
         Revoke {
             /// `TOKEN_ID`: the claim `jti` of the token.
-            token_id: String = "TOKEN_ID" as Id,
+            token_id: String = "TOKEN_ID" as IdString,
             /// `EXPIRES`: the claim `exp` of the token, in seconds since 1970. Without it the revocation is kept for
             /// ever.
             expires: Option<u64> = "EXPIRES",
         } = "REVOKE",
-        /// `CHALLENGE`: a node asks the node that it has called for a proof of the secret.
+        /// `CHALLENGE`: the connecting node asks its peer to prove that it knows the secret.
         Challenge {
             /// `NONCE`: 32 hexadecimal digits that are never used twice.
             nonce: String = "NONCE" as Hex<32>,
-            /// `CLAIMS`: the token of the speaker without its signature, if it has a token instead of the secret.
+            /// `CLAIMS`: the token of the sender without its signature, if it has a token instead of the secret.
             claims: Option<String> = "CLAIMS",
-            /// `TO`: the address that the speaker has called, and the one that it has resolved that to. A node that has
-            /// neither refuses, so that nobody can pass the challenge on. Left out if any node may answer.
+            /// `TO`: the address that the sender connected to, and its resolved form. A node that has neither address
+            /// refuses, so that the challenge cannot be relayed. Omitted if any node may answer.
             to: Vec<Address> = "TO" as Sparse,
         } = "CHALLENGE",
-        /// `PROVE`: the calling node gives its own proof.
+        /// `PROVE`: the connecting node sends its own proof.
         Prove {
             /// `PROOF`: 64 hexadecimal digits.
             proof: String = "PROOF" as Hex<64>,
         } = "PROVE",
-        /// `REVOKED`: a node passes a revocation on. Nobody answers.
+        /// `REVOKED`: a node forwards a revocation. There is no answer.
         Revoked {
-            /// `TOKEN_ID`.
-            token_id: String = "TOKEN_ID" as Id,
-            /// `EXPIRES`.
+            /// `TOKEN_ID`: the `jti` claim of the revoked token.
+            token_id: String = "TOKEN_ID" as IdString,
+            /// `EXPIRES`: the `exp` claim of the revoked token.
             expires: Option<u64> = "EXPIRES",
         } = "REVOKED",
     }
@@ -138,18 +138,18 @@ declare! {
     /// The answer to `AUTH` `CHALLENGE`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct AuthProof {
-        /// `NONCE`: the challenge of the called node.
+        /// `NONCE`: the responding node's own challenge.
         pub nonce: String = "NONCE" as Hex<32>,
         /// `PROOF`: 64 hexadecimal digits.
         pub proof: String = "PROOF" as Hex<64>,
     }
 
-    /// The answer to any other `AUTH`: what this connection may do.
+    /// The answer to `AUTH` requests other than `CHALLENGE`: the connection's permissions.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct AuthAnswer {
-        /// `PERMISSIONS` of the asker.
+        /// `PERMISSIONS` of the requester.
         pub permissions: Vec<Permission> = "PERMISSIONS",
-        /// `SUBJECT`: the claim `sub` of its token. Left out without a token.
+        /// `SUBJECT`: the `sub` claim of the connection's token. Omitted without a token.
         pub subject: Option<String> = "SUBJECT",
     }
 }

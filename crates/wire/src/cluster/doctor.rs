@@ -1,19 +1,19 @@
-//! What `node doctor` asks: the task `DOCTOR`, and the echo that tests UDP.
+//! The messages of `node doctor`: the `DOCTOR` task, and the echo datagram that tests UDP.
 
 use std::time::Duration;
 
 use super::gossip::Bits;
-use crate::declaration::declare::{Sparse, Value, declare, words};
+use crate::declaration::declare::{FieldValue, Sparse, declare, words};
 use crate::{Address, ServerId};
 
-/// The longest datagram on the port of gossip.
+/// The maximum size of a datagram on the gossip port.
 pub const MAX_DATAGRAM_BYTES: usize = 1399;
 
-/// With fewer free bytes a disk counts as full. The logs may still have room that they have reserved earlier.
-pub const FULL_BELOW: u64 = 1 << 20;
+/// A disk with less free space than this counts as full. The logs may still have space that they preallocated.
+pub const DISK_FULL_BYTES: u64 = 1 << 20;
 
-/// With fewer free bytes a disk gets a warning. The files of jobs leave this much to the logs of the node.
-pub const LOW_BELOW: u64 = 128 << 20;
+/// A disk with less free space than this triggers a warning. Job files leave this much free for the node's logs.
+pub const DISK_LOW_BYTES: u64 = 128 << 20;
 
 words! {
     /// Whether a node gossips over UDP, or why not.
@@ -25,13 +25,13 @@ words! {
         Unanswered = "UNANSWERED",
         /// The node was started with `--no-udp`.
         Off = "OFF",
-        /// It could not open its UDP port.
+        /// The node could not open its UDP port.
         Taken = "TAKEN",
-        /// Its port is that of discovery.
+        /// The node's port is the one reserved for discovery.
         Discovery = "DISCOVERY",
-        /// It demands TLS, and has no secret to encrypt packets with.
+        /// The node requires TLS, but has no secret with which to encrypt packets.
         NoSecret = "NO_SECRET",
-        /// It is a worker.
+        /// The node is a worker, and workers do not gossip.
         Worker = "WORKER",
     }
 }
@@ -55,19 +55,20 @@ declare! {
     /// The answer to `DOCTOR`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct DoctorAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// `ADDRESS` that it tells other nodes.
+        /// `ADDRESS` that the node advertises to other nodes.
         pub address: Address = "ADDRESS",
-        /// `CLOCK_MS`: its time, in milliseconds since 1970.
+        /// `CLOCK_MS`: the node's time, in milliseconds since 1970.
         pub clock: Duration = "CLOCK_MS",
-        /// `UDP`: whether it gossips over UDP, or why not.
+        /// `UDP`: whether the node gossips over UDP, or why not.
         pub udp: UdpState = "UDP",
-        /// `SECRETS`: the fingerprints of the secret that it uses, and then of the others that it accepts.
+        /// `SECRETS`: the fingerprint of the secret that the node uses, followed by those of the other secrets that it
+        /// accepts.
         pub secrets: Vec<Bits> = "SECRETS" as Sparse,
     }
 
-    /// `DOCTOR` with `DISK`. Older nodes ignore the field, and give their usual answer.
+    /// A `DOCTOR` request for the disk's status. Older nodes ignore `DISK`, and send the normal `DOCTOR` answer.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct DiskQuery {
         /// `DISK`: true asks about the disk. False asks for the usual answer.
@@ -77,17 +78,18 @@ declare! {
     /// The answer to `DOCTOR` with `DISK`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct DiskAnswer {
-        /// `WRITES`: false while writes of jobs or of the ledger fail, or one of jobs takes seconds.
+        /// `WRITES`: false while job or ledger writes are failing, or while a job write is taking seconds.
         pub writes: bool = "WRITES",
-        /// `FREE_BYTES` on the disk of its state. Left out if it stores nothing, or the system does not tell.
+        /// `FREE_BYTES` on the disk that holds the node's state. Omitted if the node stores nothing or the system does
+        /// not report it.
         pub free: Option<u64> = "FREE_BYTES",
-        /// `FILES_WAIT`: jobs wait because its disk has no room for their files.
+        /// `FILES_WAIT`: jobs are waiting because the node's disk has no space for their files.
         pub files_wait: bool = "FILES_WAIT" as Sparse,
-        /// `WORKER_IS_FULL`: a worker hands jobs back because its disk has no room for their inputs.
+        /// `WORKER_IS_FULL`: a worker is handing jobs back because its disk has no space for their inputs.
         pub worker_is_full: bool = "WORKER_IS_FULL" as Sparse,
         /// `KEPT_BYTES_PERCENT`: the size of the results, as a percentage of the size at which they expire early.
         pub kept_bytes_percent: u64 = "KEPT_BYTES_PERCENT" as Sparse,
-        /// `KEPT_JOBS_PERCENT`: the same for their number.
+        /// `KEPT_JOBS_PERCENT`: the number of results, as a percentage of the number at which they expire early.
         pub kept_jobs_percent: u64 = "KEPT_JOBS_PERCENT" as Sparse,
     }
 
@@ -102,14 +104,14 @@ declare! {
 }
 
 impl Echo {
-    /// Reads a datagram. `None` if it is too long or no echo.
+    /// Parses a datagram. `None` if it is too long or not an echo.
     pub fn decode(bytes: &[u8]) -> Option<Echo> {
-        // Spares a second parse of each malformed packet.
+        // Avoids parsing every malformed packet a second time.
         memchr::memmem::find(bytes, b"ECHO")?;
         Echo::read_json(str::from_utf8(bytes).ok().filter(|text| text.len() <= MAX_DATAGRAM_BYTES)?.trim_ascii_end())
     }
 
-    /// The datagram, padded to at least `bytes`.
+    /// Encodes the datagram, padded to at least `bytes` bytes.
     pub fn encode(&self, bytes: usize) -> Vec<u8> {
         let mut out = Vec::new();
         self.write_json(&mut out);
@@ -117,7 +119,8 @@ impl Echo {
         out
     }
 
-    /// The answer of the node `own` to a datagram. `None` if that is no request, or shorter than the answer.
+    /// Builds the answer of node `own` to a datagram. `None` if the datagram is not a request, or is shorter than the
+    /// answer.
     pub fn answer(request: &[u8], own: &ServerId) -> Option<Vec<u8>> {
         let echo = Echo::decode(request).filter(|echo| echo.server_id.is_none())?;
         Some(Echo { server_id: Some(own.clone()), ..echo }.encode(0)).filter(|answer| answer.len() <= request.len())

@@ -1,10 +1,10 @@
-//! Events, which `EVENTS` reports.
+//! The cluster events that a node streams to `EVENTS` subscribers.
 
 use crate::declaration::declare::{OrDefault, declare, words};
 use crate::{Address, ServerId};
 
 declare! {
-    /// Something that happened on a node, as `EVENTS` reports it.
+    /// A cluster event, as streamed by `EVENTS`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Event {
         /// `EVENT`: the kind of the event.
@@ -15,21 +15,21 @@ declare! {
         pub server_id: Option<ServerId> = "SERVER_ID",
         /// `ADDRESS` of the peer that the event is about.
         pub address: Option<Address> = "ADDRESS",
-        /// `DETAIL`: one sentence on what happened.
+        /// `DETAIL`: a one-sentence description of the event.
         pub detail: String = "DETAIL" as OrDefault,
     }
 }
 
-/// How an event is shown to people.
+/// Tags that control how a kind of event is displayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mark {
-    /// It is about loans, workers or saturation, which `node loan ls --follow` shows.
+enum EventTag {
+    /// The event is about loans, workers or saturation, so `node loan ls --follow` shows it.
     Farm,
-    /// It reports an attempt, which may repeat while a state lasts. The others report a new state.
+    /// The event may recur while a state lasts. Events without this tag report a change of state.
     Repeats,
 }
 
-/// Declares the kinds of events from their table. A row has a description, a word on the wire, and marks.
+/// Declares the event kinds from a table. Each row has a description, the wire name and optional tags.
 macro_rules! kinds {
     ($( $(#[doc = $about:literal])+ $kind:ident = $word:literal $(is $($mark:ident),+)?; )+) => {
         words! {
@@ -41,13 +41,13 @@ macro_rules! kinds {
         }
 
         impl EventKind {
-            /// What has happened, in a few sentences.
+            /// A description of this kind of event, in a few sentences.
             pub const fn about(self) -> &'static str {
                 match self { $(EventKind::$kind => concat!($($about),+).trim_ascii_start()),+ }
             }
 
-            fn marks(self) -> &'static [Mark] {
-                match self { $(EventKind::$kind => &[$($(Mark::$mark),+)?]),+ }
+            fn tags(self) -> &'static [EventTag] {
+                match self { $(EventKind::$kind => &[$($(EventTag::$mark),+)?]),+ }
             }
         }
     };
@@ -138,16 +138,16 @@ kinds! {
 }
 
 impl EventKind {
-    /// Whether it is about loans, workers or saturation.
+    /// Whether the event is about loans, workers or saturation.
     #[doc(hidden)]
     pub fn is_about_farm(self) -> bool {
-        self.marks().contains(&Mark::Farm)
+        self.tags().contains(&EventTag::Farm)
     }
 
-    /// Whether it reports a new state. The others report attempts, which may repeat while a state lasts.
+    /// Whether the event reports a change of state, as opposed to an occurrence that may repeat while a state lasts.
     #[doc(hidden)]
     pub fn is_change(self) -> bool {
-        !self.marks().contains(&Mark::Repeats)
+        !self.tags().contains(&EventTag::Repeats)
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_on_the_wire_read_back() {
+    fn wire_names_round_trip() {
         for kind in EventKind::ALL {
             assert_eq!(EventKind::parse(kind.as_str()), Some(kind));
         }

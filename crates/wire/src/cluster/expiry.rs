@@ -1,29 +1,29 @@
-//! `DOCTOR` with `EXPIRY`: how long tokens and certificates are valid, and when that deserves a warning.
+//! `DOCTOR` with `EXPIRY`: reports when tokens and certificates expire, and decides when to warn about it.
 //!
 //! All times are seconds since 1970, because that is how tokens and certificates state them.
 
 use std::time::Duration;
 
 use crate::Iso8601;
-use crate::declaration::codecs::{AtMost, Within};
+use crate::declaration::codecs::{AtMost, InRange};
 use crate::declaration::declare::{Sparse, declare, words};
 use crate::time::age_text;
 
 const DAY: u64 = 24 * 3600;
 
-/// The end of the year 9999. Later times are stated as this one.
-const LATEST: u64 = 253_402_300_799;
+/// The end of the year 9999. Later times are clamped to it.
+const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
-/// The most credentials in one answer. This many fit into a line with any names.
+/// The maximum number of credentials in one answer. This many fit into a line with any names.
 pub const MAX_LISTED: usize = 100;
 
 words! {
-    /// What can expire.
+    /// The kinds of credentials that can expire.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub enum CredentialKind of "TOKEN, CERTIFICATE or CA" {
         /// A token.
         Token = "TOKEN",
-        /// The certificate of a chain that expires first.
+        /// The earliest-expiring certificate of a chain.
         Certificate = "CERTIFICATE",
         /// A certificate authority.
         Authority = "CA",
@@ -31,75 +31,75 @@ words! {
 }
 
 declare! {
-    /// When one token or certificate is valid.
+    /// The validity period of a token or certificate.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Lifetime {
-        /// `KIND`.
+    pub struct CredentialLifetime {
+        /// `KIND` of the credential.
         pub kind: CredentialKind = "KIND",
-        /// `HOLDER`: who uses it, such as `worker lab-3`.
+        /// `HOLDER`: the user of the credential, such as `worker lab-3`.
         pub holder: String = "HOLDER",
-        /// `BEGINS`: when it became valid, in seconds since 1970.
-        pub begins: u64 = "BEGINS" as Within<0, LATEST>,
-        /// `EXPIRES`: from when it is refused, in seconds since 1970.
-        pub expires: u64 = "EXPIRES" as Within<0, LATEST>,
+        /// `BEGINS`: the start of the validity period, in seconds since 1970.
+        pub begins: u64 = "BEGINS" as InRange<0, MAX_TIMESTAMP>,
+        /// `EXPIRES`: the time from which the credential is refused, in seconds since 1970.
+        pub expires: u64 = "EXPIRES" as InRange<0, MAX_TIMESTAMP>,
     }
 
-    /// `DOCTOR` with `EXPIRY`. Older nodes ignore the fields, and give their usual answer.
+    /// A `DOCTOR` request about credential expiry. Older nodes ignore these fields, and send the normal `DOCTOR`
+    /// answer.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ExpiryQuery {
-        /// `EXPIRY`: true asks what expires when. False gets the usual answer.
+        /// `EXPIRY`: true requests the expiry times of the credentials. False requests the usual answer.
         pub expiry: bool = "EXPIRY",
-        /// `OWN`: with `EXPIRY` false, the certificates that the sender uses now. They count while its connection
-        /// lasts.
-        pub own: Vec<Lifetime> = "OWN" as Sparse,
+        /// `OWN`: with `EXPIRY` false, the certificates that the sender currently uses. The node tracks them while the
+        /// connection is open.
+        pub own: Vec<CredentialLifetime> = "OWN" as Sparse,
     }
 
     /// The answer to `DOCTOR` with `EXPIRY`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct ExpiryAnswer {
         /// `CREDENTIALS`: at most 100, the most urgent first.
-        pub credentials: Vec<Lifetime> = "CREDENTIALS" as AtMost<MAX_LISTED>,
+        pub credentials: Vec<CredentialLifetime> = "CREDENTIALS" as AtMost<MAX_LISTED>,
     }
 }
 
-/// How near the end of a credential is.
+/// How close a credential is to expiring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
-    /// There is no reason for a warning.
+pub enum ExpiryUrgency {
+    /// Too far off to warn about.
     Distant,
-    /// It is in the last quarter of its lifetime, and in its last 30 days.
+    /// In the warning period: the last quarter of the lifetime, but at most the last 30 days.
     Soon,
-    /// It is in the last quarter of that time.
+    /// In the last quarter of the warning period.
     Imminent,
-    /// It is no longer valid.
+    /// No longer valid.
     Expired,
 }
 
-impl Lifetime {
-    /// A lifetime without a holder. If its beginning is unknown, it is taken to last a day.
-    pub fn new(kind: CredentialKind, begins: Option<u64>, expires: u64) -> Lifetime {
-        let expires = expires.min(LATEST);
+impl CredentialLifetime {
+    /// Creates a lifetime without a holder. If `begins` is unknown, the lifetime is assumed to be one day.
+    pub fn new(kind: CredentialKind, begins: Option<u64>, expires: u64) -> CredentialLifetime {
+        let expires = expires.min(MAX_TIMESTAMP);
         let begins = begins.unwrap_or(expires.saturating_sub(DAY)).min(expires);
-        Lifetime { kind, holder: String::new(), begins, expires }
+        CredentialLifetime { kind, holder: String::new(), begins, expires }
     }
 
-    /// The same lifetime with this holder.
-    pub fn of(self, holder: &str) -> Lifetime {
-        Lifetime { holder: holder.to_owned(), ..self }
+    pub fn with_holder(self, holder: &str) -> CredentialLifetime {
+        CredentialLifetime { holder: holder.to_owned(), ..self }
     }
 
-    /// How near its end is at `now`.
-    pub fn urgency(&self, now: u64) -> Urgency {
-        let notice = (self.expires.saturating_sub(self.begins) / 4).min(30 * DAY);
+    /// How close the credential is to expiring at `now`.
+    pub fn urgency(&self, now: u64) -> ExpiryUrgency {
+        let warning_period = (self.expires.saturating_sub(self.begins) / 4).min(30 * DAY);
         match self.expires.saturating_sub(now) {
-            0 => Urgency::Expired,
-            left if left <= notice / 4 => Urgency::Imminent,
-            left if left <= notice => Urgency::Soon,
-            _ => Urgency::Distant,
+            0 => ExpiryUrgency::Expired,
+            left if left <= warning_period / 4 => ExpiryUrgency::Imminent,
+            left if left <= warning_period => ExpiryUrgency::Soon,
+            _ => ExpiryUrgency::Distant,
         }
     }
 
-    /// Says what expires when.
+    /// Describes the credential and its expiry time for users.
     pub fn describe(&self, now: u64) -> String {
         let kind = match self.kind {
             CredentialKind::Token => "token",
@@ -113,7 +113,7 @@ impl Lifetime {
         }
     }
 
-    /// Says how it is renewed.
+    /// Explains how to renew the credential.
     pub fn remedy(&self) -> &'static str {
         match self.kind {
             CredentialKind::Token => {
@@ -134,11 +134,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_notice_is_a_quarter_of_the_lifetime_and_at_most_30_days() {
-        for (days, is_known, notice) in [(1, true, DAY / 4), (365, true, 30 * DAY), (365, false, DAY / 4)] {
-            let lifetime = Lifetime::new(CredentialKind::Token, is_known.then_some(0), days * DAY);
-            let urgencies = [notice + 1, notice, notice / 4, 0].map(|left| lifetime.urgency(days * DAY - left));
-            assert_eq!(urgencies, [Urgency::Distant, Urgency::Soon, Urgency::Imminent, Urgency::Expired]);
+    fn the_warning_period_is_a_quarter_of_the_lifetime_and_at_most_30_days() {
+        for (days, is_known, warning_period) in [(1, true, DAY / 4), (365, true, 30 * DAY), (365, false, DAY / 4)] {
+            let lifetime = CredentialLifetime::new(CredentialKind::Token, is_known.then_some(0), days * DAY);
+            let urgencies = [warning_period + 1, warning_period, warning_period / 4, 0]
+                .map(|left| lifetime.urgency(days * DAY - left));
+            assert_eq!(
+                urgencies,
+                [ExpiryUrgency::Distant, ExpiryUrgency::Soon, ExpiryUrgency::Imminent, ExpiryUrgency::Expired]
+            );
         }
     }
 }

@@ -1,21 +1,22 @@
-//! Messages of gossip: the packets that members exchange, and the task `GOSSIP`, which carries them and the member list
-//! over TCP. `docs/protocol/gossip.md` describes how they are used.
+//! Gossip protocol messages: the packets that members exchange, and the `GOSSIP` task, which carries packets and the
+//! member list over TCP. See `docs/protocol/gossip.md`.
 
 use std::sync::Arc;
 
-use crate::declaration::declare::{Declared, Flat, More, Name, Page, Sparse, Value, declare, words};
-use crate::declaration::parts::{Parts, string};
+use crate::declaration::declare::{Declared, FieldValue, Flat, MoreFlag, NodeName, PagedList, Sparse, declare, words};
+use crate::declaration::parts::{JsonParts, string};
 use crate::declaration::schema::Schema;
 use crate::{Address, LoadReport, ServerId, ServiceName};
 
-/// The longest packet as JSON. With encryption it stays below 1,400 bytes, which no usual network has to split.
+/// The maximum size of a packet's JSON. Even when encrypted it stays below 1,400 bytes, which avoids fragmentation on
+/// common networks.
 pub const MAX_PACKET_BYTES: usize = 1350;
 
-/// 64 bits, written as 16 hexadecimal digits, because a JSON number is exact only to 53.
+/// A 64-bit value, written as 16 hexadecimal digits because JSON numbers are only exact to 53 bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Bits(pub u64);
 
-impl Value for Bits {
+impl FieldValue for Bits {
     const FORM: &'static str = "16 hexadecimal digits";
     const SCHEMA: Schema = Schema::Text("^[0-9a-f]{16}$", "9e3779b97f4a7c15");
 
@@ -28,7 +29,7 @@ impl Value for Bits {
     }
 }
 
-impl<T: Value> Value for Arc<T> {
+impl<T: FieldValue> FieldValue for Arc<T> {
     const FORM: &'static str = T::FORM;
     const SCHEMA: Schema = T::SCHEMA;
 
@@ -42,37 +43,37 @@ impl<T: Value> Value for Arc<T> {
 }
 
 words! {
-    /// The state of a member. Within one incarnation, a later word overrides an earlier one.
+    /// The state of a member. Within one incarnation, a state later in this list overrides an earlier one.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum State of "ALIVE, SUSPECT, REFUSED, TIMEOUT or LEFT" {
-        /// Nobody doubts it.
+        /// The member is not under suspicion.
         Alive = "ALIVE",
-        /// It is suspected, because it did not answer a probe.
+        /// The member is suspected because it did not answer a probe.
         Suspect = "SUSPECT",
-        /// It is suspected, because its machine says that it no longer listens.
+        /// The member is suspected because its machine reports that it no longer listens.
         Refused = "REFUSED",
-        /// It did not refute a suspicion in time.
+        /// The member did not refute a suspicion in time.
         Timeout = "TIMEOUT",
-        /// It said goodbye.
+        /// The member announced that it was leaving.
         Left = "LEFT",
     }
 
-    /// What a packet asks for.
+    /// The type of a gossip packet.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum Kind of "PING, RELAY, ACK or NEWS" {
-        /// Answer with `ACK`.
+        /// A direct probe, answered with `ACK`.
         Ping = "PING",
-        /// Ping `TARGET`, and send `ACK` if it answers.
+        /// An indirect probe: the receiver pings `TARGET`, and sends `ACK` if it answers.
         Relay = "RELAY",
         /// The probe with the number `PROBE` has succeeded.
         Ack = "ACK",
-        /// Nothing: the packet only carries rumors.
+        /// A packet that only carries updates, and needs no answer.
         News = "NEWS",
     }
 }
 
 impl State {
-    /// Whether the member counts as alive. A suspected one does.
+    /// Whether the member counts as alive, which includes suspected members.
     pub fn is_live(self) -> bool {
         self < State::Timeout
     }
@@ -82,49 +83,49 @@ declare! {
     /// A healthy web server that has registered with a member.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct WebServer {
-        /// `SERVICE` that it offers.
+        /// `SERVICE` that the web server offers.
         pub service: ServiceName = "SERVICE",
-        /// `ADDRESS` at which it speaks HTTP.
+        /// `ADDRESS` at which the server accepts HTTP.
         pub address: Address = "ADDRESS",
     }
 
-    /// How a member describes itself.
+    /// A member's description of itself.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Profile {
-        /// `VERSION`: the member raises it with each change. The highest one counts.
+        /// `VERSION`: increased by the member on each change. The highest version wins.
         pub version: u64 = "VERSION",
-        /// `RUN`: a random number that the member draws at each start.
+        /// `RUN`: a random id that the member generates each time it starts.
         pub run: Bits = "RUN",
-        /// `NAME` for people.
-        pub name: String = "NAME" as Name,
+        /// `NAME` for display.
+        pub name: String = "NAME" as NodeName,
         /// `ADDRESS` for TCP and UDP.
         pub address: Address = "ADDRESS",
-        /// `GROUP`: the name of its group.
-        pub group: String = "GROUP" as Name,
+        /// `GROUP`: the name of the member's group.
+        pub group: String = "GROUP" as NodeName,
         /// `CPU`, `MEMORY`, `PENDING`, `RUNNING`, `WORKERS`, `SATURATED`. Small changes are not announced.
         pub load: LoadReport = "" as Flat,
         /// `SERVICES`: the names of the services of the member and its workers.
         pub services: Vec<ServiceName> = "SERVICES" as Sparse,
-        /// `SERVERS`: the web servers that have registered with it.
+        /// `SERVERS`: the web servers that have registered with the member.
         pub servers: Vec<WebServer> = "SERVERS" as Sparse,
     }
 
-    /// What one member tells another about a member.
+    /// A gossiped update about the state of one member.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Rumor {
-        /// `SERVER_ID` of the member that it is about.
+        /// `SERVER_ID` of the member concerned.
         pub server_id: ServerId = "SERVER_ID",
-        /// `INCARNATION`: only that member raises it, to refute a suspicion. The highest one counts.
+        /// `INCARNATION`: increased only by the member itself, to refute a suspicion. The highest incarnation wins.
         pub incarnation: u64 = "INCARNATION",
-        /// `STATE`.
+        /// `STATE` of the member.
         pub state: State = "STATE",
         /// `BY`: the member that has raised the suspicion.
         pub by: Option<ServerId> = "BY",
-        /// `PROFILE`. A packet has it only if it has changed and fits.
+        /// `PROFILE`. Included in a packet only if it has changed and fits.
         pub profile: Option<Arc<Profile>> = "PROFILE",
     }
 
-    /// Says that the sender has this version of a shared value.
+    /// Announces which version of a shared value the sender has.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ValueNote {
         /// `KEY` of the value.
@@ -133,41 +134,42 @@ declare! {
         pub version: String = "VERSION",
     }
 
-    /// One datagram.
+    /// One gossip datagram.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Packet {
-        /// `GOSSIP`: what it asks for.
+        /// `GOSSIP`: the type of the packet.
         pub kind: Kind = "GOSSIP",
         /// `FROM`: the id of the sender.
         pub from: ServerId = "FROM",
-        /// `RUN` of the sender.
+        /// `RUN`: the random id that the sender drew at its start.
         pub run: Bits = "RUN",
-        /// `TO`: the run of the receiver, which strangers cannot guess.
+        /// `TO`: the receiver's `RUN` id, which outsiders cannot guess.
         pub to: Bits = "TO",
-        /// `SEQ`: it grows with each packet of a run.
+        /// `SEQ`: increases with each packet sent under the same `RUN`.
         pub seq: u64 = "SEQ",
-        /// `PROBE`: a number that `ACK` repeats.
+        /// `PROBE`: the probe number, which `ACK` echoes.
         pub probe: u64 = "PROBE" as Sparse,
-        /// `TARGET` of `RELAY`.
+        /// `TARGET`: the member that a `RELAY` asks the receiver to ping.
         pub target: Option<ServerId> = "TARGET",
         /// `MEMBERS_DIGEST` of the sender's live members, in `ACK`.
         pub members_digest: Bits = "MEMBERS_DIGEST" as Sparse,
         /// `VALUES_DIGEST` of the sender's shared values, in `ACK`.
         pub values_digest: Bits = "VALUES_DIGEST" as Sparse,
-        /// `MEMBERS`: rumors.
+        /// `MEMBERS`: updates about the states of members.
         pub rumors: Vec<Rumor> = "MEMBERS" as Sparse,
         /// `VALUES` that have changed.
         pub values: Vec<ValueNote> = "VALUES" as Sparse,
     }
 
-    /// Asks for the members that the asker may know differently.
+    /// Requests the members for which the requester's view may differ from the receiver's.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Pull {
-        /// `SERVER_ID` of the asker.
+        /// `SERVER_ID` of the requester.
         pub server_id: ServerId = "SERVER_ID",
-        /// `ADDRESS` of the asker. If it is unknown, it is asked in turn, at the host that it connects from.
+        /// `ADDRESS` of the requester. A receiver that does not know the requester pulls from it in turn, at the host
+        /// from which it connected.
         pub address: Address = "ADDRESS",
-        /// `BUCKETS`: the digests of the asker's live members, split by id. Without them all members are listed.
+        /// `BUCKETS`: the digests of the requester's live members, split by id. Without them all members are listed.
         pub buckets: Vec<Bits> = "BUCKETS" as Sparse,
         /// `AFTER`: the last id of the previous page.
         pub after: Option<ServerId> = "AFTER",
@@ -178,12 +180,12 @@ declare! {
     pub struct MemberPage {
         /// `SERVER_ID` of the member that answers.
         pub server_id: ServerId = "SERVER_ID",
-        /// `VALUES_DIGEST` of its shared values.
+        /// `VALUES_DIGEST`: the digest of the responding member's shared values.
         pub values_digest: Bits = "VALUES_DIGEST",
         /// `MEMBERS` of the buckets that differ, ordered by id.
-        pub members: Vec<Rumor> = "MEMBERS" as Page,
+        pub members: Vec<Rumor> = "MEMBERS" as PagedList,
         /// `MORE`: whether another page follows.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
@@ -193,16 +195,16 @@ declare! {
     pub enum Request by "ACTION" of "PACKET or PULL" {
         /// A packet over TCP. The answer is an `ACK` packet.
         Packet(packet: Packet) = "PACKET",
-        /// A page of the member list.
+        /// Requests a page of the member list.
         Pull(pull: Pull) = "PULL",
     }
 }
 
 impl Packet {
-    /// Reads a datagram. `None` if it is too long or no valid packet.
+    /// Decodes a datagram. Returns `None` if it is too long or invalid.
     pub fn decode(bytes: &[u8]) -> Option<Packet> {
         let text = str::from_utf8(bytes).ok().filter(|text| text.len() <= MAX_PACKET_BYTES)?;
-        Packet::read(&Parts::read(text).ok()?).ok()
+        Packet::read(&JsonParts::read(text).ok()?).ok()
     }
 
     /// Appends the packet as JSON.
@@ -212,22 +214,22 @@ impl Packet {
 }
 
 impl Rumor {
-    /// The bytes that it takes in a list.
+    /// The encoded size in a JSON list, including the comma.
     #[doc(hidden)]
-    pub fn bytes(&self) -> usize {
-        listed_bytes(self)
+    pub fn encoded_len(&self) -> usize {
+        list_item_len(self)
     }
 }
 
 impl ValueNote {
-    /// The bytes that it takes in a list.
+    /// The encoded size in a JSON list, including the comma.
     #[doc(hidden)]
-    pub fn bytes(&self) -> usize {
-        listed_bytes(self)
+    pub fn encoded_len(&self) -> usize {
+        list_item_len(self)
     }
 }
 
-fn listed_bytes(item: &impl Value) -> usize {
+fn list_item_len(item: &impl FieldValue) -> usize {
     let mut out = Vec::with_capacity(512);
     item.write_json(&mut out);
     out.len() + ",".len()

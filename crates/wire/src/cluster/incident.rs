@@ -1,23 +1,24 @@
-//! Events about apps. On the wire they are like the others, but the published [`crate::EventKind`] cannot grow.
+//! Events about apps. On the wire they look like other events, but they need their own type because the published
+//! [`crate::EventKind`] cannot gain variants.
 
 use crate::declaration::declare::{declare, words};
 use crate::{HistoryKind, ServerId, ServiceName};
 
 declare! {
-    /// Something that happened to an app, as `EVENTS` of the leader reports it.
+    /// An event about an app, as streamed by the leader's `EVENTS`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Incident {
         /// `EVENT`: the kind of the event.
         pub kind: IncidentKind = "EVENT",
         /// `SEQ`. Incidents and other events are numbered in one sequence.
         pub seq: u64 = "SEQ",
-        /// `SERVICE`.
+        /// `SERVICE`: the name of the app.
         pub app: ServiceName = "SERVICE",
-        /// `SERVER_ID` of the worker, if it is about one instance.
+        /// `SERVER_ID` of the worker, if the event is about a single instance.
         pub worker: Option<ServerId> = "SERVER_ID",
-        /// `ON`: the name of that worker.
+        /// `ON`: the name of the instance's worker.
         pub name: Option<String> = "ON",
-        /// `DETAIL`: one sentence on what happened.
+        /// `DETAIL`: a one-sentence description of the event.
         pub detail: String = "DETAIL",
     }
 }
@@ -28,15 +29,15 @@ words! {
     pub enum IncidentKind of "the kind of an event about a service" {
         /// An instance has ended or failed its health checks, and is restarted.
         Crashed = "SERVICE_CRASHED",
-        /// An index has got another worker.
+        /// An instance has moved to another worker.
         Moved = "SERVICE_MOVED",
-        /// An update has failed, and the previous revision comes back.
+        /// An update failed, and the app is being rolled back to the previous revision.
         RolledBack = "SERVICE_ROLLED_BACK",
     }
 }
 
 impl IncidentKind {
-    /// The kind of its entry in the history.
+    /// The kind of history entry that records this incident.
     pub fn history_kind(self) -> HistoryKind {
         if self == IncidentKind::Moved { HistoryKind::Event } else { HistoryKind::Failure }
     }

@@ -1,4 +1,4 @@
-//! Messages about the nodes themselves: who they are, who may ask them, what they share, and what happened to them.
+//! Messages about the nodes themselves: identity, access control, shared values and events.
 
 pub(crate) mod access;
 pub mod doctor;

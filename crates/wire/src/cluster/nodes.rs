@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use crate::declaration::codecs::{AfterEntry, Offers, Understood};
-use crate::declaration::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
+use crate::declaration::codecs::{AfterEntry, DialectList, ServiceList};
+use crate::declaration::declare::{Flat, MoreFlag, NodeName, OrDefault, PagedList, Sparse, declare, words};
 use crate::declaration::field_types::Micros;
 use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
 
-/// What a node does in a cluster.
+/// The role of a node in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
-    /// Owns a farm and serves clients. `"master"` on the wire.
+    /// Manages workers and serves clients. `"master"` on the wire.
     Master,
     /// Works for one master at a time. `"worker"` on the wire.
     Worker,
 }
 
 impl Role {
-    /// The word on the wire.
+    /// The name used on the wire.
     pub const fn as_str(self) -> &'static str {
         match self {
             Role::Master => "master",
@@ -25,21 +25,21 @@ impl Role {
         }
     }
 
-    /// The role for a word on the wire, in any letter case.
+    /// The role for a name on the wire, in any letter case.
     pub fn parse(text: &str) -> Option<Role> {
         [Role::Master, Role::Worker].into_iter().find(|role| role.as_str().eq_ignore_ascii_case(text))
     }
 }
 
-/// A share in thousandths, 0 to 1000. On the wire it is a percentage from 0 to 100 with one decimal.
+/// A fraction in thousandths, 0 to 1000. On the wire it is a percentage with one decimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Permille(u16);
 
 impl Permille {
-    /// The whole: 1000 thousandths.
+    /// 100 %.
     pub const MAX: Permille = Permille(1000);
 
-    /// Makes a share. Values above 1000 count as 1000.
+    /// Creates a fraction, clamping values above 1000.
     pub fn new(thousandths: u64) -> Permille {
         Permille(u16::try_from(thousandths.min(1000)).unwrap_or(1000))
     }
@@ -50,7 +50,7 @@ impl Permille {
         Permille::new(u64::try_from(thousandths).unwrap_or(u64::MAX))
     }
 
-    /// The share in thousandths, 0 to 1000.
+    /// The value in thousandths, 0 to 1000.
     pub const fn get(self) -> u64 {
         self.0 as u64
     }
@@ -77,11 +77,11 @@ declare! {
         pub cpu: Permille = "CPU" as OrDefault,
         /// `MEMORY`: used share of the whole machine's memory.
         pub memory: Permille = "MEMORY" as OrDefault,
-        /// `PENDING`: jobs that wait.
+        /// `PENDING`: the number of waiting jobs.
         pub pending: u64 = "PENDING" as OrDefault,
-        /// `RUNNING`: jobs that run.
+        /// `RUNNING`: the number of running jobs.
         pub running: u64 = "RUNNING" as OrDefault,
-        /// `WORKERS`: workers that serve this node now.
+        /// `WORKERS`: the number of workers currently serving this node.
         pub workers: u64 = "WORKERS" as OrDefault,
         /// `SATURATED`: whether the node has more work than it can handle. This begins when the pending jobs stay above
         /// the capacity for the hold time. It ends when they stay below the release threshold for the hold time.
@@ -90,39 +90,39 @@ declare! {
 }
 
 declare! {
-    /// How a native node describes itself in heartbeats.
+    /// A native node's description of itself, sent in heartbeats.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Presence {
         /// `SERVER_ID`: an id that survives restarts.
         pub server_id: ServerId = "SERVER_ID",
-        /// `NAME`: a name for people, 1 to 64 bytes.
-        pub name: String = "NAME" as Name,
+        /// `NAME`: a human-readable name, 1 to 64 bytes.
+        pub name: String = "NAME" as NodeName,
         /// `ADDRESS`: where the node listens, as far as it knows. The receiver compares it with the address of the
         /// connection.
         pub address: Address = "ADDRESS",
-        /// `ROLE`.
+        /// `ROLE`: master or worker.
         pub role: Role = "ROLE",
         /// `GROUP`: name of the group of masters to which the node belongs, 1 to 64 bytes.
-        pub group: String = "GROUP" as Name,
-        /// `GROUP_ID`, `TERM`, `LEADER`, `FOUNDER`, `SEES`: the state of the node in that group. Each is left out if it
-        /// is empty or 0.
+        pub group: String = "GROUP" as NodeName,
+        /// `GROUP_ID`, `TERM`, `LEADER`, `FOUNDER`, `SEES`: the node's consensus state. Each is omitted if empty or 0.
         pub group_presence: GroupPresence = "" as Flat,
-        /// `CPU`, `MEMORY`, `PENDING`, `RUNNING`, `WORKERS`, `SATURATED`.
+        /// The node's load: `CPU`, `MEMORY`, `PENDING`, `RUNNING`, `WORKERS`, `SATURATED`.
         pub load: LoadReport = "" as Flat,
         /// `SERVICES`: services that the node and its workers offer, at most 256. Left out if there are none.
-        pub services: Vec<ServiceOffer> = "SERVICES" as Offers,
+        pub services: Vec<ServiceOffer> = "SERVICES" as ServiceList,
     }
 }
 
 /// A heartbeat request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Heartbeat {
-    /// `SERVER_UUID` of a foreign asker, if it says one. It is only shown in logs; the registry does not learn from it.
+    /// `SERVER_UUID` of a third-party sender, if given. It is only shown in logs; the registry does not use it.
     pub sender: Option<ServerId>,
-    /// How a native asker describes itself. `None` for a foreign asker; the answer then has no native fields.
+    /// A native sender's description of itself. `None` for a third-party sender, whose answer then has no native
+    /// fields.
     pub presence: Option<Box<Presence>>,
-    /// `WORKER_UUID`, `WORKER_HOST` and `WORKER_PORT`: where a foreign worker listens for orders. Some foreign workers
-    /// say this only in heartbeats.
+    /// `WORKER_UUID`, `WORKER_HOST` and `WORKER_PORT`: where a third-party worker listens for commands. Some
+    /// third-party workers report this only in heartbeats.
     pub listens: Option<Box<(ServerId, crate::Listens)>>,
 }
 
@@ -131,7 +131,7 @@ pub struct Heartbeat {
 pub struct HeartbeatAnswer {
     /// `SERVER_ID` or `SERVER_UUID` of the node that answers.
     pub server_id: ServerId,
-    /// How the answering node describes itself. Only between native nodes.
+    /// The responding node's description of itself. Only sent between native nodes.
     pub presence: Option<Box<Presence>>,
 }
 
@@ -139,16 +139,16 @@ declare! {
     /// The answer to `HELLO`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct HelloAnswer {
-        /// How the node describes itself, including its load.
+        /// The node's description of itself, including its load.
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
         /// `DIALECTS` that the node understands, and the words `NEWER_JOBS`, `CHECKPOINTS` and `BATCH_RECORDS` if
         /// those fields are true.
-        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" as Understood,
+        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" as DialectList,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",
-        /// `SECRET`: whether the node asks for a secret.
+        /// `SECRET`: whether the node requires authentication.
         pub secret: bool = "SECRET",
         /// `UPTIME_MS`: milliseconds since the node started.
         pub uptime: Duration = "UPTIME_MS",
@@ -174,7 +174,7 @@ declare! {
         /// `ADDRESS`: only the node at this address.
         pub address: Option<Address> = "ADDRESS",
         /// `NAME`: only nodes of this name.
-        pub name: Option<String> = "NAME" as Name,
+        pub name: Option<String> = "NAME" as NodeName,
         /// `AFTER`: list only entries after the one with this `KEY`, for the next page.
         pub after: Option<String> = "AFTER" as AfterEntry,
     }
@@ -198,9 +198,9 @@ declare! {
         /// `SERVER_ID` of the node whose registry this is.
         pub server_id: ServerId = "SERVER_ID",
         /// `NODES`: the entries.
-        pub nodes: Vec<NodeEntry> = "NODES" as Page,
+        pub nodes: Vec<NodeEntry> = "NODES" as PagedList,
         /// `MORE`: whether more entries follow. To get them, ask again with the last `KEY` as `AFTER`.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
@@ -214,18 +214,18 @@ words! {
         Alive = "ALIVE",
         /// The peer has not answered for the length of the timeout.
         Timeout = "TIMEOUT",
-        /// The peer said goodbye and has not answered since.
+        /// The peer announced that it was leaving, and has not answered since.
         Left = "LEFT",
     }
 }
 
 words! {
-    /// How a peer became known.
+    /// How a peer was discovered.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum Learnt of "configured or heartbeat" {
-        /// By the option `--peer`. Such a peer is never forgotten.
+        /// Through the `--peer` option. Such a peer is never forgotten.
         Configured = "configured",
-        /// By its own heartbeat, or by gossip. Such a peer is forgotten some time after it is gone.
+        /// Through the peer's own heartbeat, or through gossip. Such a peer is forgotten some time after it disappears.
         Heartbeat = "heartbeat",
     }
 }
@@ -239,31 +239,31 @@ declare! {
         /// `SERVER_ID`. `None` until the peer has answered.
         pub server_id: Option<ServerId> = "SERVER_ID",
         /// `NAME`. Only for native peers.
-        pub name: Option<String> = "NAME" as Name,
+        pub name: Option<String> = "NAME" as NodeName,
         /// `ADDRESS` at which this node reaches the peer.
         pub address: Address = "ADDRESS",
         /// `ROLE`. Only for native peers.
         pub role: Option<Role> = "ROLE",
         /// `GROUP`. Only for native peers.
-        pub group: Option<String> = "GROUP" as Name,
+        pub group: Option<String> = "GROUP" as NodeName,
         /// `GROUP_ID`. Only for native masters that are members of a group.
         pub group_id: Option<GroupId> = "GROUP_ID",
-        /// `LEADS`: whether the peer says that it leads its group. Left out if false.
+        /// `LEADS`: whether the peer reports being its group's leader. Omitted if false.
         pub leads: bool = "LEADS" as Sparse,
-        /// `STATUS`.
+        /// `STATUS`: whether the peer answers heartbeats.
         pub status: Status = "STATUS",
         /// `LAST_SEEN_MS`: milliseconds since the peer last answered. `None` if it never answered.
         pub last_seen: Option<Duration> = "LAST_SEEN_MS",
-        /// `RTT_MS`: smoothed round-trip time of the heartbeats to this peer; each new measurement counts one eighth.
+        /// `RTT_MS`: the smoothed round-trip time of heartbeats to this peer, with a weight of 1/8 for each new sample.
         /// `None` if the peer never answered.
         pub rtt: Option<Duration> = "RTT_MS" as Micros,
         /// The last known load of the peer. Only for native peers.
         pub load: Option<LoadReport> = "" as Flat,
         /// `SCORE`: 0.7 × CPU % + 0.3 × RTT ms, lower is better. `None` if the load is not known.
         pub score: Option<Score> = "SCORE",
-        /// `LEARNT`: how the peer became known.
+        /// `LEARNT`: how the peer was discovered.
         pub learnt: Learnt = "LEARNT",
-        /// `REASON`: one sentence on why the peer has this status. For a peer that cannot be reached, the last error.
+        /// `REASON`: why the peer has this status. For an unreachable peer, this is the last error.
         pub reason: String = "REASON" as OrDefault,
     }
 }
@@ -271,7 +271,7 @@ declare! {
 impl NodeEntry {
     /// The entry that a node would have in its own registry.
     #[doc(hidden)]
-    pub fn own(own: Presence) -> NodeEntry {
+    pub fn from_own_presence(own: Presence) -> NodeEntry {
         let leads = own.group_presence.leader.as_ref() == Some(&own.server_id);
         NodeEntry {
             key: own.server_id.to_string(),
@@ -297,13 +297,13 @@ declare! {
     /// The answer to `LOAD`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct LoadAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// The load of the speaker.
+        /// The load of the responding node.
         pub load: LoadReport = "" as Flat,
-        /// `SCORE` of the speaker without a round trip: 0.7 × CPU %.
+        /// `SCORE` of the responding node without a round trip: 0.7 × CPU %.
         pub score: Score = "SCORE",
-        /// `HOT`: whether the CPU is above the threshold. A hot node redirects clients.
+        /// `HOT`: whether CPU use is above the threshold, in which case the node redirects clients.
         pub hot: bool = "HOT",
         /// `CAPACITY`: the node becomes saturated when it has more pending jobs than this.
         pub capacity: u64 = "CAPACITY",
@@ -311,7 +311,7 @@ declare! {
         pub release: u64 = "RELEASE",
         /// `HOLD_MS`: how long the pending jobs must stay above `CAPACITY` or below `RELEASE`, in milliseconds.
         pub hold: Duration = "HOLD_MS",
-        /// `CPU_THRESHOLD` in percent. 0 means that the node is never hot.
+        /// `CPU_THRESHOLD` in percent. 0 means that `HOT` is never set.
         pub cpu_threshold: Permille = "CPU_THRESHOLD",
     }
 }
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_on_the_wire_read_back() {
+    fn wire_names_round_trip() {
         for status in [Status::Unknown, Status::Alive, Status::Timeout, Status::Left] {
             assert_eq!(Status::parse(status.as_str()), Some(status));
         }

@@ -1,22 +1,22 @@
-//! What the answers of third-party programs say beyond the published types. Their answers may leave out most fields.
+//! Data in third-party programs' answers that the published types cannot hold. Such answers may omit most fields.
 
 use crate::declaration::declare::{Declared, OrDefault, declare};
-use crate::declaration::parts::Manner;
+use crate::declaration::parts::ParseMode;
 use crate::decode::{fields_of, guess};
 use crate::{LoadReport, Permille, is_valid_name};
 
-/// What an answer to a heartbeat shows although it has no presence.
+/// Details from a heartbeat answer that lacks the native presence fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HeartbeatDetails {
-    /// `NAME`. It is only shown.
+    /// `NAME`, used only for display.
     pub name: Option<String>,
-    /// Whether the peer speaks one of the course's generations: the operator says so, or the answer has `SERVER_UUID`
-    /// and no `SERVER_ID`.
+    /// Whether the peer speaks a generation of the course protocol, either by configuration or because its answer has
+    /// `SERVER_UUID` and no `SERVER_ID`.
     pub is_course: bool,
 }
 
 impl HeartbeatDetails {
-    pub(crate) fn in_line(line: &[u8]) -> Option<HeartbeatDetails> {
+    pub(crate) fn from_line(line: &[u8]) -> Option<HeartbeatDetails> {
         let (_, fields) = fields_of(line)?;
         let name = fields.text("NAME").filter(|name| is_valid_name(name)).map(str::to_owned);
         Some(HeartbeatDetails { name, is_course: fields.text("SERVER_ID").is_none() })
@@ -29,35 +29,35 @@ declare! {
     pub struct PeerLoad {
         /// `CPU`, as in [`LoadReport`].
         pub cpu: Option<Permille> = "CPU",
-        /// `MEMORY`.
+        /// `MEMORY`: the machine's memory use.
         pub memory: Permille = "MEMORY" as OrDefault,
-        /// `PENDING`.
+        /// `PENDING`: the number of waiting jobs.
         pub pending: Option<u64> = "PENDING",
-        /// `RUNNING`.
+        /// `RUNNING`: the number of running jobs.
         pub running: u64 = "RUNNING" as OrDefault,
-        /// `WORKERS`.
+        /// `WORKERS`: the number of workers.
         pub workers: u64 = "WORKERS" as OrDefault,
-        /// `SATURATED`.
+        /// `SATURATED`: whether the peer has more work than it can handle.
         pub saturated: Option<bool> = "SATURATED",
     }
 }
 
 impl PeerLoad {
-    /// Reads the line that follows `LOAD`. `None` if it reports no load. The error names an invalid field, because a
-    /// peer with `"SATURATED":"yes"` must not pass for an idle one.
+    /// Parses the answer to `LOAD`. Returns `None` if it reports no load. An invalid field is an error, so that a peer
+    /// with `"SATURATED":"yes"` is not mistaken for an idle one.
     pub(crate) fn read_line(line: &[u8]) -> Option<Result<PeerLoad, String>> {
         let (_, fields) = fields_of(line)?;
         if !guess::text_of(&fields, "RESPONSE").is_some_and(|response| response.eq_ignore_ascii_case("OK")) {
             return None;
         }
-        match PeerLoad::read(fields.parts.by(Manner::Quoted)) {
+        match PeerLoad::read(fields.parts.with_mode(ParseMode::Quoted)) {
             Ok(PeerLoad { cpu: None, pending: None, saturated: None, .. }) => None,
             Ok(load) => Some(Ok(load)),
-            Err(fault) => Some(Err(fault.detail)),
+            Err(error) => Some(Err(error.detail)),
         }
     }
 
-    /// The load with zero for each missing figure.
+    /// Converts to a full report, with zero for each missing field.
     pub fn report(&self) -> LoadReport {
         LoadReport {
             cpu: self.cpu.unwrap_or_default(),

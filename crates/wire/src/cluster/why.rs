@@ -1,11 +1,13 @@
-//! WHY: explains in one sentence why something has its current state, and lists the latest decisions.
+//! The `WHY` task, which explains the state of a job, worker, peer or loan, and lists the node's recent decisions.
 
 use std::time::Duration;
 
-use crate::declaration::declare::{Declared, More, OrDefault, Page, SENTENCE, Sentence, Value, declare, maybe};
-use crate::declaration::parts::{Fault, Parts};
-use crate::declaration::schema::{Field, Schema, field};
-use crate::encode::Object;
+use crate::declaration::declare::{
+    Declared, FieldValue, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PagedList, declare, maybe,
+};
+use crate::declaration::parts::{FieldError, JsonParts};
+use crate::declaration::schema::{FieldSchema, Schema, field};
+use crate::encode::ObjectWriter;
 use crate::{JobId, JobRef, LoanId, MAX_ID_BYTES, ServerId};
 
 /// The subject of a `WHY` request.
@@ -27,31 +29,35 @@ pub enum WhyQuery {
 }
 
 /// Any text of up to [`MAX_ID_BYTES`].
-const WORD: Schema = Schema::Text(r"^[\s\S]{1,128}$", "example");
+const ID_SCHEMA: Schema = Schema::Text(r"^[\s\S]{1,128}$", "example");
 
 impl Declared for WhyQuery {
     const KEYS: &'static [&'static str] = &["JOB_ID", "KEY", "WORKER_UUID", "PEER", "LOAN_ID", "BEFORE"];
-    const FIELDS: &'static [Field] = &[field(
+    const FIELDS: &'static [FieldSchema] = &[field(
         "",
         Schema::Variants(&[
-            field("BEFORE", Schema::Optional(&Schema::Whole(1, u64::MAX)), "List only decisions with a smaller `SEQ`."),
+            field(
+                "BEFORE",
+                Schema::Optional(&Schema::Integer(1, u64::MAX)),
+                "List only decisions with a smaller `SEQ`.",
+            ),
             field("JOB_ID", JobId::SCHEMA, "Explain the job with this id."),
-            field("KEY", WORD, "Explain the job with this key."),
+            field("KEY", ID_SCHEMA, "Explain the job with this key."),
             field("WORKER_UUID", ServerId::SCHEMA, "Explain the worker with this id or name."),
-            field("PEER", WORD, "Explain the peer with this id, name or `host:port`."),
+            field("PEER", ID_SCHEMA, "Explain the peer with this id, name or `host:port`."),
             field("LOAN_ID", LoanId::SCHEMA, "Explain this loan."),
         ]),
         "",
     )];
 
-    fn read(parts: &Parts<'_>) -> Result<WhyQuery, Fault> {
+    fn read(parts: &JsonParts<'_>) -> Result<WhyQuery, FieldError> {
         let subjects = &WhyQuery::KEYS[..5];
         if let Some(second) = subjects.iter().filter(|key| parts.has_any(&[key])).nth(1) {
             let why = format!("stands beside another; expected one of {}", subjects.join(", "));
-            return Err(Fault::bad(second, why));
+            return Err(FieldError::bad(second, why));
         }
         let word = |key: &str, expected: &str| {
-            parts.maybe(key, expected, |text| (1..=MAX_ID_BYTES).contains(&text.len()).then(|| text.into_owned()))
+            parts.maybe_text(key, expected, |text| (1..=MAX_ID_BYTES).contains(&text.len()).then(|| text.into_owned()))
         };
         Ok(if let Some(job) = maybe(parts, "JOB_ID")? {
             WhyQuery::Job(JobRef::Id(job))
@@ -68,7 +74,7 @@ impl Declared for WhyQuery {
         })
     }
 
-    fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match self {
             WhyQuery::Job(job) => job.write(object),
             WhyQuery::Worker(worker) => object.text("WORKER_UUID", worker.as_str()),
@@ -84,14 +90,14 @@ declare! {
     /// The answer to `WHY`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct WhyAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// `WHY`: one sentence about the subject. Left out if the request had none.
-        pub why: Option<String> = "WHY" as Sentence<SENTENCE>,
+        /// `WHY`: a one-sentence explanation. Omitted if the request had no subject.
+        pub why: Option<String> = "WHY" as MessageText<MAX_TEXT_BYTES>,
         /// `DECISIONS`: the latest decisions, or those about the subject, newest first. At most [`crate::WHY_PAGE`].
-        pub decisions: Vec<Decision> = "DECISIONS" as Page,
+        pub decisions: Vec<Decision> = "DECISIONS" as PagedList,
         /// `MORE`: whether more decisions follow. To get them, ask again with the last `SEQ` as `BEFORE`.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
@@ -101,12 +107,12 @@ declare! {
     pub struct Decision {
         /// `SEQ`: 1, 2, 3 ... since the node started.
         pub seq: u64 = "SEQ",
-        /// `AGE_MS`.
+        /// `AGE_MS`: the time since the decision.
         pub age: Duration = "AGE_MS" as OrDefault,
         /// `ABOUT`: the worker, peer or loan that the decision is about.
-        pub about: String = "ABOUT" as Sentence<128>,
-        /// `TEXT`: one sentence on the decision.
-        pub text: String = "TEXT" as Sentence<SENTENCE>,
+        pub about: String = "ABOUT" as MessageText<128>,
+        /// `TEXT`: a one-sentence description of the decision.
+        pub text: String = "TEXT" as MessageText<MAX_TEXT_BYTES>,
     }
 }
 
@@ -117,11 +123,11 @@ mod tests {
 
     fn read(fields: &str) -> Result<WhyQuery, String> {
         let line = format!(r#"{{"TASK":"WHY"{fields}}}"#);
-        WhyQuery::read(&Parts::read(&line).unwrap()).map_err(|fault| fault.detail)
+        WhyQuery::read(&JsonParts::read(&line).unwrap()).map_err(|error| error.detail)
     }
 
     #[test]
-    fn one_thing_is_asked_about_or_none() {
+    fn a_query_has_at_most_one_subject() {
         let is = |fields: &str, query: WhyQuery| assert_eq!(read(fields), Ok(query), "{fields}");
         is("", WhyQuery::Latest { before: None });
         is(r#","BEFORE":7"#, WhyQuery::Latest { before: Some(7) });

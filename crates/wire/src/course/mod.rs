@@ -1,39 +1,39 @@
 //! Generation 2026/2 of the course's protocol, `sd_2026_2_v1`. docs/protocol/2026-2.md describes it.
 //!
-//! Each line is an [`Envelope`] with one [`Payload`]. Its conversations have steps that native ones lack, so the edge
-//! does not translate them: they reach the core as [`Body::Course`].
+//! Each line is an [`Envelope`] with one [`Payload`]. Its exchanges have steps that the native protocol lacks, so they
+//! are not translated: they reach the core as [`Body::Course`].
 //!
 //! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys of
 //! the course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
 
+mod identity;
 mod manifest;
-mod party;
 mod payload;
 
-pub use manifest::Manifest;
-pub use party::{Master, Party, Role, derived_id};
+pub use identity::{Master, Party, Role, derived_id};
+pub use manifest::TeamManifest;
 pub use payload::{Assignment, Loan, LoanState, Payload, Range, SUM_RANGE, TaskResult};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::{Body, Message, quote};
-use crate::declaration::fields::Fields;
+use crate::declaration::fields::LineFields;
 
 /// The value of `version`.
 pub const VERSION: &str = "sd_2026_2_v1";
 
-/// The longest `error_message` about a line, in characters.
-const MAX_ERROR: usize = 200;
+/// The maximum length of the `error_message` for an invalid line, in characters.
+const MAX_ERROR_CHARS: usize = 200;
 
-/// One message.
+/// One message of the course protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope {
-    /// New for each message, except for one that is sent again.
+    /// The message id. It is unique, except that a retransmission reuses it.
     pub message_id: Uuid,
-    /// New for each request. The answer repeats it. Nil in an unreadable line that has none.
+    /// The request id, which the answer echoes. Nil for an unreadable line that has none.
     pub request_id: Uuid,
-    /// Milliseconds since 1970. Nothing depends on it.
+    /// The timestamp, in milliseconds since 1970. Informational only.
     pub timestamp_ms: u64,
     /// The sender.
     pub source: Party,
@@ -41,13 +41,14 @@ pub struct Envelope {
     pub destination: Party,
     /// `type` and `payload`.
     pub payload: Payload,
-    /// A hash of a received `payload` with all its keys, to tell a repeated request from a changed one. It is not sent.
+    /// A hash of the complete received `payload`, which distinguishes a retransmission from a changed request. Never
+    /// sent.
     pub digest: Uuid,
 }
 
 impl Envelope {
-    /// Whether a line with these fields is meant to be of this generation.
-    pub(super) fn is_meant(fields: &Fields) -> bool {
+    /// Whether a line with these fields appears to be intended for generation 2026/2.
+    pub(super) fn matches_dialect(fields: &LineFields) -> bool {
         let has_source = || fields.raw("source").is_some_and(|it| it.starts_with('{') && it.contains("\"node_id\""));
         fields.is_absent("TASK") && (fields.text("version").is_some_and(|it| it.starts_with("sd_")) || has_source())
     }
@@ -62,7 +63,7 @@ impl Envelope {
         };
         read.unwrap_or_else(|(code, detail)| {
             let kind = object.and_then(|it| it.get("type")?.as_str()).unwrap_or_default();
-            // Errors of other generations count, too. Two programs must not answer each other's errors for ever.
+            // Recognise the errors of other generations too, so that two programs cannot exchange errors endlessly.
             let is_error = kind.ends_with("error") || object.is_some_and(|it| it.contains_key("ERROR"));
             let party = |key| object.and_then(|it| field(it, key).ok()).unwrap_or_else(Party::unknown);
             Envelope {
@@ -71,13 +72,17 @@ impl Envelope {
                 timestamp_ms: 0,
                 source: party("source"),
                 destination: party("destination"),
-                payload: Payload::Unreadable { code: code.to_owned(), detail: quote(&detail, MAX_ERROR), is_error },
+                payload: Payload::Unreadable {
+                    code: code.to_owned(),
+                    detail: quote(&detail, MAX_ERROR_CHARS),
+                    is_error,
+                },
                 digest: Uuid::nil(),
             }
         })
     }
 
-    fn read(object: &Map<String, Value>) -> Result<Envelope, Fault> {
+    fn read(object: &Map<String, Value>) -> Result<Envelope, CourseError> {
         let version: String = field(object, "version")?;
         if version != VERSION {
             return Err(("unsupported_version", format!("expected the version {VERSION}, not `{version}`")));
@@ -99,7 +104,8 @@ impl Envelope {
         })
     }
 
-    /// The line, without its newline. Equal envelopes give equal bytes. An unreadable one gives its `protocol_error`.
+    /// Serialises the envelope deterministically, without a newline. An unreadable envelope is serialised as its
+    /// `protocol_error`.
     pub fn line(&self) -> String {
         if let Payload::Unreadable { code, detail, .. } = &self.payload {
             return Envelope { payload: Payload::error(code, detail), ..self.clone() }.line();
@@ -122,14 +128,14 @@ impl From<Envelope> for Message {
     }
 }
 
-/// An `error_code` and what is wrong.
-type Fault = (&'static str, String);
+/// An `error_code` and its message.
+type CourseError = (&'static str, String);
 
-fn invalid(detail: String) -> Fault {
+fn invalid(detail: String) -> CourseError {
     ("invalid_message", detail)
 }
 
-fn field<T: DeserializeOwned>(object: &Map<String, Value>, key: &str) -> Result<T, Fault> {
+fn field<T: DeserializeOwned>(object: &Map<String, Value>, key: &str) -> Result<T, CourseError> {
     let value = object.get(key).ok_or_else(|| invalid(format!("`{key}` is missing")))?;
     T::deserialize(value)
         .or_else(|_| serde_path_to_error::deserialize(value))

@@ -1,13 +1,13 @@
-//! The catalogue of messages.
+//! The message types of the 2026/2 course protocol.
 
-// The names of fields are the keys on the wire, which docs/protocol/2026-2.md explains.
+// Field names are the JSON keys, which are documented in docs/protocol/2026-2.md.
 #![allow(missing_docs)]
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::party::short;
+use super::identity::bounded_text;
 use super::{Master, Party};
 use crate::{LoanId, MAX_ID_BYTES, Permission};
 
@@ -20,7 +20,7 @@ macro_rules! payloads {
         #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum Payload {
             $($(#[$about])* #[serde(rename = $kind)] $name $fields,)+
-            /// A line that could not be read. It gets a `protocol_error`, unless it `is_error` itself.
+            /// A line that could not be parsed. It is answered with a `protocol_error` unless `is_error` is set.
             #[serde(rename = "unreadable")]
             Unreadable { code: String, detail: String, is_error: bool },
         }
@@ -41,9 +41,9 @@ macro_rules! payloads {
 }
 
 payloads! {
-    /// A worker joins its owner. A `loan_id` proves that it is back from that loan.
+    /// A worker registers with its home master. A `loan_id` proves that it has returned from that loan.
     "register_worker" Register { home_master: Master, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64, loan_id: Option<Uuid> }
-    /// A worker joins its borrower.
+    /// A lent worker registers with its borrower.
     "register_temporary_worker" RegisterGuest { loan: Box<Loan> }
     "registration_ack" Registered { accepted: bool, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64, reason: Option<String> }
     "heartbeat" Heartbeat { sequence: u64, #[serde(default, deserialize_with = "epoch")] assignment_epoch: u64 }
@@ -64,7 +64,7 @@ payloads! {
     "loan_committed" Committed { loan: Box<Loan>, loan_state: LoanState }
     "command_redirect" Redirect { loan: Box<Loan> }
     "command_release" Release { loan_id: Uuid, assignment_epoch: u64, #[serde(default)] reason: String }
-    /// The owner tells the borrower that the worker is home.
+    /// The lender tells the borrower that the worker has returned.
     "notify_worker_returned" Returned { loan_id: Uuid, loan_label: String, worker: Party, assignment_epoch: u64, loan_state: LoanState }
     "return_ack" ReturnAck { loan_id: Uuid, loan_state: LoanState }
     "get_loan_status" GetStatus { loan_id: Uuid }
@@ -72,11 +72,11 @@ payloads! {
     "loan_status" Status { loan_id: Uuid, loan_state: LoanState, loan: Option<Box<Loan>> }
 
     "performance_report" Report(Value)
-    /// Never answered.
+    /// A protocol error. It is never answered.
     "protocol_error" Error { error_code: String, #[serde(default)] error_message: String }
 }
 
-/// One attempt at a task.
+/// The assignment of one attempt of a task to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Assignment {
     #[serde(deserialize_with = "id")]
@@ -91,7 +91,7 @@ pub struct Assignment {
     pub loan_id: Option<Uuid>,
 }
 
-/// The end of an attempt. `status` is `ok` or `nok`.
+/// The result of an attempt. `status` is `ok` or `nok`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TaskResult {
     #[serde(deserialize_with = "id")]
@@ -116,11 +116,11 @@ pub struct Loan {
     pub worker: Party,
     pub home_master: Master,
     pub target_master: Master,
-    /// The worker's epoch during the loan: one more than before, and one less than afterwards.
+    /// The worker's epoch during the loan. It is incremented when the loan starts, and again when it ends.
     pub assignment_epoch: u64,
 }
 
-/// `loan_state`. Only borrowers use `waiting_worker`, `active` and `returning`.
+/// The state of a loan. Only borrowers use `waiting_worker`, `active` and `returning`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoanState {
@@ -135,7 +135,7 @@ pub enum LoanState {
     Unknown,
 }
 
-/// The parameters of [`SUM_RANGE`]. Both ends count.
+/// The parameters of [`SUM_RANGE`]. Both ends are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
     pub start: u64,
@@ -143,20 +143,20 @@ pub struct Range {
 }
 
 impl Range {
-    /// Reads parameters. The error says what is expected.
+    /// Parses and validates a task's parameters.
     pub fn of(parameters: &Value) -> Result<Range, &'static str> {
         let range = Range::deserialize(parameters).ok().filter(|it| it.start <= it.end && it.end <= 10_000_000);
         range.ok_or("invalid_range: expected whole numbers `start` and `end` with 0 <= start <= end <= 10000000")
     }
 
-    /// The sum of all numbers of a range that [`Range::of`] has returned.
+    /// The sum of all numbers in the range, which must have been validated by [`Range::of`].
     pub fn sum(self) -> u64 {
         (self.start + self.end) * (self.end - self.start + 1) / 2
     }
 }
 
 impl Loan {
-    /// The id under which the rest of the node knows it.
+    /// The loan id as a native id.
     pub fn id(&self) -> LoanId {
         LoanId::new(self.loan_id.to_string()).expect("a UUID is a valid id")
     }
@@ -180,13 +180,13 @@ impl Payload {
         matches!(self, Payload::Error { error_code, error_message } if error_code == code || error_message.starts_with(code))
     }
 
-    /// The value of `payload`.
+    /// Serialises the `payload` object.
     pub fn json(&self) -> String {
         let tagged = serde_json::to_string(self).expect("all keys are strings");
         tagged[r#"{"":"#.len() + self.kind().len()..tagged.len() - 1].to_owned()
     }
 
-    /// What the sender needs at a protected node.
+    /// The permission needed to send this payload to a protected node.
     pub(crate) fn permission(&self) -> Permission {
         use Payload::*;
         match self {
@@ -198,11 +198,11 @@ impl Payload {
     }
 }
 
-/// Some programs send null for the first epoch, which others refuse.
+/// Reads null as epoch 0. Some programs send null for the first epoch, although others refuse it.
 fn epoch<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
 fn id<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    short::<MAX_ID_BYTES, D>(from)
+    bounded_text::<MAX_ID_BYTES, D>(from)
 }

@@ -1,4 +1,4 @@
-//! `Clone` for an enum with many variants.
+//! A `Clone` implementation for large enums that is cheaper to compile than the derived one.
 
 /// Declares an enum and implements `Clone` for it. A derived `Clone` is compiled again in every crate that uses it,
 /// together with those of all its contents. This one is compiled once.

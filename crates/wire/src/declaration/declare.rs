@@ -6,40 +6,40 @@
 //!     /// The answer to `LOAD`.
 //!     #[derive(Clone, Debug)]
 //!     pub struct LoadAnswer {
-//!         /// Who answers.
+//!         /// The id of the responding node.
 //!         pub server_id: ServerId = "SERVER_ID",
-//!         /// Left out where false.
+//!         /// Omitted if false.
 //!         pub hot: bool = "HOT" as Sparse,
 //!     }
 //! }
 //! ```
 //!
-//! - The type of a field is a [`Value`]. It describes the expected form, which error messages quote.
-//! - A [`Codec`] decides how the whole field is read and written. The default is [`Plain`]: the field is required, or
-//!   optional if its type is an [`Option`].
-//! - An enum names the field that selects the variant, and the possible words:
-//!   `pub enum Action by "ACTION" of "GO or STAY" {...}`. Each variant has its word:
-//!   `Go { to: Address = "TO" } = "GO"`, `Stay = "STAY"`, or, with the fields of a struct, `Go(order: Order) = "GO"`.
-//!   A flag can make a second word of one variant: `Go { fast: bool = ... } = "GO" or "RUN" if fast`.
-//! - [`headed`] is for messages with common fields between the selector and those of the variant, and [`words`] for
-//!   enums that are the value of a field. After `else`, these may name the variant for all unknown words.
+//! - The type of a field is a [`FieldValue`]. It describes the expected form, which error messages quote.
+//! - A [`Codec`] decides how the whole field is read and written. The default is [`PlainCodec`]: the field is required,
+//!   or optional if its type is an [`Option`].
+//! - An enum names its tag field, which selects the variant, and the possible tags:
+//!   `pub enum Action by "ACTION" of "GO or STAY" {...}`. Each variant has a tag: `Go { to: Address = "TO" } = "GO"`,
+//!   `Stay = "STAY"`, or, with the fields of a struct, `Go(order: Order) = "GO"`. A flag can give one variant a second
+//!   tag: `Go { fast: bool = ... } = "GO" or "RUN" if fast`.
+//! - [`headed`] declares messages with common fields between the tag and the variant's fields. [`words`] declares enums
+//!   that are encoded as a string; after `else`, they may name a fallback variant for unknown strings.
 //! - Fields are written in the order of the struct and read in any order. Unknown fields are ignored.
-//! - The doc comments of fields and words appear in `/openapi.json`: see [`Schema`].
+//! - The doc comments of fields and enum values appear in `/openapi.json`: see [`Schema`].
 
 use std::borrow::Cow;
 
 use serde_json::value::RawValue;
 
-use super::parts::{Fault, Parts, string};
-use super::schema::{Field, Schema};
-use crate::encode::Object;
+use super::parts::{FieldError, JsonParts, string};
+use super::schema::{FieldSchema, Schema};
+use crate::encode::ObjectWriter;
 use crate::{MAX_LINE_BYTES, MAX_QUOTE, is_valid_name, quote};
 
 /// A type that can be the value of a field.
-pub(crate) trait Value: Sized {
-    /// The expected form, as error messages name it.
+pub(crate) trait FieldValue: Sized {
+    /// A description of the expected format, for error messages.
     const FORM: &'static str;
-    /// The possible values.
+    /// The schema of the possible values.
     const SCHEMA: Schema = Schema::Unknown;
 
     /// Reads a value from JSON that is not `null`. `None` if the JSON is not a valid value.
@@ -49,40 +49,40 @@ pub(crate) trait Value: Sized {
     fn write_json(&self, out: &mut Vec<u8>);
 }
 
-/// A struct or enum whose fields are declared.
+/// A struct or enum with a declared JSON representation.
 pub(crate) trait Declared: Sized {
     /// The JSON keys of the fields.
     const KEYS: &'static [&'static str];
-    /// The description of the fields.
-    const FIELDS: &'static [Field] = &[super::schema::field("", Schema::Unknown, "")];
+    /// The schemas of the fields.
+    const FIELDS: &'static [FieldSchema] = &[super::schema::field("", Schema::Unknown, "")];
 
-    /// Reads the fields from a JSON object, which may have others.
-    fn read(parts: &Parts<'_>) -> Result<Self, Fault>;
+    /// Reads the fields from a JSON object, ignoring unknown ones.
+    fn read(parts: &JsonParts<'_>) -> Result<Self, FieldError>;
 
-    /// Like [`Declared::read`]. `None` if the object is another message: if it has neither the field that selects the
-    /// variant of an enum nor any other field of the enum.
-    fn maybe(parts: &Parts<'_>) -> Result<Option<Self>, Fault> {
+    /// Like [`Declared::read`], but returns `None` if the object is a different message, that is, if it has neither the
+    /// enum's tag field nor any of its other fields.
+    fn maybe(parts: &JsonParts<'_>) -> Result<Option<Self>, FieldError> {
         Self::read(parts).map(Some)
     }
 
     /// Appends the fields to a JSON object.
-    fn write<'o>(&self, object: Object<'o>) -> Object<'o>;
+    fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o>;
 }
 
-/// An enum that [`declare`] has declared. Each variant has a word.
-pub(crate) trait Choice: Sized {
-    /// The field that has the word, the selector.
+/// An internally tagged enum generated by [`declare`].
+pub(crate) trait TaggedEnum: Sized {
+    /// The key of the tag field.
     const BY: &'static str;
-    /// The possible words, as error messages list them.
+    /// The possible tags, as error messages list them.
     const WORDS: &'static str;
-    /// The JSON keys of the selector and of the fields of all variants.
+    /// The JSON keys of the tag field and of all variants' fields.
     const KEYS: &'static [&'static str];
 
-    /// Reads the fields of the variant with this word. `None` if there is no such variant.
-    fn of(word: &str, parts: &Parts<'_>) -> Result<Option<Self>, Fault>;
+    /// Reads the fields of the variant with this tag. `None` if there is no such variant.
+    fn of(word: &str, parts: &JsonParts<'_>) -> Result<Option<Self>, FieldError>;
 
-    /// Appends the fields of the variant, but not the selector.
-    fn write_fields<'o>(&self, object: Object<'o>) -> Object<'o>;
+    /// Appends the variant's fields, without the tag.
+    fn write_fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o>;
 }
 
 /// How a field of type `T` is read and written.
@@ -90,12 +90,12 @@ pub(crate) trait Codec<T> {
     /// The possible values, and whether the field is required.
     const SCHEMA: Schema = Schema::Unknown;
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault>;
-    fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o>;
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<T, FieldError>;
+    fn write<'o>(value: &T, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o>;
 }
 
 macro_rules! declare {
-    (@codec) => { $crate::declaration::declare::Plain };
+    (@codec) => { $crate::declaration::declare::PlainCodec };
     (@codec $codec:ty) => { $codec };
     (@field $key:literal, $type:ty, [$($codec:ty)?], $($doc:literal)*) => {
         field($key, <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::SCHEMA, concat!($($doc),*))
@@ -113,10 +113,10 @@ macro_rules! declare {
         }
 
         const _: () = {
-            use $crate::declaration::declare::{Codec, Declared, Value};
-            use $crate::encode::Object;
-            use $crate::declaration::parts::{Fault, Parts};
-            use $crate::declaration::schema::{Field, Schema, field};
+            use $crate::declaration::declare::{Codec, Declared, FieldValue};
+            use $crate::encode::ObjectWriter;
+            use $crate::declaration::parts::{FieldError, JsonParts};
+            use $crate::declaration::schema::{FieldSchema, Schema, field};
 
             #[allow(missing_docs, dead_code, unreachable_pub, reason = "only `literal!` names the twin")]
             pub struct Twin {
@@ -139,10 +139,10 @@ macro_rules! declare {
 
             impl Declared for $name {
                 const KEYS: &'static [&'static str] = &[$($key, $($also,)*)+];
-                const FIELDS: &'static [Field] =
+                const FIELDS: &'static [FieldSchema] =
                     &[$( $crate::declaration::declare::declare!(@field $key, $type, [$($codec)?], $($doc)*) ),+];
 
-                fn read(parts: &Parts<'_>) -> Result<$name, Fault> {
+                fn read(parts: &JsonParts<'_>) -> Result<$name, FieldError> {
                     Ok($name {
                         $( $field: <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::read(
                             parts, $key,
@@ -151,7 +151,7 @@ macro_rules! declare {
                 }
 
                 #[inline]
-                fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+                fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
                     $(
                         let object = <$crate::declaration::declare::declare!(@codec $($codec)?) as Codec<$type>>::write(
                             &self.$field, $key, object,
@@ -161,16 +161,16 @@ macro_rules! declare {
                 }
             }
 
-            impl Value for $name {
+            impl FieldValue for $name {
                 const FORM: &'static str = "an object";
                 const SCHEMA: Schema = Schema::Object(<$name as Declared>::FIELDS);
 
                 fn read_json(json: &str) -> Option<$name> {
-                    <$name as Declared>::read(&Parts::read(json).ok()?).ok()
+                    <$name as Declared>::read(&JsonParts::read(json).ok()?).ok()
                 }
 
                 fn write_json(&self, out: &mut Vec<u8>) {
-                    Declared::write(self, Object::begin(out)).close();
+                    Declared::write(self, ObjectWriter::begin(out)).close();
                 }
             }
         };
@@ -192,7 +192,7 @@ macro_rules! declare {
         ),+}
 
         impl $name {
-            /// The word on the wire.
+            /// The variant's tag on the wire.
             pub const fn word(&self) -> &'static str {
                 match self { $(
                     $( $name::$variant { $flag: true, .. } => $other, )?
@@ -203,17 +203,17 @@ macro_rules! declare {
 
         const _: () = {
             #[allow(unused_imports, reason = "only variants with fields of their own use `Codec`")]
-            use $crate::declaration::declare::{Choice, Codec, Declared, chosen, variant};
-            use $crate::encode::Object;
-            use $crate::declaration::parts::{Fault, Parts};
-            use $crate::declaration::schema::{Field, Schema, field};
+            use $crate::declaration::declare::{TaggedEnum, Codec, Declared, read_tag, read_variant};
+            use $crate::encode::ObjectWriter;
+            use $crate::declaration::parts::{FieldError, JsonParts};
+            use $crate::declaration::schema::{FieldSchema, Schema, field};
 
-            impl Choice for $name {
+            impl TaggedEnum for $name {
                 const BY: &'static str = $by;
                 const WORDS: &'static str = $words;
                 const KEYS: &'static [&'static str] = &[$by, $($($($key,)+)?)+];
 
-                fn of(word: &str, parts: &Parts<'_>) -> Result<Option<$name>, Fault> {
+                fn of(word: &str, parts: &JsonParts<'_>) -> Result<Option<$name>, FieldError> {
                     Ok(Some(match word {
                         $( $word $(| $other)? => $name::$variant
                             $((<$type as Declared>::read(parts)?))?
@@ -226,7 +226,7 @@ macro_rules! declare {
                     }))
                 }
 
-                fn write_fields<'o>(&self, object: Object<'o>) -> Object<'o> {
+                fn write_fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
                     match self {
                         $( $name::$variant $(($inner))? $({ $($field),+ })? => {
                             $( let object = Declared::write($inner, object); )?
@@ -242,8 +242,8 @@ macro_rules! declare {
             }
 
             impl Declared for $name {
-                const KEYS: &'static [&'static str] = <$name as Choice>::KEYS;
-                const FIELDS: &'static [Field] = &[field("", Schema::Variants(&[$(
+                const KEYS: &'static [&'static str] = <$name as TaggedEnum>::KEYS;
+                const FIELDS: &'static [FieldSchema] = &[field("", Schema::Variants(&[$(
                     field($word, Schema::Flat(&[
                         field($by, Schema::Either(&[Schema::Word($word), $(Schema::Word($other))?]), ""),
                         $( field("", Schema::Flat(<$type as Declared>::FIELDS), ""), )?
@@ -251,19 +251,19 @@ macro_rules! declare {
                     ]), concat!($($doc),*))
                 ),+]), "")];
 
-                fn read(parts: &Parts<'_>) -> Result<$name, Fault> {
+                fn read(parts: &JsonParts<'_>) -> Result<$name, FieldError> {
                     let missing = || parts.missing($by, concat!("one of ", $words));
                     <$name as Declared>::maybe(parts)?.ok_or_else(missing)
                 }
 
-                fn maybe(parts: &Parts<'_>) -> Result<Option<$name>, Fault> {
+                fn maybe(parts: &JsonParts<'_>) -> Result<Option<$name>, FieldError> {
                     let has_fields = || {
-                        parts.has_any(<$name as Choice>::KEYS) $($(|| parts.has_any(<$type as Declared>::KEYS))?)+
+                        parts.has_any(<$name as TaggedEnum>::KEYS) $($(|| parts.has_any(<$type as Declared>::KEYS))?)+
                     };
-                    chosen::<$name>(parts, has_fields)?.map(|word| variant(&word, parts)).transpose()
+                    read_tag::<$name>(parts, has_fields)?.map(|word| read_variant(&word, parts)).transpose()
                 }
 
-                fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+                fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
                     self.write_fields(object.text($by, self.word()))
                 }
             }
@@ -272,13 +272,13 @@ macro_rules! declare {
 }
 pub(crate) use declare;
 
-/// Declares messages that have fields between the selector of an enum and the fields of its variants: `$head`, and the
-/// enum itself in `$choice`.
+/// Declares messages that have common fields (`$head`) between an enum's tag and the fields of its variants. `$choice`
+/// is the field that holds the enum.
 macro_rules! headed {
     ($($name:ident { $head:ident = $key:literal as $codec:ty, $choice:ident: $type:ty } with $keys:expr;)+) => {$(
         impl $crate::declaration::declare::Declared for $name {
-            const KEYS: &'static [&'static str] = <$type as $crate::declaration::declare::Choice>::KEYS;
-            const FIELDS: &'static [$crate::declaration::schema::Field] = {
+            const KEYS: &'static [&'static str] = <$type as $crate::declaration::declare::TaggedEnum>::KEYS;
+            const FIELDS: &'static [$crate::declaration::schema::FieldSchema] = {
                 use $crate::declaration::declare::{Declared, schema_of};
                 use $crate::declaration::schema::{Schema, field};
                 &[
@@ -287,22 +287,22 @@ macro_rules! headed {
                 ]
             };
 
-            fn read(parts: &$crate::declaration::parts::Parts<'_>) -> Result<$name, $crate::declaration::parts::Fault> {
-                let missing = || parts.missing(<$type as $crate::declaration::declare::Choice>::BY, "the kind of the message");
+            fn read(parts: &$crate::declaration::parts::JsonParts<'_>) -> Result<$name, $crate::declaration::parts::FieldError> {
+                let missing = || parts.missing(<$type as $crate::declaration::declare::TaggedEnum>::BY, "the kind of the message");
                 <$name as $crate::declaration::declare::Declared>::maybe(parts)?.ok_or_else(missing)
             }
 
-            fn maybe(parts: &$crate::declaration::parts::Parts<'_>) -> Result<Option<$name>, $crate::declaration::parts::Fault> {
-                use $crate::declaration::declare::{Choice, Codec, chosen, variant};
-                let has_fields = || parts.has_any($keys) || parts.has_any(<$type as Choice>::KEYS);
-                let Some(word) = chosen::<$type>(parts, has_fields)? else { return Ok(None) };
-                let $choice = variant(&word, parts)?;
+            fn maybe(parts: &$crate::declaration::parts::JsonParts<'_>) -> Result<Option<$name>, $crate::declaration::parts::FieldError> {
+                use $crate::declaration::declare::{TaggedEnum, Codec, read_tag, read_variant};
+                let has_fields = || parts.has_any($keys) || parts.has_any(<$type as TaggedEnum>::KEYS);
+                let Some(word) = read_tag::<$type>(parts, has_fields)? else { return Ok(None) };
+                let $choice = read_variant(&word, parts)?;
                 Ok(Some($name { $head: <$codec as Codec<_>>::read(parts, $key)?, $choice }))
             }
 
-            fn write<'o>(&self, object: $crate::encode::Object<'o>) -> $crate::encode::Object<'o> {
-                use $crate::declaration::declare::{Choice, Codec};
-                let object = object.text(<$type as Choice>::BY, self.$choice.word());
+            fn write<'o>(&self, object: $crate::encode::ObjectWriter<'o>) -> $crate::encode::ObjectWriter<'o> {
+                use $crate::declaration::declare::{TaggedEnum, Codec};
+                let object = object.text(<$type as TaggedEnum>::BY, self.$choice.word());
                 self.$choice.write_fields(<$codec as Codec<_>>::write(&self.$head, $key, object))
             }
         }
@@ -310,7 +310,7 @@ macro_rules! headed {
 }
 pub(crate) use headed;
 
-/// Declares enums that are a word on the wire.
+/// Declares enums that are encoded as a string.
 macro_rules! words {
     ($(
         $(#[$meta:meta])*
@@ -327,18 +327,18 @@ macro_rules! words {
             /// Every value, in the order of this enum.
             pub const ALL: [$name; [$($word),+].len()] = [$($name::$variant),+];
 
-            /// The word on the wire.
+            /// The name used on the wire.
             pub const fn as_str(self) -> &'static str {
                 match self { $($name::$variant => $word),+ }
             }
 
-            /// The value for a word on the wire.
+            /// The value for a name on the wire.
             pub fn parse(text: &str) -> Option<$name> {
                 $name::ALL.into_iter().find(|value| value.as_str() == text)
             }
         }
 
-        impl $crate::declaration::declare::Value for $name {
+        impl $crate::declaration::declare::FieldValue for $name {
             const FORM: &'static str = $form;
             const SCHEMA: $crate::declaration::schema::Schema =
                 $crate::declaration::schema::Schema::Words(&[$( ($word, concat!($($($doc,)?)*)) ),+]);
@@ -356,7 +356,8 @@ macro_rules! words {
 }
 pub(crate) use words;
 
-/// Declares codecs for a single type by their two functions. Those in messages of clients also have a [`Schema`].
+/// Declares codecs for a single type from a read and a write function. Codecs used in client messages also need a
+/// [`Schema`].
 macro_rules! codec {
     ($(
         $(#[$doc:meta])*
@@ -373,183 +374,183 @@ macro_rules! codec {
             $(const SCHEMA: $crate::declaration::schema::Schema = $schema;)?
 
             fn read(
-                $parts: &$crate::declaration::parts::Parts<'_>,
+                $parts: &$crate::declaration::parts::JsonParts<'_>,
                 $key: &str,
-            ) -> Result<$type, $crate::declaration::parts::Fault> $read
+            ) -> Result<$type, $crate::declaration::parts::FieldError> $read
 
             #[inline(always)]
             fn write<'o>(
                 $value: &$type,
                 $write_key: &str,
-                $object: $crate::encode::Object<'o>,
-            ) -> $crate::encode::Object<'o> $write
+                $object: $crate::encode::ObjectWriter<'o>,
+            ) -> $crate::encode::ObjectWriter<'o> $write
         }
     )+};
 }
 pub(crate) use codec;
 
-/// The schema of a field of `M` whose type a macro cannot name. The function that finds the field is never called.
+/// Returns the schema of a field of `M` whose type a macro cannot name. The accessor is only used for type inference.
 pub(crate) const fn schema_of<C: Codec<T>, M, T>(_: fn(&M) -> Option<&T>) -> Schema {
     C::SCHEMA
 }
 
-/// The word in the selector of `C`. `None` if it is left out. That is an error if the message has fields of some
-/// variant.
-pub(crate) fn chosen<'a, C: Choice>(
-    parts: &Parts<'a>,
+/// Reads the tag of `C`. An absent tag gives `None`, or an error if the message has fields of some variant.
+pub(crate) fn read_tag<'a, C: TaggedEnum>(
+    parts: &JsonParts<'a>,
     has_fields: impl Fn() -> bool,
-) -> Result<Option<Cow<'a, str>>, Fault> {
+) -> Result<Option<Cow<'a, str>>, FieldError> {
     let expected = || format!("one of {}", C::WORDS);
     match parts.value(C::BY)? {
         None if has_fields() => Err(parts.missing(C::BY, &expected())),
         None => Ok(None),
-        Some(json) => string(json).map(Some).ok_or_else(|| parts.unlike(C::BY, json, &expected())),
+        Some(json) => string(json).map(Some).ok_or_else(|| parts.mismatch(C::BY, json, &expected())),
     }
 }
 
-/// Reads the fields of the variant with this word. The error for a word that names no variant lists those that do.
-pub(crate) fn variant<C: Choice>(word: &str, parts: &Parts<'_>) -> Result<C, Fault> {
+/// Reads the fields of the variant with this tag. The error for an unknown tag lists the valid ones.
+pub(crate) fn read_variant<C: TaggedEnum>(word: &str, parts: &JsonParts<'_>) -> Result<C, FieldError> {
     C::of(word, parts)?.ok_or_else(|| {
-        Fault::bad(C::BY, format_args!("there is no \"{}\"; expected one of {}", quote(word, MAX_QUOTE), C::WORDS))
+        FieldError::bad(C::BY, format_args!("there is no \"{}\"; expected one of {}", quote(word, MAX_QUOTE), C::WORDS))
     })
 }
 
 /// Reads a field. `None` if it is absent or `null`.
-pub(crate) fn maybe<T: Value>(parts: &Parts<'_>, key: &str) -> Result<Option<T>, Fault> {
+pub(crate) fn maybe<T: FieldValue>(parts: &JsonParts<'_>, key: &str) -> Result<Option<T>, FieldError> {
     parts.read_value(key, T::FORM, T::read_json)
 }
 
 #[inline(always)]
-fn put<'o, T: Value>(value: &T, key: &str, mut object: Object<'o>) -> Object<'o> {
+fn write_field<'o, T: FieldValue>(value: &T, key: &str, mut object: ObjectWriter<'o>) -> ObjectWriter<'o> {
     object.key(key);
     value.write_json(object.out());
     object
 }
 
 /// The default codec: the field is required, or optional if its type is an [`Option`].
-pub(crate) struct Plain;
+pub(crate) struct PlainCodec;
 
-impl<T: Value> Codec<T> for Plain {
+impl<T: FieldValue> Codec<T> for PlainCodec {
     const SCHEMA: Schema = T::SCHEMA;
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<T, FieldError> {
         maybe(parts, key)?.ok_or_else(|| parts.missing(key, T::FORM))
     }
 
     #[inline(always)]
-    fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        put(value, key, object)
+    fn write<'o>(value: &T, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        write_field(value, key, object)
     }
 }
 
-impl<T: Value> Codec<Option<T>> for Plain {
+impl<T: FieldValue> Codec<Option<T>> for PlainCodec {
     const SCHEMA: Schema = Schema::Optional(&T::SCHEMA);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Option<T>, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Option<T>, FieldError> {
         maybe(parts, key)
     }
 
     #[inline(always)]
-    fn write<'o>(value: &Option<T>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &Option<T>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match value {
-            Some(value) => put(value, key, object),
+            Some(value) => write_field(value, key, object),
             None => object,
         }
     }
 }
 
-/// The field is left out if it has the default value, such as `false` or 0.
+/// A codec that omits the field if it has its default value, such as `false` or 0.
 pub(crate) struct Sparse;
 
-impl<T: Value + Default + PartialEq> Codec<T> for Sparse {
-    const SCHEMA: Schema = Schema::Preset(&T::SCHEMA, 0);
+impl<T: FieldValue + Default + PartialEq> Codec<T> for Sparse {
+    const SCHEMA: Schema = Schema::WithDefault(&T::SCHEMA, 0);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<T, FieldError> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
 
     #[inline]
-    fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        if *value == T::default() { object } else { put(value, key, object) }
+    fn write<'o>(value: &T, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        if *value == T::default() { object } else { write_field(value, key, object) }
     }
 }
 
-/// The field is always written. If it is absent, as in messages of other versions, it has the default value.
+/// A codec that always writes the field, but reads it as the default if it is absent, as it may be in messages from
+/// other versions.
 pub(crate) struct OrDefault;
 
-impl<T: Value + Default> Codec<T> for OrDefault {
-    const SCHEMA: Schema = Schema::Preset(&T::SCHEMA, 0);
+impl<T: FieldValue + Default> Codec<T> for OrDefault {
+    const SCHEMA: Schema = Schema::WithDefault(&T::SCHEMA, 0);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<T, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<T, FieldError> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
 
     #[inline(always)]
-    fn write<'o>(value: &T, key: &str, object: Object<'o>) -> Object<'o> {
-        put(value, key, object)
+    fn write<'o>(value: &T, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        write_field(value, key, object)
     }
 }
 
 /// The name of a node or a group: see [`is_valid_name`].
-pub(crate) struct Name;
+pub(crate) struct NodeName;
 
-/// What a name must be, as an error says it.
+/// The expected form of a name, for error messages.
 pub(crate) const NAME_FORM: &str = "a string of 1 to 64 bytes without control characters";
 
 /// The schema of a name.
-pub(crate) const NAME: Schema = Schema::Text(r"^[^\x00-\x1f\x7f]{1,64}$", "example");
+pub(crate) const NAME_SCHEMA: Schema = Schema::Text(r"^[^\x00-\x1f\x7f]{1,64}$", "example");
 
-impl Codec<String> for Name {
-    const SCHEMA: Schema = NAME;
+impl Codec<String> for NodeName {
+    const SCHEMA: Schema = NAME_SCHEMA;
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<String, Fault> {
-        <Name as Codec<Option<String>>>::read(parts, key)?.ok_or_else(|| parts.missing(key, NAME_FORM))
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<String, FieldError> {
+        <NodeName as Codec<Option<String>>>::read(parts, key)?.ok_or_else(|| parts.missing(key, NAME_FORM))
     }
 
-    fn write<'o>(value: &String, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &String, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         object.text(key, value)
     }
 }
 
-impl Codec<Option<String>> for Name {
-    const SCHEMA: Schema = Schema::Optional(&NAME);
+impl Codec<Option<String>> for NodeName {
+    const SCHEMA: Schema = Schema::Optional(&NAME_SCHEMA);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
-        parts.maybe(key, NAME_FORM, |text| is_valid_name(&text).then(|| text.into_owned()))
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Option<String>, FieldError> {
+        parts.maybe_text(key, NAME_FORM, |text| is_valid_name(&text).then(|| text.into_owned()))
     }
 
-    fn write<'o>(value: &Option<String>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &Option<String>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         object.maybe(key, value.as_deref())
     }
 }
 
-/// Longest sentence in a line that has many of them, in bytes of JSON.
-pub(crate) const SENTENCE: usize = 2048;
+/// The maximum length of each text in a line that contains many, in bytes of JSON.
+pub(crate) const MAX_TEXT_BYTES: usize = 2048;
 
-/// A sentence for people. Writing cuts it to `ROOM` bytes of JSON, or by default to what fits into the line. If it is
-/// absent, it is empty.
-pub(crate) struct Sentence<const ROOM: usize = MAX_LINE_BYTES>;
+/// A human-readable text. Writing truncates it to `ROOM` bytes of JSON, or by default to what fits in the line. An
+/// absent field is read as empty.
+pub(crate) struct MessageText<const ROOM: usize = MAX_LINE_BYTES>;
 
-impl<const ROOM: usize> Codec<String> for Sentence<ROOM> {
+impl<const ROOM: usize> Codec<String> for MessageText<ROOM> {
     const SCHEMA: Schema = Schema::Optional(&Schema::TEXT);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<String, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<String, FieldError> {
         Ok(maybe(parts, key)?.unwrap_or_default())
     }
 
-    fn write<'o>(value: &String, key: &str, object: Object<'o>) -> Object<'o> {
-        if ROOM < MAX_LINE_BYTES { object.cut_text(key, value, ROOM) } else { object.sentence(key, value) }
+    fn write<'o>(value: &String, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        if ROOM < MAX_LINE_BYTES { object.truncated_text(key, value, ROOM) } else { object.message_text(key, value) }
     }
 }
 
-impl<const ROOM: usize> Codec<Option<String>> for Sentence<ROOM> {
+impl<const ROOM: usize> Codec<Option<String>> for MessageText<ROOM> {
     const SCHEMA: Schema = Schema::Optional(&Schema::TEXT);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Option<String>, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Option<String>, FieldError> {
         maybe(parts, key)
     }
 
-    fn write<'o>(value: &Option<String>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &Option<String>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match value {
             Some(value) => <Self as Codec<String>>::write(value, key, object),
             None => object,
@@ -557,19 +558,19 @@ impl<const ROOM: usize> Codec<Option<String>> for Sentence<ROOM> {
     }
 }
 
-/// A struct whose fields are fields of the message itself. An [`Option`] is `None` if all its fields are absent or if
-/// they do not form a valid struct.
+/// A codec that flattens a struct's fields into the enclosing message. An [`Option`] is `None` if all its fields are
+/// absent or they do not form a valid struct.
 pub(crate) struct Flat;
 
 impl<T: Declared> Codec<T> for Flat {
     const SCHEMA: Schema = Schema::Flat(T::FIELDS);
 
-    fn read(parts: &Parts<'_>, _: &str) -> Result<T, Fault> {
+    fn read(parts: &JsonParts<'_>, _: &str) -> Result<T, FieldError> {
         T::read(parts)
     }
 
     #[inline(always)]
-    fn write<'o>(value: &T, _: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &T, _: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         value.write(object)
     }
 }
@@ -577,11 +578,11 @@ impl<T: Declared> Codec<T> for Flat {
 impl<T: Declared> Codec<Option<T>> for Flat {
     const SCHEMA: Schema = Schema::Optional(&Schema::Flat(T::FIELDS));
 
-    fn read(parts: &Parts<'_>, _: &str) -> Result<Option<T>, Fault> {
+    fn read(parts: &JsonParts<'_>, _: &str) -> Result<Option<T>, FieldError> {
         Ok(if parts.has_any(T::KEYS) { T::read(parts).ok() } else { None })
     }
 
-    fn write<'o>(value: &Option<T>, _: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &Option<T>, _: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match value {
             Some(value) => value.write(object),
             None => object,
@@ -591,73 +592,72 @@ impl<T: Declared> Codec<Option<T>> for Flat {
 
 impl<T: Declared> Declared for Box<T> {
     const KEYS: &'static [&'static str] = T::KEYS;
-    const FIELDS: &'static [Field] = T::FIELDS;
+    const FIELDS: &'static [FieldSchema] = T::FIELDS;
 
-    fn read(parts: &Parts<'_>) -> Result<Box<T>, Fault> {
+    fn read(parts: &JsonParts<'_>) -> Result<Box<T>, FieldError> {
         T::read(parts).map(Box::new)
     }
 
-    fn maybe(parts: &Parts<'_>) -> Result<Option<Box<T>>, Fault> {
+    fn maybe(parts: &JsonParts<'_>) -> Result<Option<Box<T>>, FieldError> {
         Ok(T::maybe(parts)?.map(Box::new))
     }
 
-    fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         T::write(self, object)
     }
 }
 
-/// A list that ends after the last item that fits into the line. The field [`More`] behind it says whether items are
-/// missing.
-pub(crate) struct Page;
+/// A list that is truncated to fit in the line. The following [`MoreFlag`] field reports whether items were omitted.
+pub(crate) struct PagedList;
 
-/// Bytes that a page leaves free for the end of its line.
-pub(crate) const PAGE_END: usize = r#"],"MORE":false}"#.len();
+/// Bytes reserved after a page for the end of the line.
+pub(crate) const PAGE_END_RESERVE: usize = r#"],"MORE":false}"#.len();
 
-impl<T: Value> Codec<Vec<T>> for Page {
+impl<T: FieldValue> Codec<Vec<T>> for PagedList {
     const SCHEMA: Schema = Vec::<T>::SCHEMA;
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<T>, Fault> {
-        <Plain as Codec<Vec<T>>>::read(parts, key)
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Vec<T>, FieldError> {
+        <PlainCodec as Codec<Vec<T>>>::read(parts, key)
     }
 
-    fn write<'o>(value: &Vec<T>, key: &str, object: Object<'o>) -> Object<'o> {
-        let (mut object, cut) = object.list(key, MAX_LINE_BYTES - PAGE_END, value, T::write_json);
-        object.page = Some(cut);
+    fn write<'o>(value: &Vec<T>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        let (mut object, is_truncated) = object.list(key, MAX_LINE_BYTES - PAGE_END_RESERVE, value, T::write_json);
+        object.page = Some(is_truncated);
         object
     }
 }
 
-impl<T: Value> Codec<Option<Vec<T>>> for Page {
+impl<T: FieldValue> Codec<Option<Vec<T>>> for PagedList {
     const SCHEMA: Schema = Schema::Optional(&Vec::<T>::SCHEMA);
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Option<Vec<T>>, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Option<Vec<T>>, FieldError> {
         maybe(parts, key)
     }
 
-    fn write<'o>(value: &Option<Vec<T>>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(value: &Option<Vec<T>>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match value {
-            Some(value) => <Page as Codec<Vec<T>>>::write(value, key, object),
+            Some(value) => <PagedList as Codec<Vec<T>>>::write(value, key, object),
             None => object,
         }
     }
 }
 
 codec! {
-    /// Whether more items follow than the [`Page`] before this field contains. Left out if no page was written.
-    More for bool {
-        schema(Schema::MARK)
-        read(parts, key) { parts.mark(key) }
+    /// Whether there are more items after the preceding [`PagedList`]. Omitted if no page was written.
+    MoreFlag for bool {
+        schema(Schema::OPTIONAL_FLAG)
+        read(parts, key) { parts.flag_or_false(key) }
         write(more, key, object) {
             let mut object = object;
             match object.page.take() {
-                Some(cut) => object.flag(key, *more || cut),
+                Some(is_truncated) => object.flag(key, *more || is_truncated),
                 None => object,
             }
         }
     }
 }
 
-impl<T: Value> Value for Box<T> {
+impl<T: FieldValue> FieldValue for Box<T> {
     const FORM: &'static str = T::FORM;
     const SCHEMA: Schema = T::SCHEMA;
 
@@ -670,7 +670,7 @@ impl<T: Value> Value for Box<T> {
     }
 }
 
-impl<T: Value> Value for Vec<T> {
+impl<T: FieldValue> FieldValue for Vec<T> {
     const FORM: &'static str = "a list";
     const SCHEMA: Schema = Schema::List(&T::SCHEMA);
 
@@ -696,27 +696,27 @@ mod tests {
 
     declare! {
         #[derive(Debug, PartialEq, Default)]
-        pub struct Inner {
+        pub struct InnerMessage {
             pub count: u64 = "COUNT",
         }
 
         #[derive(Debug, PartialEq, Default)]
-        pub struct Outer {
-            pub name: String = "NAME" as Name,
+        pub struct OuterMessage {
+            pub name: String = "NAME" as NodeName,
             pub maybe: Option<u64> = "MAYBE",
             pub hot: bool = "HOT" as Sparse,
-            pub flat: Option<Inner> = "" as Flat,
-            pub items: Vec<Inner> = "ITEMS" as Page,
-            pub more: bool = "MORE" as More,
-            pub reason: String = "REASON" as Sentence<3>,
+            pub flat: Option<InnerMessage> = "" as Flat,
+            pub items: Vec<InnerMessage> = "ITEMS" as PagedList,
+            pub more: bool = "MORE" as MoreFlag,
+            pub reason: String = "REASON" as MessageText<3>,
         }
     }
 
-    fn read(line: &str) -> Option<Outer> {
-        Outer::read(&Parts::read(line).ok()?).ok()
+    fn read(line: &str) -> Option<OuterMessage> {
+        OuterMessage::read(&JsonParts::read(line).ok()?).ok()
     }
 
-    fn line(outer: &Outer) -> String {
+    fn line(outer: &OuterMessage) -> String {
         let mut out = Vec::new();
         outer.write_json(&mut out);
         String::from_utf8(out).unwrap()
@@ -724,28 +724,29 @@ mod tests {
 
     #[test]
     fn fields_are_written_in_their_order_and_read_in_any() {
-        let mut outer = Outer { name: "a".to_owned(), ..Outer::default() };
+        let mut outer = OuterMessage { name: "a".to_owned(), ..OuterMessage::default() };
         assert_eq!(line(&outer), r#"{"NAME":"a","ITEMS":[],"MORE":false,"REASON":""}"#);
-        outer = Outer { maybe: Some(1), hot: true, flat: Some(Inner { count: 2 }), more: true, ..outer };
-        outer.items = vec![Inner { count: 3 }, Inner { count: 4 }];
+        outer = OuterMessage { maybe: Some(1), hot: true, flat: Some(InnerMessage { count: 2 }), more: true, ..outer };
+        outer.items = vec![InnerMessage { count: 3 }, InnerMessage { count: 4 }];
         let expected =
             r#"{"NAME":"a","MAYBE":1,"HOT":true,"COUNT":2,"ITEMS":[{"COUNT":3},{"COUNT":4}],"MORE":true,"REASON":""}"#;
         assert_eq!(line(&outer), expected);
         assert_eq!(read(expected), Some(outer));
         let other_order = r#"{"X":1,"ITEMS":[],"NAME":"a","MAYBE":null}"#;
-        assert_eq!(read(other_order), Some(Outer { name: "a".to_owned(), ..Outer::default() }));
+        assert_eq!(read(other_order), Some(OuterMessage { name: "a".to_owned(), ..OuterMessage::default() }));
     }
 
     #[test]
-    fn a_page_is_cut_where_the_line_ends_and_says_so() {
-        let outer = Outer { items: (0..9999).map(|count| Inner { count }).collect(), ..Outer::default() };
+    fn a_page_is_truncated_at_the_line_limit_and_sets_more() {
+        let outer =
+            OuterMessage { items: (0..9999).map(|count| InnerMessage { count }).collect(), ..OuterMessage::default() };
         let line = line(&outer);
         assert!(line.len() <= MAX_LINE_BYTES + 14 && line.contains(r#""MORE":true"#), "{}", line.len());
     }
 
     #[test]
     fn errors_name_the_field_and_what_was_expected() {
-        let error = |line: &str| Outer::read(&Parts::read(line).unwrap()).unwrap_err().detail;
+        let error = |line: &str| OuterMessage::read(&JsonParts::read(line).unwrap()).unwrap_err().detail;
         assert_eq!(error("{}"), format!("`NAME` is missing; expected {NAME_FORM}"));
         assert_eq!(error(r#"{"NAME":"a","MAYBE":-1}"#), "`MAYBE` is -1; expected a whole number");
         assert_eq!(error(r#"{"NAME":"a","ITEMS":[{}]}"#), "`ITEMS` is an array, [{}]; expected a list");

@@ -1,10 +1,10 @@
-//! The types that can be the value of a field in a declared message: see [`Value`].
+//! The types that can be the value of a field in a declared message: see [`FieldValue`].
 
 use std::fmt;
 use std::time::Duration;
 
-use super::declare::{Value, codec};
-use super::parts::{self, Fault, Figure, string};
+use super::declare::{FieldValue, codec};
+use super::parts::{self, FieldError, WireInteger, string};
 use super::schema::Schema;
 use crate::encode::{push_decimal, push_number, push_text, push_thousandths};
 use crate::{
@@ -14,24 +14,24 @@ use crate::{
 
 const _: () = assert!(MAX_ID_BYTES == 128 && MAX_NAME_BYTES == 64, "the words of the error answers say so");
 
-/// Largest number with three decimals that a node reads, in thousandths. Larger ones count as this. Up to here a JSON
-/// number is exact to the thousandth, because a double has 53 bits.
+/// The upper limit, in thousandths, to which numbers with three decimals are clamped. Up to this limit, the 53 bits of
+/// a double are exact to the thousandth.
 pub(crate) const MAX_THOUSANDTHS: u64 = 1 << 48;
 
-/// Converts a percentage to a share. Above 100 counts as 100; a negative one gives `None`.
+/// Converts a percentage to permille, clamping at 100 %. Returns `None` if it is negative.
 pub(crate) fn permille(percent: f64) -> Option<Permille> {
     (percent >= 0.0).then(|| Permille::new((percent * 10.0).round() as u64))
 }
 
 /// Converts a number with up to three decimals to thousandths. A negative one gives `None`.
-fn thousandths(figure: f64) -> Option<u64> {
-    (figure >= 0.0).then(|| ((figure * 1000.0).round() as u64).min(MAX_THOUSANDTHS))
+fn thousandths(value: f64) -> Option<u64> {
+    (value >= 0.0).then(|| ((value * 1000.0).round() as u64).min(MAX_THOUSANDTHS))
 }
 
-/// Implements [`Value`] for each type from its schema, its form, how it is read, and how it is written.
+/// Implements [`FieldValue`] for each type from its schema, its form, how it is read, and how it is written.
 macro_rules! values {
     ($($type:ty: $schema:expr, $form:expr, |$json:ident| $read:expr, |$value:ident, $out:ident| $write:expr;)+) => {$(
-        impl Value for $type {
+        impl FieldValue for $type {
             const FORM: &'static str = $form;
             const SCHEMA: Schema = $schema;
 
@@ -48,7 +48,7 @@ macro_rules! values {
     )+};
 }
 
-/// Implements [`Value`] for types that are strings on the wire, and have a method `as_str`.
+/// Implements [`FieldValue`] for types that are strings on the wire, and have a method `as_str`.
 macro_rules! texts {
     ($($type:ty, $form:expr, $parse:expr, $schema:expr;)+) => {
         values! {$(
@@ -76,21 +76,21 @@ texts! {
 }
 
 values! {
-    u64: Schema::WHOLE, u64::WHAT, |json| json.parse().ok(), |number, out| push_number(out, *number);
-    u32: Schema::Whole(0, u32::MOST), u32::WHAT,
+    u64: Schema::INTEGER, u64::DESCRIPTION, |json| json.parse().ok(), |number, out| push_number(out, *number);
+    u32: Schema::Integer(0, u32::MOST), u32::DESCRIPTION,
         |json| json.parse().ok(),
         |number, out| push_number(out, u64::from(*number));
     bool: Schema::Flag, "true or false",
         |json| json.parse().ok(),
         |flag, out| out.extend_from_slice(if *flag { b"true" } else { b"false" });
-    Duration: Schema::WHOLE, Duration::WHAT,
+    Duration: Schema::INTEGER, Duration::DESCRIPTION,
         |json| json.parse().ok().map(Duration::from_millis),
         |duration, out| push_number(out, duration.number());
     Address: Schema::Text(r"^([A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]+\]):[0-9]+$", "127.0.0.1:9102"),
         "a string host:port, such as \"127.0.0.1:9102\" or \"[::1]:9102\"",
         |json| string(json)?.parse().ok(),
         |address, out| push_text(out, &address.to_string());
-    // With one decimal.
+    // Written with one decimal place.
     Permille: Schema::Number, "a percentage",
         |json| json.parse().ok().and_then(permille),
         |share, out| push_decimal(out, share.get() / 10, share.get() % 10, 1);
@@ -100,15 +100,15 @@ values! {
     Json: Schema::Any, "any JSON value",
         |json| Some(Json::trusted(json)),
         |json, out| out.extend_from_slice(json.as_str().as_bytes());
-    Epoch: Schema::List(&Schema::WHOLE), parts::EPOCH_FORM,
+    Epoch: Schema::List(&Schema::INTEGER), parts::EPOCH_FORM,
         |json| parts::epoch(json, MAX_TERM),
         |epoch, out| out.extend_from_slice(format!("[{},{}]", epoch.generation, epoch.counter).as_bytes());
-    RaftId: Schema::Whole(1, MAX_TERM), "a whole number from 1 to 9007199254740991",
+    RaftId: Schema::Integer(1, MAX_TERM), "a whole number from 1 to 9007199254740991",
         |json| json.parse().ok().filter(|number| (1..=MAX_TERM).contains(number)).map(RaftId),
         |id, out| push_number(out, id.0);
 }
 
-/// Implements a formatting trait so that it shows texts as they are.
+/// Implements a formatting trait for string types by writing `as_str()` verbatim.
 macro_rules! shown {
     ($format:ident for $($type:ty),+) => {$(
         impl fmt::$format for $type {
@@ -128,7 +128,7 @@ codec! {
         schema(Schema::Optional(&Schema::Number))
         read(parts, key) {
             let Some(json) = parts.value(key)? else { return Ok(None) };
-            let Score(micros) = Score::read_json(json).ok_or_else(|| Fault::bad(key, "expected a number of milliseconds"))?;
+            let Score(micros) = Score::read_json(json).ok_or_else(|| FieldError::bad(key, "expected a number of milliseconds"))?;
             Ok(Some(Duration::from_micros(micros)))
         }
         write(value, key, object) {

@@ -1,18 +1,18 @@
-//! The fields of a line by their exact keys. For what is no declared message: heartbeats, the worker cycle, the
-//! dialects of the classroom, and to find out what a line is.
+//! Access to a line's fields by exact key. Used to classify a line, and for messages without a declaration: heartbeats,
+//! the worker cycle and the classroom dialects.
 //!
-//! A field of a wrong type does not fail the line. Unknown fields are ignored.
+//! A field of the wrong type does not make the whole line invalid. Unknown fields are ignored.
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-use super::parts::{Part, Parts};
+use super::parts::{JsonParts, RawField};
 use super::scan;
 
-/// The keys that have a meaning in requests, heartbeats or messages of workers, or that identify a line as an answer.
-/// None of them may stand twice in a line. Sorted.
-const KNOWN: [&str; 76] = [
+/// The keys that have a meaning in requests, heartbeats or worker messages, or that mark a line as an answer, in sorted
+/// order. None of them may occur twice in a line.
+const KNOWN_KEYS: [&str; 76] = [
     "ADDRESS",
     "AFTER",
     "ATTEMPT",
@@ -91,76 +91,75 @@ const KNOWN: [&str; 76] = [
     "worker_uuid",
 ];
 
-/// The known keys whose values pass through unchanged, whatever they are.
-const PASSED_ON: [&str; 7] = ["PARAMS", "RESULT", "USER", "user", "SERVICES", "JOBS", "EPOCH"];
+/// The known keys whose values are passed through without validation.
+const OPAQUE_KEYS: [&str; 7] = ["PARAMS", "RESULT", "USER", "user", "SERVICES", "JOBS", "EPOCH"];
 
-/// Whether the word is a known key.
-pub(crate) fn is_known(word: &str) -> bool {
-    KNOWN.binary_search(&word).is_ok()
+pub(crate) fn is_known(name: &str) -> bool {
+    KNOWN_KEYS.binary_search(&name).is_ok()
 }
 
 /// The fields of one line.
 #[derive(Debug)]
-pub(crate) struct Fields<'a> {
-    /// The same fields, for declared messages.
-    pub(crate) parts: Parts<'a>,
-    /// The strings that had escapes, without them, each with the index of its field.
+pub(crate) struct LineFields<'a> {
+    /// The raw fields, as declared messages read them.
+    pub(crate) parts: JsonParts<'a>,
+    /// The unescaped forms of the strings that contain escapes, each with the index of its field.
     unescaped: Vec<(usize, String)>,
-    /// Index of the first known key that stands for the second time.
+    /// The index of the first repeated known key.
     duplicate: Option<usize>,
 }
 
-/// Why a line has no fields.
+/// Why a line cannot be split into fields.
 #[derive(Debug)]
-pub(crate) enum NoFields {
-    /// It is not JSON.
+pub(crate) enum LineParseError {
+    /// The line is not JSON.
     Json(serde_json::Error),
-    /// It is JSON, but not an object.
+    /// The line is JSON, but not an object.
     NotAnObject,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> LineFields<'a> {
     /// Reads one line.
-    pub(crate) fn read(text: &'a str) -> Result<Fields<'a>, NoFields> {
-        if let Some(parts) = scan::object(text).filter(|parts| parts.iter().all(is_plain)) {
-            let parts = Parts::of(parts);
+    pub(crate) fn read(text: &'a str) -> Result<LineFields<'a>, LineParseError> {
+        if let Some(parts) = scan::object(text).filter(|parts| parts.iter().all(needs_no_validation)) {
+            let parts = JsonParts::from_fields(parts);
             let duplicate = duplicate(&parts);
-            return Ok(Fields { parts, unescaped: Vec::new(), duplicate });
+            return Ok(LineFields { parts, unescaped: Vec::new(), duplicate });
         }
         let mut deserializer = serde_json::Deserializer::from_str(text);
         let is_object = text.trim_ascii_start().starts_with('{');
         let checked = match is_object {
-            true => deserializer.deserialize_map(Check),
-            false => CheckValue.deserialize(&mut deserializer),
+            true => deserializer.deserialize_map(KnownFieldValidator),
+            false => ScalarValidator.deserialize(&mut deserializer),
         };
-        checked.and_then(|()| deserializer.end()).map_err(NoFields::Json)?;
-        let parts = Parts::read(text).ok().filter(|_| is_object).ok_or(NoFields::NotAnObject)?;
+        checked.and_then(|()| deserializer.end()).map_err(LineParseError::Json)?;
+        let parts = JsonParts::read(text).ok().filter(|_| is_object).ok_or(LineParseError::NotAnObject)?;
         let strings =
             parts.all().iter().enumerate().filter(|(_, (_, json))| json.starts_with('"') && json.contains('\\'));
         let unescaped = strings.filter_map(|(at, (_, json))| Some((at, serde_json::from_str(json).ok()?))).collect();
         let duplicate = duplicate(&parts);
-        Ok(Fields { parts, unescaped, duplicate })
+        Ok(LineFields { parts, unescaped, duplicate })
     }
 
     /// Whether the line has the key, even with the value `null`.
     #[inline(always)]
-    pub(crate) fn stands(&self, key: &str) -> bool {
+    pub(crate) fn has_key(&self, key: &str) -> bool {
         self.parts.find(key).is_some()
     }
 
-    /// Whether the line has no other keys than these.
+    /// Whether all of the line's keys are in `keys`.
     pub(crate) fn has_only(&self, keys: &[&str]) -> bool {
-        self.parts.all().iter().all(|(word, _)| keys.contains(&word.as_ref()))
+        self.parts.all().iter().all(|(name, _)| keys.contains(&name.as_ref()))
     }
 
     /// Whether the line has keys that are not known.
     pub(crate) fn has_unknown(&self) -> bool {
-        !self.parts.all().iter().all(|(word, _)| is_known(word))
+        !self.parts.all().iter().all(|(name, _)| is_known(name))
     }
 
-    /// Whether a key has letters in lower case.
+    /// Whether any key contains a lower-case letter.
     pub(crate) fn has_lower_case(&self) -> bool {
-        self.parts.all().iter().any(|(word, _)| word.bytes().any(|byte| byte.is_ascii_lowercase()))
+        self.parts.all().iter().any(|(name, _)| name.bytes().any(|byte| byte.is_ascii_lowercase()))
     }
 
     /// The first known key that occurs twice.
@@ -174,13 +173,13 @@ impl<'a> Fields<'a> {
         self.raw(key).is_none_or(|json| json == "null")
     }
 
-    /// The value as it was written, even if it is `null`.
+    /// The raw JSON text of a field, even if it is `null`.
     #[inline(always)]
     pub(crate) fn raw(&self, key: &str) -> Option<&'a str> {
         self.parts.find(key).map(|(_, json)| json)
     }
 
-    /// The text of a string. `None` for other types.
+    /// The field as an unescaped string. `None` for other types.
     #[inline(always)]
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
         let (at, json) = self.parts.find(key)?;
@@ -190,38 +189,37 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The value of a whole number from 0 to 2^64 - 1. `None` for other types.
-    pub(crate) fn whole(&self, key: &str) -> Option<u64> {
+    /// The field as a `u64`. `None` for other types.
+    pub(crate) fn integer(&self, key: &str) -> Option<u64> {
         self.raw(key)?.parse().ok()
     }
 
-    /// The value of `true` or `false`. `None` for other types.
+    /// The field as a boolean. `None` for other types.
     pub(crate) fn flag(&self, key: &str) -> Option<bool> {
         self.raw(key)?.parse().ok()
     }
 }
 
-/// Whether the parser need not look at a value. Only it knows which escapes and exponents are valid.
-fn is_plain((key, json): &Part<'_>) -> bool {
-    let may_hide = match json.as_bytes().first() {
+/// Whether a value can be accepted without the full JSON parser, which is needed to validate escapes and exponents.
+fn needs_no_validation((key, json): &RawField<'_>) -> bool {
+    let may_be_invalid = match json.as_bytes().first() {
         Some(b'"') => memchr::memchr(b'\\', json.as_bytes()).is_some(),
         Some(b'-' | b'0'..=b'9') => json.len() > 300 || json.contains(['e', 'E']),
         _ => false,
     };
-    !may_hide || PASSED_ON.contains(&key.as_ref())
+    !may_be_invalid || OPAQUE_KEYS.contains(&key.as_ref())
 }
 
-fn duplicate(parts: &Parts<'_>) -> Option<usize> {
+fn duplicate(parts: &JsonParts<'_>) -> Option<usize> {
     let all = if parts.may_repeat() { parts.all() } else { &[] };
-    let stands_before = |at: usize| all[..at].iter().any(|(word, _)| *word == all[at].0);
-    (1..all.len()).find(|at| is_known(&all[*at].0) && stands_before(*at))
+    let occurs_earlier = |at: usize| all[..at].iter().any(|(name, _)| *name == all[at].0);
+    (1..all.len()).find(|at| is_known(&all[*at].0) && occurs_earlier(*at))
 }
 
-/// Has the parser look at an object that may have something invalid in a known field. Values that pass through, and
-/// those of unknown fields, are only skipped.
-struct Check;
+/// Validates the known fields of an object with the JSON parser. Opaque values and unknown fields are only skipped.
+struct KnownFieldValidator;
 
-impl<'de> Visitor<'de> for Check {
+impl<'de> Visitor<'de> for KnownFieldValidator {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -230,8 +228,8 @@ impl<'de> Visitor<'de> for Check {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(key) = map.next_key::<String>()? {
-            match is_known(&key) && !PASSED_ON.contains(&key.as_str()) {
-                true => map.next_value_seed(CheckValue)?,
+            match is_known(&key) && !OPAQUE_KEYS.contains(&key.as_str()) {
+                true => map.next_value_seed(ScalarValidator)?,
                 false => drop(map.next_value::<IgnoredAny>()?),
             }
         }
@@ -239,10 +237,10 @@ impl<'de> Visitor<'de> for Check {
     }
 }
 
-/// Checks a string or a number, but not what is within an array or an object.
-struct CheckValue;
+/// Validates a string or number, but not the contents of an array or object.
+struct ScalarValidator;
 
-impl<'de> DeserializeSeed<'de> for CheckValue {
+impl<'de> DeserializeSeed<'de> for ScalarValidator {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -254,8 +252,8 @@ impl<'de> DeserializeSeed<'de> for CheckValue {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Fields<'_>, NoFields> {
-        Fields::read(text)
+    fn read(text: &str) -> Result<LineFields<'_>, LineParseError> {
+        LineFields::read(text)
     }
 
     #[test]
@@ -266,19 +264,19 @@ mod tests {
     }
 
     #[test]
-    fn every_type_is_kept_as_what_it_is_and_null_is_absent() {
+    fn values_keep_their_types_and_null_is_absent() {
         let line = r#"{"ID":5,"NAME":-5,"ADDRESS":1.5,"ROLE":true,"GROUP":[[1],{}],"CPU":{"a":[]},"AFTER":null}"#;
         let fields = read(line).unwrap();
-        assert_eq!((fields.whole("ID"), fields.whole("NAME"), fields.whole("ADDRESS")), (Some(5), None, None));
+        assert_eq!((fields.integer("ID"), fields.integer("NAME"), fields.integer("ADDRESS")), (Some(5), None, None));
         assert_eq!(
             (fields.flag("ROLE"), fields.raw("GROUP"), fields.text("CPU")),
             (Some(true), Some("[[1],{}]"), None)
         );
-        assert!(fields.is_absent("AFTER") && fields.stands("AFTER") && fields.is_absent("TASK"));
+        assert!(fields.is_absent("AFTER") && fields.has_key("AFTER") && fields.is_absent("TASK"));
     }
 
     #[test]
-    fn a_known_key_that_stands_twice_is_named_even_as_null() {
+    fn a_duplicate_known_key_is_reported_even_if_null() {
         let duplicate = |line: &str| read(line).unwrap().duplicate().map(str::to_owned);
         assert_eq!(duplicate(r#"{"ID":null,"ID":"x"}"#).as_deref(), Some("ID"));
         assert_eq!(duplicate(r#"{"TASK":"A","TASK":"A","ID":1,"ID":2}"#).as_deref(), Some("TASK"));
@@ -288,12 +286,12 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_no_objects_are_told_apart_from_what_is_no_json() {
+    fn non_objects_are_distinguished_from_invalid_json() {
         for line in ["5", "-5", "1.5", "\"x\"", "null", "true", "[]", "[[[{}]]]"] {
-            assert!(matches!(read(line), Err(NoFields::NotAnObject)), "{line}");
+            assert!(matches!(read(line), Err(LineParseError::NotAnObject)), "{line}");
         }
         for line in ["", "{", "[1,", "nul", "{} {}", "5 5", "{\"a\" 1}", "{'a':1}", "{\"a\":01}", "{\"a\":1,}"] {
-            assert!(matches!(read(line), Err(NoFields::Json(_))), "{line}");
+            assert!(matches!(read(line), Err(LineParseError::Json(_))), "{line}");
         }
     }
 
@@ -314,7 +312,7 @@ mod tests {
 
     #[test]
     fn every_known_key_is_found() {
-        assert!(KNOWN.is_sorted() && PASSED_ON.iter().all(|key| is_known(key)));
+        assert!(KNOWN_KEYS.is_sorted() && OPAQUE_KEYS.iter().all(|key| is_known(key)));
         assert!(!is_known("TASKS") && !is_known("") && !is_known("Task"));
     }
 }

@@ -7,28 +7,28 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::codecs::Within;
-use super::declare::{Choice, Codec, Declared, OrDefault, Plain};
-use super::parts::{Fault, Manner, Parts};
+use super::codecs::InRange;
+use super::declare::{Codec, Declared, OrDefault, PlainCodec, TaggedEnum};
+use super::parts::{FieldError, JsonParts, ParseMode};
 use crate::Json;
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 
-/// Appends a JSON object, which `write` writes and closes.
-pub fn push_object(out: &mut String, write: impl FnOnce(Object<'_>)) {
+/// Appends a JSON object to `out`. `write` must add the fields and close the object.
+pub fn push_object(out: &mut String, write: impl FnOnce(ObjectWriter<'_>)) {
     let mut json = Vec::new();
-    write(Object::begin(&mut json));
+    write(ObjectWriter::begin(&mut json));
     out.push_str(str::from_utf8(&json).expect("JSON that is made of strings is UTF-8"));
 }
 
-/// One JSON object, split into its fields. Values are still text. If a key occurs twice, the last value counts.
+/// A JSON object split into fields, with unparsed values. If a key is repeated, the last value wins.
 #[derive(Debug)]
-pub struct JsonReader<'a>(Parts<'a>);
+pub struct JsonReader<'a>(JsonParts<'a>);
 
 impl<'a> JsonReader<'a> {
-    /// Splits a JSON object. The error is one sentence on why the text is not one.
+    /// Splits a JSON object into its fields, or explains why `text` is not an object.
     pub fn read(text: &'a str) -> Result<JsonReader<'a>, String> {
-        let parts = Parts::read(text).map_err(|fault| fault.detail)?;
-        parts.by(Manner::Stored);
+        let parts = JsonParts::read(text).map_err(|error| error.detail)?;
+        parts.with_mode(ParseMode::Stored);
         Ok(JsonReader(parts))
     }
 
@@ -37,78 +37,78 @@ impl<'a> JsonReader<'a> {
         self.0.all().iter().map(|(key, _)| key.as_ref()).collect::<BTreeSet<_>>().into_iter()
     }
 
-    /// The fields of a declared struct.
+    /// Reads the object as a declared struct.
     pub(crate) fn all<T: Declared>(&self) -> Result<T, String> {
-        said(T::read(&self.0))
+        error_to_string(T::read(&self.0))
     }
 
-    /// The fields of the variant with this word.
-    pub(crate) fn variant<C: Choice>(&self, word: &str) -> Result<C, String> {
-        said(C::of(word, &self.0))?.ok_or_else(|| format!("expected {}", C::WORDS))
+    /// Reads the fields of the variant with this tag.
+    pub(crate) fn variant<C: TaggedEnum>(&self, word: &str) -> Result<C, String> {
+        error_to_string(C::of(word, &self.0))?.ok_or_else(|| format!("expected {}", C::WORDS))
     }
 
-    /// A field that `C` reads.
+    /// Reads a field with the codec `C`.
     pub(crate) fn field<T, C: Codec<T>>(&self, key: &str) -> Result<T, String> {
-        said(C::read(&self.0, key))
+        error_to_string(C::read(&self.0, key))
     }
 
-    /// The text of a value. `None` if it is absent or `null`.
+    /// The raw JSON text of a field, or `None` if it is absent or `null`.
     pub fn value(&self, key: &str) -> Option<&'a str> {
         self.0.value(key).ok().flatten()
     }
 
-    /// The text of a value. An error if it is absent or `null`.
+    /// The raw JSON text of a field. Fails if it is absent or `null`.
     pub fn required(&self, key: &str) -> Result<&'a str, String> {
         self.value(key).ok_or_else(|| self.0.missing(key, "").detail)
     }
 
-    /// A JSON value, unchanged. `null` if it is absent.
+    /// Reads a field as opaque JSON, defaulting to `null`.
     pub fn json(&self, key: &str) -> Json {
         // This text is part of valid JSON, so it is valid itself.
         self.value(key).map_or_else(Json::null, Json::trusted)
     }
 
-    /// A string.
+    /// Reads a required string.
     pub fn text(&self, key: &str) -> Result<String, String> {
-        self.field::<_, Plain>(key)
+        self.field::<_, PlainCodec>(key)
     }
 
-    /// A string. `None` if it is absent.
+    /// Reads an optional string.
     pub fn maybe_text(&self, key: &str) -> Result<Option<String>, String> {
-        self.field::<_, Plain>(key)
+        self.field::<_, PlainCodec>(key)
     }
 
-    /// A string that `parse` converts, for example to an id. The error says that `expected` was expected.
+    /// Reads a string and converts it with `parse`. `expected` describes the format for the error message.
     pub fn parsed<T>(&self, key: &str, expected: &str, parse: impl FnOnce(String) -> Option<T>) -> Result<T, String> {
-        parse(self.text(key)?).ok_or_else(|| self.0.unlike(key, "", expected).detail)
+        parse(self.text(key)?).ok_or_else(|| self.0.mismatch(key, "", expected).detail)
     }
 
-    /// A whole number, 0 to 2^64 - 1.
+    /// Reads a required unsigned integer.
     pub fn number(&self, key: &str) -> Result<u64, String> {
-        self.field::<_, Plain>(key)
+        self.field::<_, PlainCodec>(key)
     }
 
-    /// A whole number. 0 if it is absent.
-    pub fn maybe_number(&self, key: &str) -> Result<u64, String> {
+    /// Reads an unsigned integer, defaulting to 0.
+    pub fn number_or_zero(&self, key: &str) -> Result<u64, String> {
         self.field::<_, OrDefault>(key)
     }
 
-    /// A whole number, 1 to 2^64 - 1.
+    /// Reads a required integer of at least 1.
     pub fn positive(&self, key: &str) -> Result<u64, String> {
-        self.field::<_, Within<1, { u64::MAX }>>(key)
+        self.field::<_, InRange<1, { u64::MAX }>>(key)
     }
 
-    /// A duration in whole milliseconds.
+    /// Reads a duration in whole milliseconds.
     pub fn millis(&self, key: &str) -> Result<Duration, String> {
         self.number(key).map(Duration::from_millis)
     }
 
     /// The items of a list, as text. Empty if the list is absent.
     pub fn list(&self, key: &str) -> Result<Vec<&'a str>, String> {
-        said(self.0.maybe_list(key, usize::MAX)).map(Option::unwrap_or_default)
+        error_to_string(self.0.maybe_list(key, usize::MAX)).map(Option::unwrap_or_default)
     }
 
-    /// A nested object, converted by `read`. Its errors get this key as a prefix.
+    /// Reads a nested object with `read`. Errors are prefixed with `key`.
     pub fn object<T>(&self, key: &str, read: impl FnOnce(&JsonReader<'a>) -> Result<T, String>) -> Result<T, String> {
         JsonReader::read(self.required(key)?)
             .and_then(|object| read(&object))
@@ -116,8 +116,8 @@ impl<'a> JsonReader<'a> {
     }
 }
 
-fn said<T>(read: Result<T, Fault>) -> Result<T, String> {
-    read.map_err(|fault| fault.detail)
+fn error_to_string<T>(read: Result<T, FieldError>) -> Result<T, String> {
+    read.map_err(|error| error.detail)
 }
 
 #[cfg(test)]
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn objects_round_trip() {
         let mut out = String::new();
         push_object(&mut out, |object| {
             let object = object.text("NAME", "a \"b\"\n").number("N", u64::MAX);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_key_that_stands_twice_the_last_one_counts_and_keys_may_have_escapes() {
+    fn the_last_duplicate_key_wins_and_keys_may_have_escapes() {
         let read = JsonReader::read(r#"{"B":1,"A":2,"B":3,"A":4,"C":5,"B":6,"\u0044":7}"#).unwrap();
         assert_eq!(read.keys().collect::<Vec<_>>(), ["A", "B", "C", "D"]);
         let numbers: Vec<_> = ["A", "B", "C", "D"].iter().map(|key| read.number(key)).collect();

@@ -4,9 +4,10 @@
 //! Our own crates must still build them, and should fail to compile when they forget a new field.
 //! [`literal!`](crate::literal!) does that.
 
-/// A struct that has an exhaustive twin with the same fields. `declare!` implements it.
+/// A struct that has a *twin*: a struct with the same fields but without `#[non_exhaustive]`. `declare!` implements
+/// this trait.
 pub trait HasTwin {
-    /// The twin. Its method `build` returns the struct itself.
+    /// The twin struct. Its `build` method converts it to `Self`.
     type Twin;
 }
 

@@ -1,4 +1,4 @@
-//! How a message is declared, and the readers and writers of JSON fields that follow from a declaration.
+//! Macros for declaring messages, and the JSON field readers and writers that the generated code uses.
 
 pub(crate) mod cloned_once;
 pub(crate) mod codecs;

@@ -1,8 +1,8 @@
-//! The fields of one JSON object by name, with their values still as text. Every declared message is read from it, and
-//! so are the entries of the ledger.
+//! A JSON object split into its fields, with the values left as raw text. All declared messages and ledger entries are
+//! read from this form.
 //!
-//! Unknown fields are ignored, and `null` counts as absent. Errors name the field and what was expected. A [`Manner`]
-//! says which letter case keys may have, and how errors describe a wrong value.
+//! Unknown fields are ignored, and `null` counts as absent. Errors name the field and what was expected. A
+//! [`ParseMode`] says which letter case keys may have, and how errors describe a wrong value.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -17,7 +17,7 @@ use serde_json::value::RawValue;
 use super::scan;
 use crate::{Epoch, ErrorCode, MAX_TERM, RaftId};
 
-/// Longest value that an error quotes, in characters.
+/// The maximum number of characters of a value that an error message quotes.
 pub(crate) const QUOTE_CHARS: usize = 80;
 
 pub(crate) const EPOCH_FORM: &str = "a list of two whole numbers, [generation, counter], each at most 9007199254740991";
@@ -25,67 +25,68 @@ const _: () = assert!(MAX_TERM == 9_007_199_254_740_991, "the words of the error
 
 /// Why a message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
+pub(crate) struct FieldError {
     /// `MISSING_FIELD`, `BAD_FIELD` or `BAD_JSON`.
     pub(crate) code: ErrorCode,
     /// One sentence that names the field and what was expected.
     pub(crate) detail: String,
 }
 
-impl Fault {
+impl FieldError {
     /// The error for an absent field.
-    pub(crate) fn missing(key: &str, expected: &str) -> Fault {
-        Fault { code: ErrorCode::MissingField, detail: format!("`{key}` is missing; expected {expected}") }
+    pub(crate) fn missing(key: &str, expected: &str) -> FieldError {
+        FieldError { code: ErrorCode::MissingField, detail: format!("`{key}` is missing; expected {expected}") }
     }
 
     /// The error for a field with an invalid value.
-    pub(crate) fn bad(key: &str, why: impl fmt::Display) -> Fault {
-        Fault { code: ErrorCode::BadField, detail: format!("`{key}`: {why}") }
+    pub(crate) fn bad(key: &str, why: impl fmt::Display) -> FieldError {
+        FieldError { code: ErrorCode::BadField, detail: format!("`{key}`: {why}") }
     }
 }
 
 /// How the fields of an object are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Manner {
-    /// Keys may have any letter case. The exact one takes precedence. Errors quote a wrong value as it was written.
+pub(crate) enum ParseMode {
+    /// Keys are case-insensitive, but an exact match takes precedence. Errors quote an invalid value verbatim.
     Quoted,
     /// Like `Quoted`, but errors quote only strings and whole numbers, and name the type of other values.
     Typed,
     /// Like `Typed`, but keys must be exact.
     Exact,
-    /// Keys must be exact, and a wrong value counts as absent.
+    /// Keys are case-sensitive, and an invalid value counts as absent.
     Lenient,
-    /// Data that a node has written itself. Keys must be exact, and the last of several equal ones counts. Numbers have
-    /// no upper limit. Errors never quote a value, because it may be secret.
+    /// For data that the node wrote itself. Keys are case-sensitive, and the last duplicate wins. Numbers have no upper
+    /// limit. Errors never quote a value, because it may be secret.
     Stored,
 }
 
 /// The error for a field that occurs twice in its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Twice;
+pub(crate) struct DuplicateKey;
 
-/// A key and its value, as written.
-pub(crate) type Part<'a> = (Cow<'a, str>, &'a str);
+/// A key and the raw JSON text of its value.
+pub(crate) type RawField<'a> = (Cow<'a, str>, &'a str);
 
-/// The fields of one object, in the order of the text.
+/// The fields of a JSON object, in source order.
 #[derive(Debug)]
-pub(crate) struct Parts<'a> {
-    parts: Vec<Part<'a>>,
-    /// The [`bit`] of each key. Most look-ups are for a key that is absent, and end here.
-    keys: u64,
-    /// Whether a key may stand twice, in any letter case.
+pub(crate) struct JsonParts<'a> {
+    parts: Vec<RawField<'a>>,
+    /// A Bloom filter with the [`key_bit`] of each key. Most lookups are for absent keys and stop here.
+    key_filter: u64,
+    /// Whether a key may occur twice, ignoring case.
     may_repeat: bool,
-    /// The index after the last field that was found. Fields are mostly read in their order.
+    /// The index after the last field found. The next lookup tries it first, because fields are usually read in order.
     next: Cell<usize>,
-    manner: Cell<Manner>,
+    mode: Cell<ParseMode>,
 }
 
-/// In a longer object, repeated keys are only looked for when a field is read: comparing all keys would take too long.
-const SHORT: usize = 64;
+/// In an object with more keys than this, duplicates are only detected when a field is read, because comparing all keys
+/// would take too long.
+const MAX_EAGER_CHECK_KEYS: usize = 64;
 
-/// One of 64 bits for a key, the same in any letter case. Look-ups are inlined, so that this is a constant.
+/// Hashes a key to one of 64 bits, ignoring case. Lookups are inlined, so the result is a compile-time constant.
 #[inline(always)]
-fn bit(key: &str) -> u64 {
+fn key_bit(key: &str) -> u64 {
     let first = key.as_bytes().first();
     let last = key.as_bytes().last();
     let mix = |byte: Option<&u8>| usize::from(byte.map_or(0, |byte| byte | 0x20));
@@ -93,7 +94,7 @@ fn bit(key: &str) -> u64 {
 }
 
 #[derive(Deserialize)]
-struct Word<'a>(#[serde(borrow)] Cow<'a, str>);
+struct BorrowedStr<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// The text of a JSON string. `None` for other values.
 pub(crate) fn string(json: &str) -> Option<Cow<'_, str>> {
@@ -101,14 +102,14 @@ pub(crate) fn string(json: &str) -> Option<Cow<'_, str>> {
     if scan::all_bytes(text, |byte| byte != b'\\') {
         return Some(Cow::Borrowed(text));
     }
-    serde_json::from_str(json).ok().map(|Word(text)| text)
+    serde_json::from_str(json).ok().map(|BorrowedStr(text)| text)
 }
 
-/// A type of whole numbers.
-pub(crate) trait Figure: Sized {
-    /// What it is, as errors word it.
-    const WHAT: &'static str = "a whole number";
-    /// The largest one.
+/// A type that is encoded as an unsigned integer.
+pub(crate) trait WireInteger: Sized {
+    /// The description of the type in error messages.
+    const DESCRIPTION: &'static str = "a whole number";
+    /// The maximum value.
     const MOST: u64 = u64::MAX;
 
     fn of(number: u64) -> Self;
@@ -117,7 +118,7 @@ pub(crate) trait Figure: Sized {
 
 macro_rules! figures {
     ($($type:ty),+) => {$(
-        impl Figure for $type {
+        impl WireInteger for $type {
             const MOST: u64 = <$type>::MAX as u64;
 
             fn of(number: u64) -> $type {
@@ -134,7 +135,7 @@ macro_rules! figures {
 
 figures!(u8, u32, u64);
 
-impl Figure for RaftId {
+impl WireInteger for RaftId {
     fn of(number: u64) -> RaftId {
         RaftId(number)
     }
@@ -144,9 +145,9 @@ impl Figure for RaftId {
     }
 }
 
-/// In milliseconds.
-impl Figure for Duration {
-    const WHAT: &'static str = "a whole number of milliseconds";
+/// Durations are encoded in milliseconds.
+impl WireInteger for Duration {
+    const DESCRIPTION: &'static str = "a whole number of milliseconds";
 
     fn of(number: u64) -> Duration {
         Duration::from_millis(number)
@@ -158,70 +159,68 @@ impl Figure for Duration {
     }
 }
 
-impl<'de> Deserialize<'de> for Parts<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Parts<'de>, D::Error> {
-        struct Fill;
+impl<'de> Deserialize<'de> for JsonParts<'de> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonParts<'de>, D::Error> {
+        struct PartsVisitor;
 
-        impl<'de> Visitor<'de> for Fill {
-            type Value = Parts<'de>;
+        impl<'de> Visitor<'de> for PartsVisitor {
+            type Value = JsonParts<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a JSON object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Parts<'de>, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonParts<'de>, A::Error> {
                 let mut parts = Vec::with_capacity(16);
-                while let Some((Word(key), value)) = map.next_entry::<Word<'de>, &'de RawValue>()? {
+                while let Some((BorrowedStr(key), value)) = map.next_entry::<BorrowedStr<'de>, &'de RawValue>()? {
                     parts.push((key, value.get()));
                 }
-                Ok(Parts::of(parts))
+                Ok(JsonParts::from_fields(parts))
             }
         }
 
-        deserializer.deserialize_map(Fill)
+        deserializer.deserialize_map(PartsVisitor)
     }
 }
 
-impl<'a> Parts<'a> {
+impl<'a> JsonParts<'a> {
     /// Splits a JSON object into its fields.
-    pub(crate) fn read(text: &'a str) -> Result<Parts<'a>, Fault> {
+    pub(crate) fn read(text: &'a str) -> Result<JsonParts<'a>, FieldError> {
         // Nearly every object is simple enough for `scan`, which takes less than half the time of the parser.
         match scan::object(text) {
-            Some(parts) => Ok(Parts::of(parts)),
+            Some(parts) => Ok(JsonParts::from_fields(parts)),
             None => serde_json::from_str(text)
-                .map_err(|_| Fault { code: ErrorCode::BadField, detail: "expected a JSON object".to_owned() }),
+                .map_err(|_| FieldError { code: ErrorCode::BadField, detail: "expected a JSON object".to_owned() }),
         }
     }
 
-    /// An object with these fields.
-    pub(crate) fn of(parts: Vec<Part<'a>>) -> Parts<'a> {
-        let mut keys = 0;
-        let mut may_repeat = parts.len() > SHORT;
-        for (at, (word, _)) in parts.iter().enumerate() {
-            let is_same = |(other, _): &Part<'_>| other.eq_ignore_ascii_case(word);
-            may_repeat = may_repeat || keys & bit(word) != 0 && parts[..at].iter().any(is_same);
-            keys |= bit(word);
+    pub(crate) fn from_fields(parts: Vec<RawField<'a>>) -> JsonParts<'a> {
+        let mut key_filter = 0;
+        let mut may_repeat = parts.len() > MAX_EAGER_CHECK_KEYS;
+        for (at, (name, _)) in parts.iter().enumerate() {
+            let is_same = |(other, _): &RawField<'_>| other.eq_ignore_ascii_case(name);
+            may_repeat = may_repeat || key_filter & key_bit(name) != 0 && parts[..at].iter().any(is_same);
+            key_filter |= key_bit(name);
         }
-        Parts { parts, keys, may_repeat, next: Cell::new(0), manner: Cell::new(Manner::Quoted) }
+        JsonParts { parts, key_filter, may_repeat, next: Cell::new(0), mode: Cell::new(ParseMode::Quoted) }
     }
 
-    /// The same fields, which are read in this manner from now on.
-    pub(crate) fn by(&self, manner: Manner) -> &Parts<'a> {
-        self.manner.set(manner);
+    /// Sets the parse mode for all later reads.
+    pub(crate) fn with_mode(&self, mode: ParseMode) -> &JsonParts<'a> {
+        self.mode.set(mode);
         self
     }
 
-    /// Whether the fields are read in this manner.
-    pub(crate) fn is_by(&self, manner: Manner) -> bool {
-        self.manner.get() == manner
+    pub(crate) fn has_mode(&self, mode: ParseMode) -> bool {
+        self.mode.get() == mode
     }
 
-    /// Whether a key counts in any letter case.
+    /// Whether keys are matched case-insensitively.
     pub(crate) fn is_any_case(&self) -> bool {
-        self.is_by(Manner::Quoted) || self.is_by(Manner::Typed)
+        self.has_mode(ParseMode::Quoted) || self.has_mode(ParseMode::Typed)
     }
 
-    /// Whether a key may stand twice, in any letter case.
+    /// Whether a key may occur twice, ignoring case.
     pub(crate) fn may_repeat(&self) -> bool {
         self.may_repeat
     }
@@ -229,213 +228,216 @@ impl<'a> Parts<'a> {
     /// The first field with exactly this key, with its index.
     #[inline(always)]
     pub(crate) fn find(&self, key: &str) -> Option<(usize, &'a str)> {
-        if self.keys & bit(key) == 0 { None } else { self.search(key) }
+        if self.key_filter & key_bit(key) == 0 { None } else { self.search(key) }
     }
 
     fn search(&self, key: &str) -> Option<(usize, &'a str)> {
         let next = self.next.get();
-        let is_next = !self.may_repeat && self.parts.get(next).is_some_and(|(word, _)| word == key);
-        let at = if is_next { next } else { self.parts.iter().position(|(word, _)| word == key)? };
+        let is_next = !self.may_repeat && self.parts.get(next).is_some_and(|(name, _)| name == key);
+        let at = if is_next { next } else { self.parts.iter().position(|(name, _)| name == key)? };
         self.next.set(at + 1);
         Some((at, self.parts[at].1))
     }
 
-    /// The keys and values, in the order of the text.
-    pub(crate) fn all(&self) -> &[Part<'a>] {
+    /// All keys and raw values, in source order.
+    pub(crate) fn all(&self) -> &[RawField<'a>] {
         &self.parts
     }
 
-    /// The text of a value, even if it is `null`. `None` if the field is absent.
+    /// The raw JSON text of a field, even if it is `null`. `None` if the field is absent.
     #[inline(always)]
-    pub(crate) fn raw(&self, key: &str) -> Result<Option<&'a str>, Fault> {
-        if self.keys & bit(key) == 0 { Ok(None) } else { self.search_by_manner(key) }
+    pub(crate) fn raw(&self, key: &str) -> Result<Option<&'a str>, FieldError> {
+        if self.key_filter & key_bit(key) == 0 { Ok(None) } else { self.search_with_mode(key) }
     }
 
-    fn search_by_manner(&self, key: &str) -> Result<Option<&'a str>, Fault> {
+    fn search_with_mode(&self, key: &str) -> Result<Option<&'a str>, FieldError> {
         if !self.may_repeat
             && let Some((_, text)) = self.search(key)
         {
             return Ok(Some(text));
         }
-        let mut found = self.parts.iter().rev().filter(|(word, _)| word == key);
+        let mut found = self.parts.iter().rev().filter(|(name, _)| name == key);
         match (found.next(), found.next()) {
-            (Some(_), Some(_)) if !self.is_by(Manner::Stored) => {
-                Err(Fault { code: ErrorCode::BadJson, detail: format!("`{key}` stands twice in the line") })
+            (Some(_), Some(_)) if !self.has_mode(ParseMode::Stored) => {
+                Err(FieldError { code: ErrorCode::BadJson, detail: format!("`{key}` stands twice in the line") })
             }
             (None, _) if self.is_any_case() => {
-                let mut others = self.parts.iter().filter(|(word, _)| word.eq_ignore_ascii_case(key));
+                let mut others = self.parts.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key));
                 Ok(others.next().map(|(_, text)| *text))
             }
             (found, _) => Ok(found.map(|(_, text)| *text)),
         }
     }
 
-    /// The text of a value. `None` if it is absent or `null`.
-    pub(crate) fn value(&self, key: &str) -> Result<Option<&'a str>, Fault> {
+    /// The raw JSON text of a field. `None` if it is absent or `null`.
+    pub(crate) fn value(&self, key: &str) -> Result<Option<&'a str>, FieldError> {
         Ok(self.raw(key)?.filter(|text| *text != "null"))
     }
 
-    /// The text of the first value whose key matches in any letter case. `None` if it is absent or `null`. An error if
-    /// the same spelling of the key occurs twice.
-    pub(crate) fn any_case(&self, key: &str) -> Result<Option<&'a str>, Twice> {
-        if self.keys & bit(key) == 0 {
+    /// Like `value`, but returns the first case-insensitive match. Fails if that exact key occurs twice.
+    pub(crate) fn any_case(&self, key: &str) -> Result<Option<&'a str>, DuplicateKey> {
+        if self.key_filter & key_bit(key) == 0 {
             return Ok(None);
         }
-        let mut found = self.parts.iter().filter(|(word, _)| word.eq_ignore_ascii_case(key));
-        let Some((word, text)) = found.next() else { return Ok(None) };
-        if found.any(|(other, _)| other == word) {
-            return Err(Twice);
+        let mut found = self.parts.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key));
+        let Some((name, text)) = found.next() else { return Ok(None) };
+        if found.any(|(other, _)| other == name) {
+            return Err(DuplicateKey);
         }
         Ok(Some(*text).filter(|text| *text != "null"))
     }
 
-    /// Whether at least one of these fields is there and not `null`.
+    /// Whether any of these fields is present and not `null`.
     pub(crate) fn has_any(&self, keys: &[&str]) -> bool {
-        // In `keys`, an empty one stands for flattened fields.
-        self.parts.iter().any(|(word, text)| *text != "null" && !word.is_empty() && keys.contains(&word.as_ref()))
+        // An empty entry in `keys` stands for flattened fields.
+        self.parts.iter().any(|(name, text)| *text != "null" && !name.is_empty() && keys.contains(&name.as_ref()))
     }
 
-    /// A value that `read` converts from JSON. `None` if it is absent.
+    /// Reads an optional field, converting its JSON with `read`.
     pub(crate) fn read_value<T>(
         &self,
         key: &str,
         expected: &str,
         read: impl FnOnce(&'a str) -> Option<T>,
-    ) -> Result<Option<T>, Fault> {
+    ) -> Result<Option<T>, FieldError> {
         let Some(json) = self.value(key)? else { return Ok(None) };
         match read(json) {
-            None if !self.is_by(Manner::Lenient) => Err(self.unlike(key, json, expected)),
+            None if !self.has_mode(ParseMode::Lenient) => Err(self.mismatch(key, json, expected)),
             found => Ok(found),
         }
     }
 
-    /// A string that `parse` converts. `None` if it is absent.
-    pub(crate) fn maybe<T>(
+    /// Reads an optional string, converting it with `parse`.
+    pub(crate) fn maybe_text<T>(
         &self,
         key: &str,
         expected: &str,
         parse: impl FnOnce(Cow<'a, str>) -> Option<T>,
-    ) -> Result<Option<T>, Fault> {
+    ) -> Result<Option<T>, FieldError> {
         self.read_value(key, expected, |json| string(json).and_then(parse))
     }
 
-    /// A string that `parse` converts. Required.
+    /// Reads a required string, converting it with `parse`.
     pub(crate) fn text<T>(
         &self,
         key: &str,
         expected: &str,
         parse: impl FnOnce(Cow<'a, str>) -> Option<T>,
-    ) -> Result<T, Fault> {
-        self.maybe(key, expected, parse)?.ok_or_else(|| self.missing(key, expected))
+    ) -> Result<T, FieldError> {
+        self.maybe_text(key, expected, parse)?.ok_or_else(|| self.missing(key, expected))
     }
 
-    /// A whole number in `range`. `None` if it is absent.
-    pub(crate) fn maybe_number<T: Figure>(&self, key: &str, range: RangeInclusive<u64>) -> Result<Option<T>, Fault> {
+    /// Reads an optional integer in `range`.
+    pub(crate) fn maybe_number<T: WireInteger>(
+        &self,
+        key: &str,
+        range: RangeInclusive<u64>,
+    ) -> Result<Option<T>, FieldError> {
         let Some(json) = self.value(key)? else { return Ok(None) };
-        match (json.parse(), self.manner.get()) {
+        match (json.parse(), self.mode.get()) {
             (Ok(number), _) if range.contains(&number) => Ok(Some(T::of(number))),
-            (_, Manner::Lenient) => Ok(None),
-            (Ok(number), Manner::Stored) if number >= *range.start() => Ok(Some(T::of(number))),
-            (Ok(_), Manner::Stored) => Err(self.unlike(key, json, &format!("{} or more", range.start()))),
-            (Err(_), Manner::Stored) => Err(self.unlike(key, json, T::WHAT)),
-            _ => Err(self.unlike(key, json, &numbers::<T>(&range))),
+            (_, ParseMode::Lenient) => Ok(None),
+            (Ok(number), ParseMode::Stored) if number >= *range.start() => Ok(Some(T::of(number))),
+            (Ok(_), ParseMode::Stored) => Err(self.mismatch(key, json, &format!("{} or more", range.start()))),
+            (Err(_), ParseMode::Stored) => Err(self.mismatch(key, json, T::DESCRIPTION)),
+            _ => Err(self.mismatch(key, json, &describe_range::<T>(&range))),
         }
     }
 
-    /// A whole number in `range`. Required.
-    pub(crate) fn number<T: Figure>(&self, key: &str, range: RangeInclusive<u64>) -> Result<T, Fault> {
-        let missing = || self.missing(key, &numbers::<T>(&range));
+    /// Reads a required integer in `range`.
+    pub(crate) fn number<T: WireInteger>(&self, key: &str, range: RangeInclusive<u64>) -> Result<T, FieldError> {
+        let missing = || self.missing(key, &describe_range::<T>(&range));
         self.maybe_number(key, range.clone())?.ok_or_else(missing)
     }
 
-    /// `true` or `false`. False if it is absent.
-    pub(crate) fn mark(&self, key: &str) -> Result<bool, Fault> {
+    /// Reads a boolean, defaulting to false.
+    pub(crate) fn flag_or_false(&self, key: &str) -> Result<bool, FieldError> {
         Ok(self.read_value(key, "true or false", |json| json.parse().ok())?.unwrap_or_default())
     }
 
-    /// The items of a list, as text. At most `most` items are allowed. `None` if the list is absent.
-    pub(crate) fn maybe_list(&self, key: &str, most: usize) -> Result<Option<Vec<&'a str>>, Fault> {
+    /// The items of a list, as text. At most `max` items are allowed. `None` if the list is absent.
+    pub(crate) fn maybe_list(&self, key: &str, max: usize) -> Result<Option<Vec<&'a str>>, FieldError> {
         let Some(json) = self.value(key)? else { return Ok(None) };
-        let expected = || if most == usize::MAX { "a list".to_owned() } else { format!("a list of at most {most}") };
-        let items: Vec<&'a RawValue> = serde_json::from_str(json).map_err(|_| self.unlike(key, json, &expected()))?;
-        if items.len() > most {
-            return Err(Fault::bad(key, format_args!("it has {} items; expected at most {most}", items.len())));
+        let expected = || if max == usize::MAX { "a list".to_owned() } else { format!("a list of at most {max}") };
+        let items: Vec<&'a RawValue> = serde_json::from_str(json).map_err(|_| self.mismatch(key, json, &expected()))?;
+        if items.len() > max {
+            return Err(FieldError::bad(key, format_args!("it has {} items; expected at most {max}", items.len())));
         }
         Ok(Some(items.into_iter().map(RawValue::get).collect()))
     }
 
-    /// The objects of a list, each converted by `read`. At most `most` are allowed. `None` if the list is absent.
+    /// The objects of a list, each converted by `read`. At most `max` are allowed. `None` if the list is absent.
     pub(crate) fn maybe_objects<T>(
         &self,
         key: &str,
-        most: usize,
-        read: impl Fn(&Parts<'a>) -> Result<T, Fault>,
-    ) -> Result<Option<Vec<T>>, Fault> {
-        let item = |text: &'a str| Parts::read(text).and_then(|parts| read(parts.by(self.manner.get())));
-        let Some(items) = self.maybe_list(key, most)? else { return Ok(None) };
-        let read = items.into_iter().map(|text| item(text).map_err(|fault| Fault::bad(key, fault.detail)));
+        max: usize,
+        read: impl Fn(&JsonParts<'a>) -> Result<T, FieldError>,
+    ) -> Result<Option<Vec<T>>, FieldError> {
+        let item = |text: &'a str| JsonParts::read(text).and_then(|parts| read(parts.with_mode(self.mode.get())));
+        let Some(items) = self.maybe_list(key, max)? else { return Ok(None) };
+        let read = items.into_iter().map(|text| item(text).map_err(|error| FieldError::bad(key, error.detail)));
         read.collect::<Result<_, _>>().map(Some)
     }
 
     /// The error for an absent field.
-    pub(crate) fn missing(&self, key: &str, expected: &str) -> Fault {
-        match self.manner.get() {
-            Manner::Stored => Fault { code: ErrorCode::MissingField, detail: format!("`{key}` is missing") },
-            _ => Fault::missing(key, expected),
+    pub(crate) fn missing(&self, key: &str, expected: &str) -> FieldError {
+        match self.mode.get() {
+            ParseMode::Stored => FieldError { code: ErrorCode::MissingField, detail: format!("`{key}` is missing") },
+            _ => FieldError::missing(key, expected),
         }
     }
 
     /// The error for a field with an unexpected value.
-    pub(crate) fn unlike(&self, key: &str, json: &str, expected: &str) -> Fault {
-        let found = match self.manner.get() {
-            Manner::Stored => return Fault::bad(key, format_args!("expected {expected}")),
-            Manner::Quoted => quoted(json),
-            Manner::Typed | Manner::Exact | Manner::Lenient => typed(json, expected),
+    pub(crate) fn mismatch(&self, key: &str, json: &str, expected: &str) -> FieldError {
+        let found = match self.mode.get() {
+            ParseMode::Stored => return FieldError::bad(key, format_args!("expected {expected}")),
+            ParseMode::Quoted => describe_by_quoting(json),
+            ParseMode::Typed | ParseMode::Exact | ParseMode::Lenient => describe_by_type(json, expected),
         };
-        Fault { code: ErrorCode::BadField, detail: format!("`{key}` is {found}; expected {expected}") }
+        FieldError { code: ErrorCode::BadField, detail: format!("`{key}` is {found}; expected {expected}") }
     }
 
-    /// The error for a value that is longer than `most` bytes of JSON.
-    pub(crate) fn too_long(&self, key: &str, json: &str, most: usize) -> Fault {
-        let verb = if self.is_by(Manner::Quoted) { ": it" } else { "" };
-        let detail = format!("`{key}`{verb} has {} bytes; expected at most {most}", json.len());
-        Fault { code: ErrorCode::BadField, detail }
+    /// The error for a value that is longer than `max` bytes of JSON.
+    pub(crate) fn too_long(&self, key: &str, json: &str, max: usize) -> FieldError {
+        let verb = if self.has_mode(ParseMode::Quoted) { ": it" } else { "" };
+        let detail = format!("`{key}`{verb} has {} bytes; expected at most {max}", json.len());
+        FieldError { code: ErrorCode::BadField, detail }
     }
 }
 
-/// Reads an epoch from JSON. `None` if it is invalid or has a number above `most`.
-pub(crate) fn epoch(json: &str, most: u64) -> Option<Epoch> {
+/// Reads an epoch from JSON. `None` if it is invalid or has a number above `max`.
+pub(crate) fn epoch(json: &str, max: u64) -> Option<Epoch> {
     let (generation, counter) = serde_json::from_str::<(u64, u64)>(json).ok()?;
-    (generation <= most && counter <= most).then_some(Epoch { generation, counter })
+    (generation <= max && counter <= max).then_some(Epoch { generation, counter })
 }
 
-fn numbers<T: Figure>(range: &RangeInclusive<u64>) -> String {
-    format!("{} from {} to {}", T::WHAT, range.start(), range.end())
+fn describe_range<T: WireInteger>(range: &RangeInclusive<u64>) -> String {
+    format!("{} from {} to {}", T::DESCRIPTION, range.start(), range.end())
 }
 
-/// The beginning of a text, short enough for an error.
-pub(crate) fn beginning(text: &str) -> &str {
+/// Truncates `text` for quoting in an error message.
+pub(crate) fn truncated(text: &str) -> &str {
     let end = text.char_indices().nth(QUOTE_CHARS).map_or(text.len(), |(at, _)| at);
     &text[..end]
 }
 
 /// Quotes a value if it is short, and otherwise names its type.
-fn quoted(json: &str) -> String {
-    let is_short = beginning(json) == json;
+fn describe_by_quoting(json: &str) -> String {
+    let is_short = truncated(json) == json;
     match json.as_bytes().first() {
         Some(b'[') if is_short => format!("an array, {json}"),
         Some(b'{') if is_short => format!("an object, {json}"),
         Some(b'[' | b'{') => type_of(json).to_owned(),
         Some(b'"') if !is_short => "a long string".to_owned(),
-        _ => beginning(json).to_owned(),
+        _ => truncated(json).to_owned(),
     }
 }
 
-/// Quotes a string, and a number where a whole one was expected. Names the type of any other value.
-fn typed(json: &str, expected: &str) -> String {
+/// Describes a value by its type, but quotes strings, and integers where an integer was expected.
+fn describe_by_type(json: &str, expected: &str) -> String {
     match string(json) {
-        Some(text) => format!("\"{}\"", beginning(&text)),
-        None if expected.starts_with(u64::WHAT) && json.parse::<u64>().is_ok() => json.to_owned(),
+        Some(text) => format!("\"{}\"", truncated(&text)),
+        None if expected.starts_with(u64::DESCRIPTION) && json.parse::<u64>().is_ok() => json.to_owned(),
         None => type_of(json).to_owned(),
     }
 }
@@ -458,8 +460,8 @@ mod tests {
     #[test]
     fn errors_name_the_field_what_it_is_and_what_was_expected() {
         let line = r#"{"A":"x","B":null,"C":7,"D":[1,2],"E":{},"F":1.5,"G":"y","G":"z","H":[{"I":-1}]}"#;
-        let parts = Parts::read(line).unwrap();
-        let detail = |fault: Fault| fault.detail;
+        let parts = JsonParts::read(line).unwrap();
+        let detail = |error: FieldError| error.detail;
         let text = |key| parts.text(key, "a word", |text| Some(text.into_owned()));
         assert_eq!(text("A").unwrap(), "x");
         assert_eq!(detail(text("B").unwrap_err()), "`B` is missing; expected a word");
@@ -478,21 +480,21 @@ mod tests {
             detail(parts.number::<u64>("F", 0..=6).unwrap_err()),
             "`F` is 1.5; expected a whole number from 0 to 6"
         );
-        assert_eq!(detail(parts.mark("C").unwrap_err()), "`C` is 7; expected true or false");
-        assert_eq!(parts.mark("B"), Ok(false));
+        assert_eq!(detail(parts.flag_or_false("C").unwrap_err()), "`C` is 7; expected true or false");
+        assert_eq!(parts.flag_or_false("B"), Ok(false));
         assert_eq!(detail(parts.maybe_list("D", 1).unwrap_err()), "`D`: it has 2 items; expected at most 1");
         let nested = parts.maybe_objects("H", 3, |parts| parts.number::<u64>("I", 0..=1));
         assert_eq!(detail(nested.unwrap_err()), "`H`: `I` is -1; expected a whole number from 0 to 1");
         assert_eq!(parts.raw("a").unwrap(), Some("\"x\""), "in any letter case");
         assert!(parts.has_any(&["Z", "A"]) && !parts.has_any(&["Z", "B"]));
         for bad in ["5", "[1]", "null", "{", ""] {
-            assert!(Parts::read(bad).is_err(), "{bad}");
+            assert!(JsonParts::read(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn keys_and_values_with_escapes_are_the_same() {
-        let parts = Parts::read(r#"{"N\u0041ME":"a\tb"}"#).unwrap();
+        let parts = JsonParts::read(r#"{"N\u0041ME":"a\tb"}"#).unwrap();
         assert_eq!(parts.text("NAME", "", |text| Some(text.into_owned())).unwrap(), "a\tb");
     }
 }

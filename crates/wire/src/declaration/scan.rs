@@ -1,25 +1,26 @@
-//! Splits a plain object into its fields in less than half the time that the parser takes.
+//! A fast path that splits a plain JSON object into its fields in less than half the time of the full parser.
 //!
-//! A plain object has keys without escapes and is not nested deeply. All other text goes to the parser, above all what
-//! is invalid, so that only one place decides what is an error and how it is worded. This code may refuse any text. It
-//! must never accept a text that the parser refuses or reads differently, and its tests check that.
+//! A plain object has no escapes in its keys and is not deeply nested. All other text, in particular invalid text, goes
+//! to the full parser, so that only one place decides what is an error and how to word it. This code may reject any
+//! text, but must never accept a text that the parser rejects or reads differently. The tests check that.
 
 use std::borrow::Cow;
 
-use super::parts::Part;
+use super::parts::RawField;
 
-/// Deepest nesting of objects and arrays in a value. [`Scan::skip_value`] stores one bit for each level in a `u64`.
+/// Deepest nesting of objects and arrays in a value. [`ObjectScanner::skip_value`] stores one bit for each level in a
+/// `u64`.
 const MAX_DEPTH: u32 = 64;
 
-/// The fields of a JSON object. `None` means that the parser must read the text.
-pub(crate) fn object(text: &str) -> Option<Vec<Part<'_>>> {
-    let mut scan = Scan { text, bytes: text.as_bytes(), at: 0 };
+/// Splits a JSON object into its fields. Returns `None` if the full parser is needed.
+pub(crate) fn object(text: &str) -> Option<Vec<RawField<'_>>> {
+    let mut scan = ObjectScanner { text, bytes: text.as_bytes(), at: 0 };
     let parts = scan.object()?;
     scan.skip_blanks();
     (scan.at == text.len()).then_some(parts)
 }
 
-/// Whether all bytes pass a test. Most texts are ids and names, for which this needs no loop.
+/// Whether all bytes satisfy `test`. Short texts, such as most ids and names, are checked without a loop.
 #[inline(always)]
 pub(crate) fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
     match text.len() {
@@ -30,8 +31,8 @@ pub(crate) fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
     }
 }
 
-/// Whether there are at least `N` bytes, and the first and the last `N` pass a test. The compiler tests them all at
-/// once.
+/// Whether there are at least `N` bytes, and the first and last `N` all satisfy `test`. Written so that the compiler
+/// vectorises it.
 #[inline(always)]
 pub(crate) fn both_ends<const N: usize>(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
     let (Some(first), Some(last)) = (bytes.first_chunk::<N>(), bytes.last_chunk::<N>()) else { return false };
@@ -44,34 +45,34 @@ pub(crate) fn both_ends<const N: usize>(bytes: &[u8], test: impl Fn(u8) -> bool)
 
 /// Length in bytes of the JSON value at the start of a text. `None` if there is none, or if only the parser can decide.
 pub(crate) fn value_length(text: &str) -> Option<usize> {
-    let mut scan = Scan { text, bytes: text.as_bytes(), at: 0 };
+    let mut scan = ObjectScanner { text, bytes: text.as_bytes(), at: 0 };
     scan.skip_value()?;
     Some(scan.at)
 }
 
 /// The number of bytes before the first quote, backslash or control character, or before the end.
 #[inline]
-pub(crate) fn plain_bytes(bytes: &[u8]) -> usize {
+pub(crate) fn plain_prefix_len(bytes: &[u8]) -> usize {
     let Some(head) = bytes.first_chunk() else { return bytes.iter().take_while(|byte| !is_special(**byte)).count() };
-    first_special(head).unwrap_or_else(|| many_plain_bytes(bytes))
+    first_special(head).unwrap_or_else(|| long_plain_prefix_len(bytes))
 }
 
-/// Like [`plain_bytes`], if the first 16 bytes are plain. Whether a chunk has a special byte is found faster than
-/// where.
+/// Like [`plain_prefix_len`], for input whose first 16 bytes are plain. Testing whether a chunk has a special byte is
+/// faster than locating it.
 #[inline(never)]
-fn many_plain_bytes(bytes: &[u8]) -> usize {
+fn long_plain_prefix_len(bytes: &[u8]) -> usize {
     let mut rest = &bytes[16..];
     while let Some((chunk, next)) = rest.split_first_chunk::<16>()
         && both_ends::<16>(chunk, |byte| !is_special(byte))
     {
         rest = next;
     }
-    // At the end of the text, the last chunk overlaps with plain bytes.
+    // At the end of the text, the last chunk overlaps bytes that were already checked.
     let at = bytes.len() - rest.len().max(16);
     at + bytes[at..].first_chunk().and_then(first_special).unwrap_or(16)
 }
 
-/// The position of the first quote, backslash or control character: [`is_special`] for eight bytes at once, twice.
+/// The position of the first quote, backslash or control character. Evaluates [`is_special`] on eight bytes at a time.
 #[inline(always)]
 fn first_special(bytes: &[u8; 16]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
@@ -92,12 +93,12 @@ fn first_special(bytes: &[u8; 16]) -> Option<usize> {
 // Uses `|` without short-circuiting, so that the compiler can check many bytes at once.
 #[inline(always)]
 pub(crate) fn is_special(byte: u8) -> bool {
-    // Flipping this bit exchanges the quote with the blank, which follows the control characters. That saves a
+    // Flipping this bit swaps the quote with the space, which directly follows the control characters, and so saves a
     // comparison.
     (byte ^ 2 <= b' ') | (byte == b'\\')
 }
 
-struct Scan<'a> {
+struct ObjectScanner<'a> {
     text: &'a str,
     /// The bytes of `text`.
     bytes: &'a [u8],
@@ -105,26 +106,26 @@ struct Scan<'a> {
     at: usize,
 }
 
-impl<'a> Scan<'a> {
-    fn object(&mut self) -> Option<Vec<Part<'a>>> {
+impl<'a> ObjectScanner<'a> {
+    fn object(&mut self) -> Option<Vec<RawField<'a>>> {
         let mut parts = Vec::with_capacity(16);
-        self.take(b'{')?;
-        if self.take(b'}').is_some() {
+        self.expect_byte(b'{')?;
+        if self.expect_byte(b'}').is_some() {
             return Some(parts);
         }
         loop {
-            self.take(b'"')?;
+            self.expect_byte(b'"')?;
             let start = self.at;
             self.skip_to_special();
             let key = &self.text[start..self.at];
-            self.next_is(b'"').then_some(())?;
-            self.take(b':')?;
+            self.eat(b'"').then_some(())?;
+            self.expect_byte(b':')?;
             self.skip_blanks();
             let start = self.at;
             self.skip_value()?;
             parts.push((Cow::Borrowed(key), &self.text[start..self.at]));
-            if self.take(b',').is_none() {
-                self.take(b'}')?;
+            if self.expect_byte(b',').is_none() {
+                self.expect_byte(b'}')?;
                 return Some(parts);
             }
         }
@@ -134,20 +135,20 @@ impl<'a> Scan<'a> {
         self.bytes.get(self.at).copied()
     }
 
-    /// Takes the next byte if it equals `byte`.
-    fn next_is(&mut self, byte: u8) -> bool {
-        let is = self.peek() == Some(byte);
-        self.at += usize::from(is);
-        is
+    /// Consumes the next byte if it equals `byte`.
+    fn eat(&mut self, byte: u8) -> bool {
+        let matched = self.peek() == Some(byte);
+        self.at += usize::from(matched);
+        matched
     }
 
-    /// Skips blanks and takes `byte`. If another byte follows, only the blanks are taken.
-    fn take(&mut self, byte: u8) -> Option<()> {
-        if self.next_is(byte) {
+    /// Skips whitespace, then consumes `byte`. Returns `None` if a different byte follows.
+    fn expect_byte(&mut self, byte: u8) -> Option<()> {
+        if self.eat(byte) {
             return Some(());
         }
         self.skip_blanks();
-        self.next_is(byte).then_some(())
+        self.eat(byte).then_some(())
     }
 
     fn skip_blanks(&mut self) {
@@ -156,17 +157,17 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Takes `word` if it comes next.
-    fn word(&mut self, word: &[u8]) -> Option<()> {
+    /// Consumes `word` if it comes next.
+    fn expect_literal(&mut self, word: &[u8]) -> Option<()> {
         self.bytes[self.at..].starts_with(word).then(|| self.at += word.len())
     }
 
     /// Skips to the next quote, backslash or control character, or to the end.
     fn skip_to_special(&mut self) {
-        self.at += plain_bytes(&self.bytes[self.at..]);
+        self.at += plain_prefix_len(&self.bytes[self.at..]);
     }
 
-    /// Takes a value of any kind.
+    /// Skips any JSON value.
     fn skip_value(&mut self) -> Option<()> {
         // One bit for each open bracket, the innermost lowest: 1 for an object, 0 for an array.
         let mut open = 0_u64;
@@ -177,19 +178,19 @@ impl<'a> Scan<'a> {
                     self.at += 1;
                     self.skip_string()?;
                 }
-                b'-' | b'0'..=b'9' => self.number()?,
-                b't' => self.word(b"true")?,
-                b'f' => self.word(b"false")?,
-                b'n' => self.word(b"null")?,
+                b'-' | b'0'..=b'9' => self.skip_number()?,
+                b't' => self.expect_literal(b"true")?,
+                b'f' => self.expect_literal(b"false")?,
+                b'n' => self.expect_literal(b"null")?,
                 byte @ (b'{' | b'[') if depth < MAX_DEPTH => {
                     self.at += 1;
-                    if byte == b'{' && self.take(b'}').is_none() {
+                    if byte == b'{' && self.expect_byte(b'}').is_none() {
                         open = open << 1 | 1;
                         depth += 1;
                         self.skip_key()?;
                         continue;
                     }
-                    if byte == b'[' && self.take(b']').is_none() {
+                    if byte == b'[' && self.expect_byte(b']').is_none() {
                         open <<= 1;
                         depth += 1;
                         continue;
@@ -203,7 +204,7 @@ impl<'a> Scan<'a> {
                     return Some(());
                 }
                 let object = open & 1 == 1;
-                if self.take(b',').is_some() {
+                if self.expect_byte(b',').is_some() {
                     if object {
                         self.skip_key()?;
                     } else {
@@ -211,30 +212,30 @@ impl<'a> Scan<'a> {
                     }
                     break;
                 }
-                self.take(if object { b'}' } else { b']' })?;
+                self.expect_byte(if object { b'}' } else { b']' })?;
                 open >>= 1;
                 depth -= 1;
             }
         }
     }
 
-    /// Takes a key that is ignored, its colon, and the blanks before the value.
+    /// Skips a key, its colon, and the whitespace before the value.
     fn skip_key(&mut self) -> Option<()> {
-        self.take(b'"')?;
+        self.expect_byte(b'"')?;
         self.skip_string()?;
-        self.take(b':')?;
+        self.expect_byte(b':')?;
         self.skip_blanks();
         Some(())
     }
 
-    /// Takes the rest of a string that may have escapes, and its closing quote.
+    /// Skips the rest of a string, including escapes and the closing quote.
     fn skip_string(&mut self) -> Option<()> {
         loop {
             self.skip_to_special();
-            if self.next_is(b'"') {
+            if self.eat(b'"') {
                 return Some(());
             }
-            self.next_is(b'\\').then_some(())?;
+            self.eat(b'\\').then_some(())?;
             match self.peek()? {
                 b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't' => self.at += 1,
                 b'u' => {
@@ -247,25 +248,25 @@ impl<'a> Scan<'a> {
         }
     }
 
-    fn number(&mut self) -> Option<()> {
-        self.next_is(b'-');
-        if !self.next_is(b'0') {
-            self.digits()?;
+    fn skip_number(&mut self) -> Option<()> {
+        self.eat(b'-');
+        if !self.eat(b'0') {
+            self.skip_digits()?;
         } else if self.peek().is_some_and(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        if self.next_is(b'.') {
-            self.digits()?;
+        if self.eat(b'.') {
+            self.skip_digits()?;
         }
-        if self.next_is(b'e') || self.next_is(b'E') {
-            let _sign = self.next_is(b'+') || self.next_is(b'-');
-            self.digits()?;
+        if self.eat(b'e') || self.eat(b'E') {
+            let _sign = self.eat(b'+') || self.eat(b'-');
+            self.skip_digits()?;
         }
         Some(())
     }
 
-    /// Takes one or more digits.
-    fn digits(&mut self) -> Option<()> {
+    /// Skips one or more digits.
+    fn skip_digits(&mut self) -> Option<()> {
         let start = self.at;
         while self.peek().is_some_and(|byte| byte.is_ascii_digit()) {
             self.at += 1;
@@ -280,14 +281,14 @@ mod tests {
     use proptest::strategy::ValueTree;
 
     use super::*;
-    use crate::declaration::parts::Parts;
+    use crate::declaration::parts::JsonParts;
 
-    fn parsed(text: &str) -> Option<Vec<Part<'_>>> {
-        serde_json::from_str::<Parts<'_>>(text).ok().map(|parts| parts.all().to_vec())
+    fn parsed(text: &str) -> Option<Vec<RawField<'_>>> {
+        serde_json::from_str::<JsonParts<'_>>(text).ok().map(|parts| parts.all().to_vec())
     }
 
     /// Checks that the parser accepts every text that the scan accepts, and gives the same fields.
-    fn agrees(text: &str) -> Result<bool, String> {
+    fn agrees_with_parser(text: &str) -> Result<bool, String> {
         let Some(scanned) = object(text) else { return Ok(false) };
         match parsed(text) {
             Some(parsed) if parsed == scanned => Ok(true),
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_say_to_each_other_is_plain() {
+    fn messages_between_nodes_take_the_fast_path() {
         for line in [
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"bench","WAIT_MS":60000,"PARAMS":"0123456789abcdef"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a.b","PARAMS":{"n":[1,-2.5e+3,{"a\"b":"\u00e9\\"}, true ,null,{},[]],"é":0}}"#,
@@ -309,31 +310,32 @@ mod tests {
             "{}",
             " { } ",
         ] {
-            assert_eq!(agrees(line), Ok(true), "{line}");
+            assert_eq!(agrees_with_parser(line), Ok(true), "{line}");
         }
     }
 
     #[test]
-    fn what_is_not_plain_is_left_to_the_parser() {
+    fn other_text_is_left_to_the_parser() {
         for line in [r#"{"T\u0041SK":"a"}"#, r#"{"ID\u0000":"a"}"#] {
             assert!(object(line).is_none(), "{line}");
             assert!(parsed(line).is_some(), "{line}");
         }
         let nested = |depth: usize| format!("{{\"x\":{}{}}}", "[".repeat(depth), "]".repeat(depth));
-        assert_eq!((agrees(&nested(64)), agrees(&nested(65))), (Ok(true), Ok(false)));
+        assert_eq!((agrees_with_parser(&nested(64)), agrees_with_parser(&nested(65))), (Ok(true), Ok(false)));
     }
 
     #[test]
-    fn every_beginning_and_every_one_byte_change_of_a_line_is_read_as_the_parser_reads_it() {
+    fn every_prefix_and_one_byte_mutation_agrees_with_the_parser() {
         let line = r#"{"TASK":"SUBMIT", "x":{"a":[1,"\u12aF"],"b":{}},"ID":"7","PARAMS":[-1.5e+3,"é\\",tru e],"RETRY":false,"ATTEMPT":10}"#;
         for line in [line.to_owned(), line.replace("tru e", "true"), line.replace("tru e", "{\"n\":null}")] {
             for at in (0..line.len()).filter(|at| line.is_char_boundary(*at)) {
-                agrees(&line[..at]).unwrap();
-                agrees(&format!("{}{}", &line[..at], line[at..].chars().skip(1).collect::<String>())).unwrap();
+                agrees_with_parser(&line[..at]).unwrap();
+                agrees_with_parser(&format!("{}{}", &line[..at], line[at..].chars().skip(1).collect::<String>()))
+                    .unwrap();
                 for byte in 0..128_u8 {
                     let with = |rest: &str| format!("{}{}{rest}", &line[..at], char::from(byte));
-                    agrees(&with(&line[at..])).unwrap();
-                    agrees(&with(&line[at..].chars().skip(1).collect::<String>())).unwrap();
+                    agrees_with_parser(&with(&line[at..])).unwrap();
+                    agrees_with_parser(&with(&line[at..].chars().skip(1).collect::<String>())).unwrap();
                 }
             }
         }
@@ -352,7 +354,7 @@ mod tests {
                     bytes[..at].fill(before);
                     bytes[at] = byte;
                     let found = bytes.iter().position(|byte| *byte < b' ' || *byte == b'"' || *byte == b'\\');
-                    assert_eq!(plain_bytes(&bytes), found.unwrap_or(16), "{bytes:?}");
+                    assert_eq!(plain_prefix_len(&bytes), found.unwrap_or(16), "{bytes:?}");
                     assert!(!ends || found == Some(at));
                 }
             }
@@ -364,14 +366,14 @@ mod tests {
         let is_plain = |text: &str| all_bytes(text, |byte| !is_special(byte));
         for length in 0..100 {
             let plain = vec![b'x'; length];
-            assert_eq!(plain_bytes(&plain), length);
+            assert_eq!(plain_prefix_len(&plain), length);
             assert!(is_plain(str::from_utf8(&plain).unwrap()));
             for at in 0..length {
                 for (byte, after) in [(b'"', b'"'), (b'\\', b'x'), (0x1f, b'x'), (0, 0), (b'"', 0xff)] {
                     let mut bytes = vec![0x80; length];
                     bytes[at..].fill(after);
                     bytes[at] = byte;
-                    assert_eq!(plain_bytes(&bytes), at, "{bytes:?}");
+                    assert_eq!(plain_prefix_len(&bytes), at, "{bytes:?}");
                     let mut text = plain.clone();
                     text[at] = byte;
                     assert!(!is_plain(str::from_utf8(&text).unwrap()), "{text:?}");
@@ -392,7 +394,7 @@ mod tests {
             let list = (blank(), proptest::collection::vec(inner.clone(), 0..4));
             let array = list.prop_map(|(blank, items)| format!("[{blank}{}{blank}]", items.join(&format!("{blank},"))));
             let members = (blank(), proptest::collection::vec((key(), inner), 0..4));
-            prop_oneof![array, members.prop_map(|(blank, members)| written(blank, &members))]
+            prop_oneof![array, members.prop_map(|(blank, members)| object_text(blank, &members))]
         })
     }
 
@@ -408,19 +410,19 @@ mod tests {
         prop_oneof![60 => texts(plain), 1 => texts(other)].prop_map(str::to_owned)
     }
 
-    fn written(blank: &str, members: &[(String, String)]) -> String {
+    fn object_text(blank: &str, members: &[(String, String)]) -> String {
         let members: Vec<String> =
             members.iter().map(|(key, value)| format!("{blank}\"{key}\"{blank}:{blank}{value}{blank}")).collect();
         format!("{{{}{blank}}}", members.join(","))
     }
 
     #[test]
-    fn the_lines_that_are_compared_are_plain_often_and_not_always() {
+    fn generated_lines_often_but_not_always_take_the_fast_path() {
         let mut runner = proptest::test_runner::TestRunner::deterministic();
         let lines = proptest::collection::vec((key(), value()), 0..10);
         let plain = (0..200).filter(|_| {
             let members = lines.new_tree(&mut runner).unwrap().current();
-            agrees(&written("", &members)).unwrap()
+            agrees_with_parser(&object_text("", &members)).unwrap()
         });
         let plain = plain.count();
         assert!((40..190).contains(&plain), "{plain} of 200");
@@ -429,12 +431,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
-        fn what_is_accepted_is_read_as_the_parser_reads_it(
+        fn accepted_text_is_read_as_the_parser_reads_it(
             blank in blank(),
             members in proptest::collection::vec((key(), value()), 0..10),
             change in proptest::option::of((any::<prop::sample::Index>(), any::<u8>(), 0..3_u8)),
         ) {
-            let mut line = written(blank, &members).into_bytes();
+            let mut line = object_text(blank, &members).into_bytes();
             if let Some((at, byte, how)) = change {
                 let at = at.index(line.len());
                 match how {
@@ -444,7 +446,7 @@ mod tests {
                 }
             }
             if let Ok(line) = str::from_utf8(&line) {
-                let plain = agrees(line);
+                let plain = agrees_with_parser(line);
                 prop_assert!(plain.is_ok(), "{plain:?}");
             }
         }

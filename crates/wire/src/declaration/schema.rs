@@ -1,7 +1,8 @@
-//! What the declarations say about their fields, as constant data, and the JSON schemas that follow from it.
+//! Constant descriptions of the declared fields, and the JSON schemas generated from them.
 //!
-//! Each [`Value`](super::declare::Value) and each [`Codec`](super::declare::Codec) has a [`Schema`], and each declared
-//! message a list of [`Field`]s. Nothing here checks a message: schemas only describe what the codecs do.
+//! Each [`FieldValue`](super::declare::FieldValue) and each [`Codec`](super::declare::Codec) has a [`Schema`], and each
+//! declared message a list of [`FieldSchema`]s. Schemas only describe what the codecs do; they are not used for
+//! validation.
 
 mod tasks;
 
@@ -12,70 +13,70 @@ pub use tasks::{http_task, is_text_field};
 /// The values that a field can have.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Schema {
-    /// Not described. Enough for messages that only nodes exchange.
+    /// Unspecified. Used for messages that only nodes exchange.
     Unknown,
     /// Any JSON value, `null` included.
     Any,
     Flag,
     /// A flag that must be set.
     True,
-    /// A whole number from the first to the second.
-    Whole(u64, u64),
-    /// A number from 0.
+    /// An integer within these inclusive bounds.
+    Integer(u64, u64),
+    /// A non-negative number.
     Number,
-    /// A string: a regular expression that it matches, or an empty one, and an example.
+    /// A string, with a regular expression that it matches (empty for any) and an example.
     Text(&'static str, &'static str),
-    /// One of these words, each with its meaning.
+    /// A string enum: each allowed value with its description.
     Words(&'static [(&'static str, &'static str)]),
-    /// Exactly this word.
+    /// A constant string.
     Word(&'static str),
     List(&'static Schema),
-    Object(&'static [Field]),
+    Object(&'static [FieldSchema]),
     Either(&'static [Schema]),
     /// The field may be absent.
     Optional(&'static Schema),
-    /// If the field is absent, it is this number. For a flag, 0 is `false`.
-    Preset(&'static Schema, u64),
-    /// These fields stand in place of the field.
-    Flat(&'static [Field]),
-    /// The fields of one of these variants stand in place of the field. The key of a variant is its title.
-    Variants(&'static [Field]),
+    /// An optional field with a numeric default. For a flag, 0 means `false`.
+    WithDefault(&'static Schema, u64),
+    /// These fields are flattened into the enclosing object.
+    Flat(&'static [FieldSchema]),
+    /// The fields of one of these variants are flattened into the enclosing object. A variant's key is its title.
+    Variants(&'static [FieldSchema]),
 }
 
 impl Schema {
     pub(crate) const TEXT: Schema = Schema::Text("", "text");
-    pub(crate) const WHOLE: Schema = Schema::Whole(0, u64::MAX);
+    pub(crate) const INTEGER: Schema = Schema::Integer(0, u64::MAX);
     /// A flag that is `false` if it is absent.
-    pub(crate) const MARK: Schema = Schema::Preset(&Schema::Flag, 0);
+    pub(crate) const OPTIONAL_FLAG: Schema = Schema::WithDefault(&Schema::Flag, 0);
 
-    /// The JSON schema of a value that is present.
+    /// The JSON Schema of the value, ignoring whether it is optional.
     pub(crate) fn json(self) -> Value {
         match self {
             Schema::Unknown | Schema::Any => json!({}),
             Schema::True => json!({"type": "boolean", "enum": [true]}),
             Schema::Flag => json!({"type": "boolean"}),
-            Schema::Whole(least, most) => json!({"type": "integer", "minimum": least, "maximum": most}),
+            Schema::Integer(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
             Schema::Number => json!({"type": "number", "minimum": 0}),
             Schema::Text("", _) => json!({"type": "string"}),
             Schema::Text(pattern, _) => json!({"type": "string", "pattern": pattern}),
             Schema::Word(word) => json!({"type": "string", "enum": [word]}),
             Schema::Words(words) => {
                 let (words, meanings): (Vec<&str>, Vec<String>) =
-                    words.iter().map(|(word, doc)| (*word, prose(word, doc))).unzip();
+                    words.iter().map(|(word, doc)| (*word, doc_to_description(word, doc))).unzip();
                 json!({"type": "string", "enum": words, "x-enum-descriptions": meanings})
             }
             Schema::List(item) => json!({"type": "array", "items": item.json()}),
             Schema::Either(schemas) => any_of(schemas.iter().map(|schema| schema.json()).collect()),
-            Schema::Object(fields) => any_of(Form::all(fields).iter().map(Form::json).collect()),
+            Schema::Object(fields) => any_of(ObjectForm::all(fields).iter().map(ObjectForm::json).collect()),
             Schema::Flat(_) | Schema::Variants(_) => {
-                any_of(Form::all(&[field("", self, "")]).iter().map(Form::json).collect())
+                any_of(ObjectForm::all(&[field("", self, "")]).iter().map(ObjectForm::json).collect())
             }
             Schema::Optional(schema) => schema.json(),
-            Schema::Preset(schema, default) => {
+            Schema::WithDefault(schema, default) => {
                 let mut json = schema.json();
                 match schema {
                     Schema::Flag => json["default"] = (default != 0).into(),
-                    Schema::Whole(..) | Schema::Number => json["default"] = default.into(),
+                    Schema::Integer(..) | Schema::Number => json["default"] = default.into(),
                     _ => {}
                 }
                 json
@@ -83,17 +84,19 @@ impl Schema {
         }
     }
 
-    /// A valid value.
+    /// An example of a valid value.
     pub(crate) fn example(self) -> Value {
         match self {
             Schema::True => true.into(),
             Schema::Flag => false.into(),
-            Schema::Whole(least, _) => least.into(),
+            Schema::Integer(min, _) => min.into(),
             Schema::Number => 0.into(),
             Schema::Text(_, text) | Schema::Word(text) | Schema::Words(&[(text, _), ..]) => text.into(),
             Schema::List(item) => vec![item.example()].into(),
-            Schema::Object(fields) => Form::all(fields).first().map(Form::example).into(),
-            Schema::Optional(schema) | Schema::Preset(schema, _) | Schema::Either([schema, ..]) => schema.example(),
+            Schema::Object(fields) => ObjectForm::all(fields).first().map(ObjectForm::example).into(),
+            Schema::Optional(schema) | Schema::WithDefault(schema, _) | Schema::Either([schema, ..]) => {
+                schema.example()
+            }
             _ => Value::Null,
         }
     }
@@ -106,24 +109,24 @@ pub fn any_of(mut schemas: Vec<Value>) -> Value {
 
 /// A field of a JSON object.
 #[derive(Clone, Copy, Debug)]
-pub struct Field {
+pub struct FieldSchema {
     pub key: &'static str,
     pub(crate) schema: Schema,
     pub required: bool,
-    /// Its doc comment, on one line.
+    /// The field's doc comment, on one line.
     pub(crate) doc: &'static str,
 }
 
-/// Makes a field. Its schema says whether it is required.
-pub(crate) const fn field(key: &'static str, schema: Schema, doc: &'static str) -> Field {
-    let required = !matches!(schema, Schema::Unknown | Schema::Optional(_) | Schema::Preset(..));
-    Field { key, schema, required, doc }
+/// Describes a field. Whether it is required follows from its schema.
+pub(crate) const fn field(key: &'static str, schema: Schema, doc: &'static str) -> FieldSchema {
+    let required = !matches!(schema, Schema::Unknown | Schema::Optional(_) | Schema::WithDefault(..));
+    FieldSchema { key, schema, required, doc }
 }
 
-impl Field {
-    /// The JSON schema of its value, with its description.
+impl FieldSchema {
+    /// The JSON schema of the field's value, with its description.
     pub fn json(&self) -> Value {
-        with_text(self.schema.json(), "description", &prose(self.key, self.doc))
+        with_text(self.schema.json(), "description", &doc_to_description(self.key, self.doc))
     }
 }
 
@@ -134,8 +137,8 @@ fn with_text(mut schema: Value, keyword: &str, text: &str) -> Value {
     schema
 }
 
-/// The doc comment of `key` for readers of JSON: without the key in front, and without the notation of Rust.
-fn prose(key: &str, doc: &str) -> String {
+/// Converts the doc comment of `key` to a description for protocol users, dropping the leading key and Rust notation.
+fn doc_to_description(key: &str, doc: &str) -> String {
     let own = format!("`{key}`");
     let is_useful = |sentence: &&str| !sentence.contains("[`") && sentence.trim_end_matches(['.', ' ']) != own;
     let text = doc.trim().split_inclusive(". ").filter(is_useful).collect::<String>().replace("`None`", "Absent");
@@ -146,38 +149,38 @@ fn prose(key: &str, doc: &str) -> String {
     text
 }
 
-/// One form of an object: its fields after a variant has been chosen wherever there are several.
+/// One concrete form of an object: its fields for one particular choice of variants.
 #[derive(Clone, Debug, Default)]
-pub struct Form {
+pub struct ObjectForm {
     /// The title of the variant. Empty if there is only one.
     pub title: &'static str,
     pub(crate) doc: &'static str,
-    pub fields: Vec<Field>,
+    pub fields: Vec<FieldSchema>,
 }
 
-impl Form {
+impl ObjectForm {
     /// All forms of an object with these fields. A field replaces an earlier one with the same key.
-    pub(crate) fn all(fields: &[Field]) -> Vec<Form> {
-        Form::default().with_all(fields, true)
+    pub(crate) fn all(fields: &[FieldSchema]) -> Vec<ObjectForm> {
+        ObjectForm::default().with_all(fields, true)
     }
 
-    fn with_all(self, fields: &[Field], required: bool) -> Vec<Form> {
+    fn with_all(self, fields: &[FieldSchema], required: bool) -> Vec<ObjectForm> {
         let mut forms = vec![self];
         for field in fields {
-            let field = Field { required: required && field.required, ..*field };
+            let field = FieldSchema { required: required && field.required, ..*field };
             forms = forms.into_iter().flat_map(|form| form.with(field)).collect();
         }
         forms
     }
 
-    fn with(mut self, field: Field) -> Vec<Form> {
+    fn with(mut self, field: FieldSchema) -> Vec<ObjectForm> {
         match field.schema {
             Schema::Flat(fields) | Schema::Optional(&Schema::Flat(fields)) => self.with_all(fields, field.required),
             Schema::Variants(variants) => {
-                let chosen = |variant: &Field| {
+                let chosen = |variant: &FieldSchema| {
                     // The comment of a variant that is a single field describes that field.
                     let doc = if matches!(variant.schema, Schema::Flat(_)) { variant.doc } else { "" };
-                    Form { title: variant.key, doc, ..self.clone() }.with(*variant)
+                    ObjectForm { title: variant.key, doc, ..self.clone() }.with(*variant)
                 };
                 variants.iter().flat_map(chosen).collect()
             }
@@ -189,7 +192,7 @@ impl Form {
         }
     }
 
-    pub fn get(&self, key: &str) -> Option<&Field> {
+    pub fn get(&self, key: &str) -> Option<&FieldSchema> {
         self.fields.iter().find(|field| field.key == key)
     }
 
@@ -198,10 +201,10 @@ impl Form {
         let properties: Map<_, _> = self.fields.iter().map(|field| (field.key.to_owned(), field.json())).collect();
         let required: Vec<_> = self.fields.iter().filter(|field| field.required).map(|field| field.key).collect();
         let schema = json!({"type": "object", "properties": properties, "required": required});
-        with_text(with_text(schema, "title", self.title), "description", &prose(self.title, self.doc))
+        with_text(with_text(schema, "title", self.title), "description", &doc_to_description(self.title, self.doc))
     }
 
-    /// The JSON schema of an object that a node reads. There `null` counts as absent.
+    /// The JSON schema of an object that a node reads, in which optional fields may also be `null`.
     pub fn request_json(&self) -> Value {
         let mut schema = self.json();
         for field in self.fields.iter().filter(|field| !field.required) {
@@ -216,7 +219,7 @@ impl Form {
         schema
     }
 
-    /// A valid object with the required fields.
+    /// An example object with only the required fields.
     pub fn example(&self) -> Value {
         self.fields.iter().filter(|field| field.required).map(|field| (field.key, field.schema.example())).collect()
     }

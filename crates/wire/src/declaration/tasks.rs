@@ -1,5 +1,5 @@
-//! The macro [`tasks`]: names each task of the protocol once, with its requests and its answers. From that follow the
-//! list of the tasks, and the code that reads and writes their messages.
+//! The [`tasks`] macro, which declares each task of the protocol once with its requests and answers. It generates the
+//! task table and the code that reads and writes the messages.
 //!
 //! ```text
 //! tasks! {
@@ -14,30 +14,30 @@
 //!
 //! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`]. Its content
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
-//! - The first request that fits is the one. A request of an enum fits if it has the selector of the enum, and one of
-//!   fields always does. With `if` after its content, it must also have one of those fields.
+//! - The first matching request is used. An enum request matches if the line has the enum's tag; a request made of
+//!   fields always matches. With `if` after its content, the line must also have one of the listed fields.
 //! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
-//! - An answer fits if it has the field after `if`.
-//! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case,
-//!   unless `decode::guess` respells its line.
+//! - An answer matches if the line has the field after `if`.
+//! - The [`ParseMode`] says how requests are read. After `upper` the name of the task must be in upper case, unless
+//!   `decode::guess` respells its line.
 
 use super::declare::Declared;
-use super::parts::Manner;
-use super::schema::{Field, Schema};
+use super::parts::ParseMode;
+use super::schema::{FieldSchema, Schema};
 use crate::{Body, Permission};
 
-/// A task.
+/// The declaration of one protocol task.
 #[derive(Debug)]
-pub(crate) struct Task {
+pub(crate) struct TaskDeclaration {
     pub(crate) name: &'static str,
-    /// How its requests are read.
-    pub(crate) manner: Manner,
-    /// Whether its name may have any letter case.
+    /// How the task's requests are parsed.
+    pub(crate) mode: ParseMode,
+    /// Whether the task's name is case-insensitive.
     pub(crate) any_case: bool,
-    /// Its declared requests, each with the permission after `needs`.
-    pub(crate) requests: &'static [(Field, Permission)],
-    /// Its declared answers. The key of each is the name of its variant.
-    pub(crate) answers: &'static [Field],
+    /// The declared requests, each with the permission after `needs`.
+    pub(crate) requests: &'static [(FieldSchema, Permission)],
+    /// The declared answers, each keyed by the name of its variant.
+    pub(crate) answers: &'static [FieldSchema],
 }
 
 /// The schema of the content of a variant of [`Body`].
@@ -50,8 +50,8 @@ macro_rules! tasks {
         $crate::declaration::schema::field(stringify!($variant), $crate::declaration::tasks::content_of(Body::$variant), "")
     };
     (@message $variant:ident { $( $field:ident: $key:literal $(as $codec:ty)? ),* }) => {{
-        use $crate::declaration::schema::{Field, Schema, field};
-        const FIELDS: &[Field] = &[$({
+        use $crate::declaration::schema::{FieldSchema, Schema, field};
+        const FIELDS: &[FieldSchema] = &[$({
             use $crate::declaration::declare::{declare, schema_of};
             field($key, schema_of::<declare!(@codec $($codec)?), Body, _>(|body| match body {
                 Body::$variant { $field, .. } => Some($field),
@@ -68,10 +68,10 @@ macro_rules! tasks {
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
         }
     )+) => {
-        /// Every task.
-        pub(crate) static TASKS: &[$crate::declaration::tasks::Task] = &[$( $crate::declaration::tasks::Task {
+        /// The declarations of all tasks.
+        pub(crate) static TASKS: &[$crate::declaration::tasks::TaskDeclaration] = &[$( $crate::declaration::tasks::TaskDeclaration {
             name: $task,
-            manner: $crate::declaration::parts::Manner::$manner,
+            mode: $crate::declaration::parts::ParseMode::$manner,
             any_case: concat!($(stringify!($case))?).is_empty(),
             requests: &[$((
                 tasks!(@message $ask $(($asked))? $({ $( $ask_field: $ask_key $(as $ask_codec)? ),* })?),
@@ -82,11 +82,11 @@ macro_rules! tasks {
             ),*],
         } ),+];
 
-        /// Reads a request. `None` if the task has none that is declared.
+        /// Reads a request. Returns `None` if the task has no matching declared request.
         pub(crate) fn read_request(
             task: &str,
-            parts: &$crate::declaration::parts::Parts<'_>,
-        ) -> Result<Option<Body>, $crate::declaration::parts::Fault> {
+            parts: &$crate::declaration::parts::JsonParts<'_>,
+        ) -> Result<Option<Body>, $crate::declaration::parts::FieldError> {
             use $crate::declaration::declare::{Codec, Declared, declare};
             match task {
                 $( $task => {$(
@@ -99,20 +99,20 @@ macro_rules! tasks {
                 )*} )+
                 _ => {}
             }
-            // These have no request without a selector.
+            // Every request of these tasks needs an `ACTION`.
             if matches!(task, "GOSSIP" | "REPLICATE" | "SLOTS") {
                 return Err(parts.missing("ACTION", "one of the actions in docs/protocol; only masters use this task"));
             }
             Ok(None)
         }
 
-        /// Reads an answer with `RESPONSE` `OK`. `None` if the task has none that is declared.
-        // A task may have several answers, so its arm has no guard.
+        /// Reads an answer with `RESPONSE` `OK`. Returns `None` if the task has no matching declared answer.
+        // A task may have several answers, so the conditions cannot be written as a match guard.
         #[allow(clippy::collapsible_match)]
         pub(crate) fn read_answer(
             task: &str,
-            parts: &$crate::declaration::parts::Parts<'_>,
-        ) -> Result<Option<Body>, $crate::declaration::parts::Fault> {
+            parts: &$crate::declaration::parts::JsonParts<'_>,
+        ) -> Result<Option<Body>, $crate::declaration::parts::FieldError> {
             use $crate::declaration::declare::{Codec, Declared, declare};
             let fits = |keys: &[&str]| keys.is_empty() || parts.has_any(keys);
             match task {
@@ -133,11 +133,11 @@ macro_rules! tasks {
         /// Appends a declared request or answer as a line. Appends nothing if `body` is another message.
         pub(crate) fn write_declared(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
             use $crate::declaration::declare::{Codec, declare};
-            use $crate::encode::{put_answer, put_request, request, response};
+            use $crate::encode::{write_answer, write_request, request, response};
             match body {
                 $(
                     $(
-                        $( Body::$ask($asked) => put_request($task, $asked, id, out), )?
+                        $( Body::$ask($asked) => write_request($task, $asked, id, out), )?
                         $( Body::$ask { $($ask_field),* } => {
                             let line = request($task, id, out);
                             $( let line = <declare!(@codec $($ask_codec)?) as Codec<_>>::write($ask_field, $ask_key, line); )*
@@ -145,7 +145,7 @@ macro_rules! tasks {
                         } )?
                     )*
                     $(
-                        $( Body::$tell($told) => put_answer($task, $told, id, out), )?
+                        $( Body::$tell($told) => write_answer($task, $told, id, out), )?
                         $( Body::$tell { $($tell_field),* } => {
                             let line = response($task, "OK", id, out);
                             $( let line = <declare!(@codec $($tell_codec)?) as Codec<_>>::write($tell_field, $tell_key, line); )*
@@ -158,7 +158,7 @@ macro_rules! tasks {
         }
 
         impl Body {
-            /// The permission that the declaration of a request names. `None` for other messages.
+            /// The permission declared for this request. `None` for other messages.
             pub(crate) fn declared_permission(&self) -> Option<$crate::Permission> {
                 match self {
                     $( $( Body::$ask { .. } => Some($crate::Permission::$permission), )* )+

@@ -1,15 +1,15 @@
-//! Reads the worker cycle: the lines by which workers report to a master and get work from it.
+//! Decodes the worker cycle: the messages with which workers report to a master and receive work.
 //!
 //! Official keys are in upper case. One family of programs writes the same keys in lower case. Values may have either
 //! letter case.
 
 use std::borrow::Cow;
 
-use super::Shape;
-use crate::declaration::codecs::Opaque;
-use crate::declaration::declare::{Codec, Declared, Plain};
-use crate::declaration::fields::Fields;
-use crate::declaration::parts::{Fault, Manner, Parts};
+use super::LineShape;
+use crate::declaration::codecs::OpaqueJson;
+use crate::declaration::declare::{Codec, Declared, PlainCodec};
+use crate::declaration::fields::LineFields;
+use crate::declaration::parts::{FieldError, JsonParts, ParseMode};
 use crate::{
     Attempt, Body, JobId, Json, Listens, LoanId, MAX_JSON_BYTES, NativeWorker, ServerId, StatusAck, WorkerAlive,
     WorkerStatus, quote,
@@ -17,36 +17,36 @@ use crate::{
 
 const LOAN_FORM: &str = "1 to 64 printable characters without blanks";
 
-/// Whether a key of a STATUS is not part of the work's result.
-fn is_of_status(key: &str) -> bool {
+/// Whether a key belongs to the STATUS message itself, rather than to the job's result.
+fn is_status_key(key: &str) -> bool {
     matches!(key, "STATUS" | "TASK" | "ID" | "WORKER" | "WORKER_UUID" | "SERVER_UUID" | "RESULT" | "DETAIL" | "RETRY")
         || matches!(key, "status" | "task" | "worker" | "worker_uuid" | "server_uuid" | "request_id" | "REQUEST_ID")
 }
 
-/// The text under `upper` or else `lower`, and the shape that the letter case of its key shows.
-fn either<'f>(fields: &'f Fields, upper: &str, lower: &str) -> Option<(&'f str, Shape)> {
+/// Returns the string under the key `upper` or else `lower`, with the line shape that the key implies.
+fn text_in_either_case<'f>(fields: &'f LineFields, upper: &str, lower: &str) -> Option<(&'f str, LineShape)> {
     match fields.text(upper) {
-        Some(text) => Some((text, Shape::Upper)),
-        None => fields.text(lower).map(|text| (text, Shape::Lower)),
+        Some(text) => Some((text, LineShape::Upper)),
+        None => fields.text(lower).map(|text| (text, LineShape::Lower)),
     }
 }
 
-/// Whether the text under either key is one of these words, in any letter case.
-fn is_word(found: Option<(&str, Shape)>, words: &[&str]) -> bool {
+/// Whether `found` equals one of `words`, ignoring case.
+fn is_one_of(found: Option<(&str, LineShape)>, words: &[&str]) -> bool {
     found.is_some_and(|(text, _)| words.iter().any(|word| word.eq_ignore_ascii_case(text)))
 }
 
-fn task<'f>(fields: &'f Fields) -> Option<(&'f str, Shape)> {
-    either(fields, "TASK", "task")
+fn task<'f>(fields: &'f LineFields) -> Option<(&'f str, LineShape)> {
+    text_in_either_case(fields, "TASK", "task")
 }
 
-fn status<'f>(fields: &'f Fields) -> Option<(&'f str, Shape)> {
-    either(fields, "STATUS", "status")
+fn status<'f>(fields: &'f LineFields) -> Option<(&'f str, LineShape)> {
+    text_in_either_case(fields, "STATUS", "status")
 }
 
 /// Whether the line is an answer: STATUS `ACK` or `PONG`, or TASK `NO_TASK` or `WORKER_RESPONSE`.
-pub(super) fn is_answer(fields: &Fields) -> bool {
-    is_word(status(fields), &["ACK", "PONG"]) || is_word(task(fields), &["NO_TASK", WORKER_RESPONSE])
+pub(super) fn is_answer(fields: &LineFields) -> bool {
+    is_one_of(status(fields), &["ACK", "PONG"]) || is_one_of(task(fields), &["NO_TASK", WORKER_RESPONSE])
 }
 
 /// The task with which the drafts of 2025/2 answer a request for workers.
@@ -58,100 +58,100 @@ pub(super) fn is_worker_response(task: &str) -> bool {
 }
 
 /// Reads an answer of the worker cycle, or an ELECTION_ACK, which has the same form in both directions.
-pub(super) fn answer(fields: &Fields) -> Option<(Body, Shape)> {
-    if is_word(either(fields, "TYPE", "type"), &["ELECTION_ACK"]) {
-        return election(fields);
+pub(super) fn read_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
+    if is_one_of(text_in_either_case(fields, "TYPE", "type"), &["ELECTION_ACK"]) {
+        return read_election(fields);
     }
-    let asked = task(fields);
-    if is_word(asked, &["NO_TASK"]) {
-        return asked.map(|(_, shape)| (Body::NoTask, shape));
+    let task_name = task(fields);
+    if is_one_of(task_name, &["NO_TASK"]) {
+        return task_name.map(|(_, shape)| (Body::NoTask, shape));
     }
     let (_, shape) = status(fields)?;
     // The drafts of 2025/2 also send a STATUS `ACK` with other tasks, which are about loans.
-    if asked.is_some() && !is_word(asked, &["QUERY", "REQUEST", "JOB", "KEEPALIVE", "ALIVE"]) {
+    if task_name.is_some() && !is_one_of(task_name, &["QUERY", "REQUEST", "JOB", "KEEPALIVE", "ALIVE"]) {
         return None;
     }
     let worker = worker(fields);
-    if is_word(status(fields), &["PONG"]) {
+    if is_one_of(status(fields), &["PONG"]) {
         return Some((Body::Pong { worker }, shape));
     }
-    if !is_word(status(fields), &["ACK"]) {
+    if !is_one_of(status(fields), &["ACK"]) {
         return None;
     }
     let attempt = attempt(fields);
-    let shape = if attempt.is_some() { Shape::Native } else { shape };
+    let shape = if attempt.is_some() { LineShape::Native } else { shape };
     Some((Body::StatusAck(Box::new(StatusAck { worker, attempt })), shape))
 }
 
-fn election(fields: &Fields) -> Option<(Body, Shape)> {
-    // Only the keys of the names show the letter case: official envelopes have `type` in lower case, too.
+fn read_election(fields: &LineFields) -> Option<(Body, LineShape)> {
+    // Take the letter case from the name keys, because `type` is lower-case in official envelopes too.
     let name = |upper: &str, lower: &str| {
-        let (text, shape) = either(fields, upper, lower)?;
+        let (text, shape) = text_in_either_case(fields, upper, lower)?;
         Some((ServerId::new(text)?.as_str().to_owned(), shape))
     };
     if let Some((selected, shape)) = name("SELECTED_MASTER", "selected_master") {
         return Some((Body::ElectionAck { worker: worker(fields)?, selected }, shape));
     }
-    if !is_word(status(fields), &["ACCEPTED"]) {
+    if !is_one_of(status(fields), &["ACCEPTED"]) {
         return None;
     }
     let (master, shape) = name("MASTER_NAME", "master_name")?;
     Some((Body::ElectionAccepted { master }, shape))
 }
 
-/// `WORKER_UUID`. Some programs write it as a number.
-pub(super) fn worker(fields: &Fields) -> Option<ServerId> {
+/// Reads `WORKER_UUID`, which some programs send as a number.
+pub(super) fn worker(fields: &LineFields) -> Option<ServerId> {
     id_text(fields, "WORKER_UUID", "worker_uuid").and_then(|text| ServerId::new(&*text))
 }
 
-pub(super) fn id_text<'f>(fields: &'f Fields, upper: &str, lower: &str) -> Option<Cow<'f, str>> {
-    let number = |key: &str| fields.whole(key).map(|number| Cow::Owned(number.to_string()));
-    let text = either(fields, upper, lower).map(|(text, _)| Cow::Borrowed(text));
+pub(super) fn id_text<'f>(fields: &'f LineFields, upper: &str, lower: &str) -> Option<Cow<'f, str>> {
+    let number = |key: &str| fields.integer(key).map(|number| Cow::Owned(number.to_string()));
+    let text = text_in_either_case(fields, upper, lower).map(|(text, _)| Cow::Borrowed(text));
     text.or_else(|| number(upper)).or_else(|| number(lower))
 }
 
-fn attempt(fields: &Fields) -> Option<Attempt> {
-    let attempt = fields.whole("ATTEMPT").and_then(|number| u32::try_from(number).ok())?;
+fn attempt(fields: &LineFields) -> Option<Attempt> {
+    let attempt = fields.integer("ATTEMPT").and_then(|number| u32::try_from(number).ok())?;
     Some(Attempt { job_id: JobId::new(fields.text("JOB_ID")?)?, attempt })
 }
 
 /// Whether the line is `WORKER` `ALIVE`.
-pub(super) fn is_alive(fields: &Fields) -> bool {
-    is_word(either(fields, "WORKER", "worker"), &["ALIVE"])
+pub(super) fn is_alive(fields: &LineFields) -> bool {
+    is_one_of(text_in_either_case(fields, "WORKER", "worker"), &["ALIVE"])
 }
 
 /// Reads `WORKER` `ALIVE`. `None` if the worker's ID is missing, or if the line has `SLOTS` and one of its native
 /// fields is invalid.
-pub(super) fn alive(fields: &Fields) -> Option<(Body, Shape)> {
-    let (_, shape) = either(fields, "WORKER", "worker")?;
+pub(super) fn read_alive(fields: &LineFields) -> Option<(Body, LineShape)> {
+    let (_, shape) = text_in_either_case(fields, "WORKER", "worker")?;
     let worker = worker(fields)?;
     let owner = id_text(fields, "SERVER_UUID", "server_uuid");
     let owner = owner.and_then(|owner| ServerId::new(&*owner)).map(|owner| owner.as_str().to_owned());
-    let listens = if fields.is_absent("SLOTS") { listens(fields) } else { None };
-    let native = if fields.is_absent("SLOTS") { None } else { Some(Box::new(native(fields, &worker)?)) };
-    let shape = if native.is_some() { Shape::Native } else { shape };
+    let listens = if fields.is_absent("SLOTS") { listen_address(fields) } else { None };
+    let native = if fields.is_absent("SLOTS") { None } else { Some(Box::new(read_native_worker(fields, &worker)?)) };
+    let shape = if native.is_some() { LineShape::Native } else { shape };
     Some((Body::WorkerAlive(Box::new(WorkerAlive { worker, owner, listens, native })), shape))
 }
 
-/// The worker that sent a heartbeat, and where it listens. `None` unless the heartbeat says both.
-pub(super) fn listening(fields: &Fields) -> Option<Box<(ServerId, Listens)>> {
-    Some(Box::new((worker(fields)?, listens(fields)?)))
+/// Reads the worker's id and listening address from a heartbeat. `None` unless both are present.
+pub(super) fn listening_worker(fields: &LineFields) -> Option<Box<(ServerId, Listens)>> {
+    Some(Box::new((worker(fields)?, listen_address(fields)?)))
 }
 
-/// Where a worker listens. An invalid port counts as absent.
-fn listens(fields: &Fields) -> Option<Listens> {
+/// Reads a worker's listening address. An invalid port counts as absent.
+fn listen_address(fields: &LineFields) -> Option<Listens> {
     let port = |key: &str| {
-        let number = fields.whole(key).or_else(|| fields.text(key)?.parse().ok())?;
+        let number = fields.integer(key).or_else(|| fields.text(key)?.parse().ok())?;
         u16::try_from(number).ok().filter(|port| *port != 0)
     };
     let port = ["WORKER_PORT", "worker_port", "port"].into_iter().find_map(port)?;
-    let host = either(fields, "WORKER_HOST", "worker_host").and_then(|(text, _)| text.parse().ok());
+    let host = text_in_either_case(fields, "WORKER_HOST", "worker_host").and_then(|(text, _)| text.parse().ok());
     Some(Listens { host, port })
 }
 
 /// The fields of a native worker. `None` if one of them is invalid.
-fn native(fields: &Fields, worker: &ServerId) -> Option<NativeWorker> {
-    let mut native = NativeWorker::read(fields.parts.by(Manner::Exact)).ok()?;
+fn read_native_worker(fields: &LineFields, worker: &ServerId) -> Option<NativeWorker> {
+    let mut native = NativeWorker::read(fields.parts.with_mode(ParseMode::Exact)).ok()?;
     if native.name.is_empty() {
         worker.short().clone_into(&mut native.name);
     }
@@ -159,7 +159,7 @@ fn native(fields: &Fields, worker: &ServerId) -> Option<NativeWorker> {
 }
 
 /// Values of `STATUS` that describe a worker or a task that has not ended.
-const NO_RESULT: [&str; 12] = [
+const NON_FINAL_STATUSES: [&str; 12] = [
     "ALIVE",
     "ASSIGNED",
     "BUSY",
@@ -174,36 +174,43 @@ const NO_RESULT: [&str; 12] = [
     "WORKING",
 ];
 
-/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a foreign worker, which counts as
+/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a third-party worker, which counts as
 /// `NOK`.
-pub(super) fn is_status(fields: &Fields) -> bool {
-    let said = status(fields).filter(|(word, _)| !word.is_empty());
+pub(super) fn is_status(fields: &LineFields) -> bool {
+    let reported = status(fields).filter(|(word, _)| !word.is_empty());
     let is_about_query = || match task(fields) {
-        None => worker(fields).is_some() && either(fields, "TYPE", "type").is_none(),
-        task => is_word(task, &["QUERY"]) && (worker(fields).is_some() || either(fields, "USER", "user").is_none()),
+        None => worker(fields).is_some() && text_in_either_case(fields, "TYPE", "type").is_none(),
+        task => {
+            is_one_of(task, &["QUERY"])
+                && (worker(fields).is_some() || text_in_either_case(fields, "USER", "user").is_none())
+        }
     };
-    is_word(said, &["OK", "NOK"])
-        || (said.is_some() && !is_word(said, &NO_RESULT) && is_about_query() && !is_alive(fields) && !is_native(fields))
+    is_one_of(reported, &["OK", "NOK"])
+        || (reported.is_some()
+            && !is_one_of(reported, &NON_FINAL_STATUSES)
+            && is_about_query()
+            && !is_alive(fields)
+            && !is_native(fields))
 }
 
 /// Whether a result comes from a native worker.
-fn is_native(fields: &Fields) -> bool {
+fn is_native(fields: &LineFields) -> bool {
     !fields.is_absent("JOB_ID") && fields.text("JOB_ID") != Some("")
 }
 
 /// Reads a result. `None` if the ID or the attempt of a native worker is invalid, or if the result is longer than
 /// [`MAX_JSON_BYTES`].
 ///
-/// `before` is the worker that last reported on this link. Its ID is reused instead of copied.
-pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Option<(Body, Shape)> {
+/// `last_worker` is the worker that last reported on this link. Its ID is reused instead of copied.
+pub(super) fn worker_status(fields: &LineFields, last_worker: Option<&ServerId>) -> Option<(Body, LineShape)> {
     let (word, shape) = status(fields)?;
-    let worker = match before {
-        Some(before) if fields.text("WORKER_UUID") == Some(before.as_str()) => Some(before.clone()),
+    let worker = match last_worker {
+        Some(last_worker) if fields.text("WORKER_UUID") == Some(last_worker.as_str()) => Some(last_worker.clone()),
         _ => worker(fields),
     };
-    let silent = worker.is_none() && fields.is_absent("WORKER_UUID") && fields.is_absent("worker_uuid");
+    let is_anonymous = worker.is_none() && fields.is_absent("WORKER_UUID") && fields.is_absent("worker_uuid");
     let attempt = attempt(fields);
-    if is_native(fields) && (attempt.is_none() || (worker.is_none() && !silent)) {
+    if is_native(fields) && (attempt.is_none() || (worker.is_none() && !is_anonymous)) {
         return None;
     }
     let is_known = word.eq_ignore_ascii_case("OK") || word.eq_ignore_ascii_case("NOK");
@@ -212,7 +219,7 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
         Some(result) if result.len() > MAX_JSON_BYTES => return None,
         Some(result) => Some(Json::trusted(result)),
         None if attempt.is_some() => None,
-        None => beside(fields),
+        None => extra_fields(fields),
     };
     let status = WorkerStatus {
         worker,
@@ -222,41 +229,40 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
         retry: fields.flag("RETRY").unwrap_or(true),
         attempt,
     };
-    let shape = if status.attempt.is_some() { Shape::Native } else { shape };
+    let shape = if status.attempt.is_some() { LineShape::Native } else { shape };
     Some((Body::WorkerStatus(Box::new(status)), shape))
 }
 
-/// What is wrong with the line of a native worker, so that the worker can be told. `SLOTS` or `JOB_ID` show that it is
-/// native.
+/// The error to send for an invalid line from a native worker, which is recognised by `SLOTS` or `JOB_ID`.
 ///
-/// `None` if the line is valid, or if the worker is foreign and may not expect an error.
-pub(super) fn native_fault(fields: &Fields) -> Option<Fault> {
+/// `None` if the line is valid, or if it comes from a third-party worker, which may not expect an error.
+pub(super) fn native_error(fields: &LineFields) -> Option<FieldError> {
     let native = match is_status(fields) {
         true => is_native(fields),
         false => is_alive(fields) && !fields.is_absent("SLOTS"),
     };
-    let check = |line: &Parts| {
-        // A STATUS needs no `WORKER_UUID`, since the link also tells which worker speaks.
+    let check = |line: &JsonParts| {
+        // A STATUS needs no `WORKER_UUID`, because the link also identifies the worker.
         if worker(fields).is_none() && (is_alive(fields) || line.value("WORKER_UUID")?.is_some()) {
-            <Plain as Codec<ServerId>>::read(line, "WORKER_UUID")?;
+            <PlainCodec as Codec<ServerId>>::read(line, "WORKER_UUID")?;
         }
         if !is_status(fields) {
-            line.maybe("LOAN_ID", LOAN_FORM, LoanId::new)?;
+            line.maybe_text("LOAN_ID", LOAN_FORM, LoanId::new)?;
             return NativeWorker::read(line).map(drop);
         }
-        <Plain as Codec<JobId>>::read(line, "JOB_ID")?;
+        <PlainCodec as Codec<JobId>>::read(line, "JOB_ID")?;
         line.maybe_number::<u32>("ATTEMPT", 0..=u64::from(u32::MAX))?.ok_or_else(|| {
-            Fault::bad("ATTEMPT", "it is missing beside `JOB_ID`; expected the number that came with the job")
+            FieldError::bad("ATTEMPT", "it is missing beside `JOB_ID`; expected the number that came with the job")
         })?;
-        <Opaque as Codec<Option<Json>>>::read(line, "RESULT").map(drop)
+        <OpaqueJson as Codec<Option<Json>>>::read(line, "RESULT").map(drop)
     };
-    if native { check(fields.parts.by(Manner::Quoted)).err() } else { None }
+    if native { check(fields.parts.with_mode(ParseMode::Quoted)).err() } else { None }
 }
 
-/// The members that a foreign worker adds to the known fields of a STATUS, as an object. `None` if there are none, or
-/// if they are too long.
-fn beside(fields: &Fields) -> Option<Json> {
-    let others = fields.parts.all().iter().filter(|(key, _)| !is_of_status(key));
+/// The members that a third-party worker adds to the known fields of a STATUS, as an object. `None` if there are none,
+/// or if they are too long.
+fn extra_fields(fields: &LineFields) -> Option<Json> {
+    let others = fields.parts.all().iter().filter(|(key, _)| !is_status_key(key));
     let members: Vec<String> = others.map(|(key, json)| format!("{}:{json}", Json::string(key))).collect();
     let object = format!("{{{}}}", members.join(","));
     (!members.is_empty() && object.len() <= MAX_JSON_BYTES).then(|| Json::trusted(object))

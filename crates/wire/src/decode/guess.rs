@@ -1,40 +1,41 @@
-//! Finds out what the sender of an unusable line may have meant, and whether an error may answer it. Few lines are
-//! unusable, so each is simply read again.
+//! Infers what the sender of an invalid line meant, and whether to answer with an error. Invalid lines are rare, so
+//! they are simply parsed again.
 
 use super::ignored::{fields_of, why_ignored};
 use super::{envelope, is_answer};
 use crate::course::Payload;
-use crate::declaration::fields::Fields;
-use crate::declaration::parts::{Manner, beginning, string};
+use crate::declaration::fields::LineFields;
+use crate::declaration::parts::{ParseMode, string, truncated};
 use crate::message::TASKS;
 use crate::{Body, ErrorAnswer, ErrorCode, Json, Message, RequestId};
 
-/// The tasks that people try first.
-const FIRST_TASKS: [&str; 4] = ["HEARTBEAT", "LOAD", "REDIRECT", "ELECT"];
+/// The tasks that new users try first.
+const BASIC_TASKS: [&str; 4] = ["HEARTBEAT", "LOAD", "REDIRECT", "ELECT"];
 
-/// What to tell somebody who has named no task.
+/// The hint for a line that names no task.
 pub(super) const ADVICE: &str = "try the TASK HEARTBEAT, LOAD, REDIRECT or ELECT";
 
-/// A line with more fields was not typed, and comparing all its keys would take too long.
-const MAX_RESPELLED: usize = 64;
+/// A line with more fields than this was not typed by hand, and comparing all its keys would take too long.
+const MAX_HAND_TYPED_FIELDS: usize = 64;
 
-/// The text under `key` in any letter case. The exact key comes first.
-pub(crate) fn text_of(fields: &Fields, key: &str) -> Option<String> {
-    Some(string(fields.parts.by(Manner::Typed).value(key).ok()??)?.into_owned())
+/// Reads a string field case-insensitively, preferring an exact match.
+pub(crate) fn text_of(fields: &LineFields, key: &str) -> Option<String> {
+    Some(string(fields.parts.with_mode(ParseMode::Typed).value(key).ok()??)?.into_owned())
 }
 
-/// The line with its task and its keys in upper case, if it names one of the first tasks and is not written so yet.
-pub(super) fn respelled(fields: &Fields) -> Option<String> {
+/// Converts the line's task and keys to upper case. `None` unless it names a basic task and is not already in upper
+/// case.
+pub(super) fn to_upper_case(fields: &LineFields) -> Option<String> {
     let task = text_of(fields, "TASK")?.to_ascii_uppercase();
     let is_upper = fields.text("TASK") == Some(&task) && !fields.has_lower_case();
-    let is_typed = fields.duplicate().is_none() && fields.parts.all().len() <= MAX_RESPELLED;
-    if is_upper || !is_typed || !FIRST_TASKS.contains(&task.as_str()) {
+    let is_hand_typed = fields.duplicate().is_none() && fields.parts.all().len() <= MAX_HAND_TYPED_FIELDS;
+    if is_upper || !is_hand_typed || !BASIC_TASKS.contains(&task.as_str()) {
         return None;
     }
     let mut line = format!(r#"{{"TASK":"{task}""#);
     for (key, json) in fields.parts.all() {
         let upper = key.to_ascii_uppercase();
-        if upper != "TASK" && (upper == *key || !fields.stands(&upper)) {
+        if upper != "TASK" && (upper == *key || !fields.has_key(&upper)) {
             line += &format!(",{}:{json}", Json::string(&upper));
         }
     }
@@ -52,14 +53,14 @@ pub fn is_error(line: &[u8]) -> bool {
     let Some(at) = line.windows(4).position(|word| word.eq_ignore_ascii_case(b"erro")) else { return false };
     let Some((_, fields)) = fields_of(line) else { return at == 0 };
     let has = |key| matches!(fields.parts.any_case(key), Ok(Some(json)) if !["false", "0", "\"\""].contains(&json));
-    let says = |key| text_of(&fields, key).is_some_and(|word| word.to_ascii_lowercase().contains("erro"));
-    ["ERROR", "ERRO"].into_iter().any(has) || ["TASK", "TYPE", "STATUS"].into_iter().any(says)
+    let mentions_error = |key| text_of(&fields, key).is_some_and(|word| word.to_ascii_lowercase().contains("erro"));
+    ["ERROR", "ERRO"].into_iter().any(has) || ["TASK", "TYPE", "STATUS"].into_iter().any(mentions_error)
 }
 
-/// The error for a line that [`super::read`] ignores, if a person may have typed it.
+/// The error to send for a line that [`super::read`] ignores, if it looks hand-typed.
 ///
-/// Answers get none. An envelope with a `payload` gets one only if it `is_first` on its connection, and not even then
-/// if it is complete and of an unknown type: the course demands that those are ignored.
+/// Answers never get an error. An envelope with a `payload` gets one only as the first line of its connection
+/// (`is_first`), and never if it is complete but of an unknown type, because the course requires those to be ignored.
 pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> {
     let (_, fields) = fields_of(line)?;
     let has = |key| matches!(fields.parts.any_case(key), Ok(Some(_)));
@@ -69,7 +70,7 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     if is_answer(&fields) || has("RESPONSE") || is_notice {
         return None;
     }
-    let task = beginning(fields.text("TASK").unwrap_or_default());
+    let task = truncated(fields.text("TASK").unwrap_or_default());
     let detail = if task.eq_ignore_ascii_case("REDIRECT") {
         "as a question, REDIRECT needs no other field; with `SERVER_REDIRECT` it is an order, which only a worker's own master can give"
     } else if is_task(&kind) {
@@ -81,18 +82,18 @@ pub(crate) fn error_for_ignored(line: &[u8], is_first: bool) -> Option<Message> 
     Some(Message { id: fields.text("ID").and_then(RequestId::new), body: Body::Error(Box::new(error)) })
 }
 
-/// A valid line that is close to a refused one. `None` if the sender has already found a task beyond the first ones.
+/// Suggests a valid line similar to a refused one. `None` if the sender is already using a task beyond the basic ones.
 pub(crate) fn example(line: &[u8], error: &ErrorAnswer) -> Option<String> {
-    let is_first_task = FIRST_TASKS.iter().any(|task| task.eq_ignore_ascii_case(&error.task));
-    if !is_first_task && !error.task.is_empty() && error.code != ErrorCode::UnknownTask {
+    let is_basic_task = BASIC_TASKS.iter().any(|task| task.eq_ignore_ascii_case(&error.task));
+    if !is_basic_task && !error.task.is_empty() && error.code != ErrorCode::UnknownTask {
         return None;
     }
     let text = String::from_utf8_lossy(line).to_ascii_uppercase();
     if text.contains("\"WORKER\"") {
-        // The line of a native worker needs more than any short example has.
+        // A native worker's ALIVE has too many fields for a short example.
         return (!text.contains("\"SLOTS\"")).then(|| r#"{"WORKER":"ALIVE","WORKER_UUID":"w-1"}"#.to_owned());
     }
     let mut words = text.split(|letter: char| !letter.is_ascii_alphabetic());
-    let task = words.find_map(|word| FIRST_TASKS.into_iter().find(|task| word.starts_with(task)));
+    let task = words.find_map(|word| BASIC_TASKS.into_iter().find(|task| word.starts_with(task)));
     Some(format!(r#"{{"TASK":"{}"}}"#, task.unwrap_or("HEARTBEAT")))
 }

@@ -1,24 +1,24 @@
-//! Explains in the log why a line was ignored. Few lines are, so each is simply read a second time.
+//! Explains for the log why a line was ignored. This is rare, so the line is simply parsed a second time.
 
-use super::{Shape, cycle, envelope, is_answer, older};
-use crate::declaration::fields::Fields;
+use super::{LineShape, cycle, envelope, gen2025, is_answer};
+use crate::declaration::fields::LineFields;
 use crate::json_mistake;
 use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId};
 
 const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say so");
 
-/// What is wrong with a line that [`super::read`] ignores, and what was expected.
+/// Explains why [`super::read`] ignores a line.
 pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     let Some((text, fields)) = fields_of(line) else {
         return json_mistake(line).unwrap_or("it is no JSON object");
     };
-    // `envelope::read` and `older::read` also report a field that stands twice.
+    // `envelope::read` and `gen2025::read` also report duplicate fields.
     if let Some(kind) = envelope::kind(&fields) {
         let read = envelope::read(kind, text, &fields);
         return read.err().unwrap_or("it answers nothing that this node has asked");
     }
-    if let Some(kind) = older::kind(&fields)
-        && let Err(why) = older::read(kind, text, &fields)
+    if let Some(kind) = gen2025::kind(&fields)
+        && let Err(why) = gen2025::read(kind, text, &fields)
     {
         return why;
     }
@@ -42,18 +42,19 @@ pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     }
 }
 
-/// The refusal to send for an ignored line that clearly asks for workers, because its sender waits for an answer.
+/// Builds a refusal for an ignored line that is clearly a request for workers, because its sender is waiting for an
+/// answer.
 ///
-/// The second value is the shape of the line. The refusal must have the same.
-pub(crate) fn refusal(line: &[u8]) -> Option<(Message, Shape)> {
+/// Also returns the line's shape, which the refusal must match.
+pub(crate) fn refusal(line: &[u8]) -> Option<(Message, LineShape)> {
     let (text, fields) = fields_of(line)?;
     if fields.duplicate().is_some() {
         return None;
     }
-    let (id, shape) = match (envelope::kind(&fields), older::kind(&fields)) {
-        (Some(envelope::Kind::RequestHelp), _) => envelope::outside(text, &fields),
-        (None, Some(older::Kind::WorkerRequest)) => {
-            (fields.text("ID").and_then(RequestId::new), older::shape_of_request(text, &fields))
+    let (id, shape) = match (envelope::kind(&fields), gen2025::kind(&fields)) {
+        (Some(envelope::EnvelopeKind::RequestHelp), _) => envelope::id_and_shape(text, &fields),
+        (None, Some(gen2025::LoanLineKind::WorkerRequest)) => {
+            (fields.text("ID").and_then(RequestId::new), gen2025::shape_of_request(text, &fields))
         }
         _ => return None,
     };
@@ -61,17 +62,16 @@ pub(crate) fn refusal(line: &[u8]) -> Option<(Message, Shape)> {
     Some((Message { id, body: Body::LoanAnswer(Box::new(answer)) }, shape))
 }
 
-/// What is wrong with a line that came while an answer was expected, if the line is an unusable answer or no JSON
-/// object.
+/// Explains why a line cannot be the expected answer, if it is an invalid answer or not a JSON object.
 ///
-/// `None` if the line is something else. The answer may then still come.
+/// Returns `None` for any other line, in which case the answer may still arrive.
 pub(crate) fn wrong_answer(line: &[u8]) -> Option<&'static str> {
     fields_of(line).is_none_or(|(_, fields)| is_answer(&fields)).then(|| why_ignored(line))
 }
 
-pub(crate) fn fields_of(line: &[u8]) -> Option<(&str, Fields<'_>)> {
+pub(crate) fn fields_of(line: &[u8]) -> Option<(&str, LineFields<'_>)> {
     let text = str::from_utf8(line).ok()?;
-    Some((text, Fields::read(text).ok()?))
+    Some((text, LineFields::read(text).ok()?))
 }
 
 #[cfg(test)]

@@ -1,25 +1,25 @@
-//! Turns a line into a message, into the error answer to send, or into nothing.
+//! Decodes a line into a message. An invalid line either produces an error answer or is ignored.
 //!
-//! The keys of a line tell what it is. Declared messages are then read as [`declare`](crate::declaration::declare)
-//! describes.
+//! A line is classified by its keys. Declared messages are then read as described in
+//! [`declare`](crate::declaration::declare).
 //!
-//! - `jobs`: a fast reader for the lines that busy masters and workers receive most.
-//! - `request`: tasks. Invalid ones are answered by an error that names the field.
-//! - `envelope`, `older`: messages about loans from foreign masters of 2026/1 and 2025/2. Native masters use the
-//!   envelopes of 2026/1, too. No error is sent in reply.
-//! - `loose`: finds the fields of such messages.
-//! - `cycle`: what workers and masters say to each other, in either letter case. Most of these lines are no tasks, and
-//!   no error answers those.
+//! - `fast_path`: a fast reader for the lines that busy masters and workers receive most often.
+//! - `request`: requests with a `TASK`. Invalid ones are answered with an error that names the field.
+//! - `envelope`, `gen2025`: loan messages from third-party masters of 2026/1 and 2025/2. Native masters also use the
+//!   2026/1 envelopes. No error is sent in reply.
+//! - `lenient`: finds the fields of such messages.
+//! - `cycle`: the messages between workers and masters, in either letter case. Most of these lines are not tasks, and
+//!   those are never answered with an error.
 //! - `ignored`: explains in the log why a line was ignored.
-//! - `guess`: what the sender of an unusable line may have meant.
+//! - `guess`: infers what the sender of an invalid line meant.
 
 mod cycle;
 mod envelope;
+pub(super) mod fast_path;
+mod gen2025;
 pub(super) mod guess;
 mod ignored;
-pub(super) mod jobs;
-mod loose;
-mod older;
+mod lenient;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -34,11 +34,11 @@ use super::{
 };
 use crate::classroom::version1;
 use crate::declaration::declare::Declared;
-use crate::declaration::fields::{Fields, NoFields};
-use crate::declaration::parts::{Fault, Manner, Parts};
+use crate::declaration::fields::{LineFields, LineParseError};
+use crate::declaration::parts::{FieldError, JsonParts, ParseMode};
 use crate::json_mistake;
 
-/// What to do with a line that is no message.
+/// How to handle a line that is not a valid message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undecoded {
     /// Send this error answer. Its body is [`Body::Error`].
@@ -47,10 +47,10 @@ pub enum Undecoded {
     Ignored,
 }
 
-/// The form of a line, which shows what its sender speaks. Only heartbeats, their answers, the worker cycle and loans
-/// have different forms.
+/// The syntactic form of a line, which reveals the sender's dialect. Only heartbeats, their answers, the worker cycle
+/// and loans have more than one form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum LineShape {
     /// A heartbeat without an ID, or a message that has only one form.
     Plain,
     /// A heartbeat with `SERVER_ID` alone.
@@ -62,7 +62,8 @@ pub(super) enum Shape {
     Native,
     /// A line of the worker cycle with the official upper-case keys.
     Upper,
-    /// A heartbeat or a line of the worker cycle with lower-case keys. One family of programs writes everything so.
+    /// A heartbeat or a line of the worker cycle with lower-case keys. One family of programs writes everything in
+    /// lower case.
     Lower,
     /// An envelope of 2026/1: `type`, `request_id`, `payload`.
     Envelope,
@@ -70,12 +71,12 @@ pub(super) enum Shape {
     UpperEnvelope,
     /// An envelope of 2026/1 in which only the keys inside `payload` are in upper case.
     UpperPayload,
-    /// A line about loans in the form of 2025/2.
-    Older,
-    /// A line about loans in the form of the drafts of 2025/2.
+    /// A loan message in the format of generation 2025/2.
+    Gen2025,
+    /// A loan message in the format of the 2025/2 drafts.
     Draft,
-    /// Like `Older`, with lower-case keys.
-    LowerOlder,
+    /// Like `Gen2025`, with lower-case keys.
+    LowerGen2025,
     /// Like `Draft`, with lower-case keys.
     LowerDraft,
 }
@@ -86,13 +87,12 @@ pub fn decode(line: &[u8]) -> Result<Message, Undecoded> {
 }
 
 /// Like [`decode`], but also returns the shape of the line.
-pub(super) fn read(line: &[u8]) -> Result<(Message, Shape), Undecoded> {
+pub(super) fn read(line: &[u8]) -> Result<(Message, LineShape), Undecoded> {
     read_from(line, None)
 }
 
-/// Like [`read`], for a line of a link on which `worker` has reported before. If the same worker reports again, its ID
-/// is reused instead of copied.
-pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
+/// Like [`read`], but reuses the allocation of `worker`, the id last seen on this link, if the line has the same id.
+pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Message, LineShape), Undecoded> {
     // The JSON parser does not check the encoding of values that it skips, so check the whole line first.
     let text = str::from_utf8(line).map_err(|error| {
         let cause = json_mistake(line).map(|cause| format!(": {cause}")).unwrap_or_default();
@@ -100,19 +100,22 @@ pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Messa
     })?;
     let mut rest = text;
     let id_of = |id: &str| worker.filter(|known| known.as_str() == id).cloned().or_else(|| ServerId::new(id));
-    match jobs::read(&mut rest, "", id_of).filter(|_| rest.is_empty()).or_else(|| jobs::read_at_worker(text)) {
-        Some(message @ Message { body: Body::Submit(_) | Body::Call(_), .. }) => Ok((message, Shape::Plain)),
-        Some(message) => Ok((message, Shape::Native)),
-        None => read_generally(text, worker),
+    match fast_path::read(&mut rest, "", id_of).filter(|_| rest.is_empty()).or_else(|| fast_path::read_at_worker(text))
+    {
+        Some(message @ Message { body: Body::Submit(_) | Body::Call(_), .. }) => Ok((message, LineShape::Plain)),
+        Some(message) => Ok((message, LineShape::Native)),
+        None => read_slow_path(text, worker),
     }
 }
 
-/// Reads any line. [`read_from`] uses it for all lines that the fast reader in `jobs` does not accept.
-fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
-    let fields = match Fields::read(text) {
+/// Reads any line. [`read_from`] uses it for all lines that the fast path does not accept.
+fn read_slow_path(text: &str, worker: Option<&ServerId>) -> Result<(Message, LineShape), Undecoded> {
+    let fields = match LineFields::read(text) {
         Ok(fields) => fields,
-        Err(NoFields::Json(error)) => return Err(refuse("", None, ErrorCode::BadJson, no_json(text, &error))),
-        Err(NoFields::NotAnObject) => {
+        Err(LineParseError::Json(error)) => {
+            return Err(refuse("", None, ErrorCode::BadJson, invalid_json_detail(text, &error)));
+        }
+        Err(LineParseError::NotAnObject) => {
             let detail = match text.starts_with('[') && text.contains('{') {
                 true => "the line is an array; expected its objects one by one, each on a line of its own",
                 false => "the line is JSON but not an object; expected {\"TASK\":...}",
@@ -120,23 +123,23 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
             return Err(refuse("", None, ErrorCode::NotAnObject, detail));
         }
     };
-    if Envelope::is_meant(&fields) {
-        return Ok((Envelope::decode(text.as_bytes()).into(), Shape::Plain));
+    if Envelope::matches_dialect(&fields) {
+        return Ok((Envelope::decode(text.as_bytes()).into(), LineShape::Plain));
     }
     let mut found = read_fields(text, &fields, worker);
-    // The variants come last, so that they cost other lines no time and cannot change their meaning.
-    if let Err(_) | Ok((Message { body: Body::Heartbeat(_), .. }, Shape::Plain)) = found {
+    // The classroom variants are tried last, so that they neither slow down other lines nor change their meaning.
+    if let Err(_) | Ok((Message { body: Body::Heartbeat(_), .. }, LineShape::Plain)) = found {
         if let Some(line) = Piggyback::read(&fields) {
-            return Ok((Message::plain(line.into()), Shape::Plain));
+            return Ok((Message::plain(line.into()), LineShape::Plain));
         }
-        if version1::Line::is_meant(&fields) {
-            return Ok((version1::Line::message(text), Shape::Plain));
+        if version1::Line::matches_dialect(&fields) {
+            return Ok((version1::Line::message(text), LineShape::Plain));
         }
     }
     match &mut found {
         Err(_) if !is_answer(&fields) => {
-            if let Some(line) = guess::respelled(&fields) {
-                return read_generally(&line, worker);
+            if let Some(line) = guess::to_upper_case(&fields) {
+                return read_slow_path(&line, worker);
             }
         }
         Ok((Message { id: id @ None, body: Body::Heartbeat(_) | Body::ElectQuestion }, _)) => {
@@ -148,21 +151,21 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
 }
 
 #[inline]
-fn read_fields(text: &str, fields: &Fields, worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
+fn read_fields(text: &str, fields: &LineFields, worker: Option<&ServerId>) -> Result<(Message, LineShape), Undecoded> {
     if !is_answer(fields) {
         return request::read(text, fields, worker);
     }
     if let Some(kind) = envelope::kind(fields) {
         return envelope::read(kind, text, fields).map_err(|_| Undecoded::Ignored);
     }
-    let found = if fields.duplicate().is_some() { None } else { answer(text, fields) };
+    let found = if fields.duplicate().is_some() { None } else { read_answer_body(text, fields) };
     let (body, shape) = found.ok_or(Undecoded::Ignored)?;
     let id = fields.text("ID").and_then(RequestId::new);
-    Ok((Message { id: id.or_else(|| mark(fields, &body)), body }, shape))
+    Ok((Message { id: id.or_else(|| acked_request_id(fields, &body)), body }, shape))
 }
 
-/// What is wrong with a line that is not JSON: the known cause, or else the parser's message.
-fn no_json(text: &str, error: &serde_json::Error) -> String {
+/// Explains why a line is not JSON: a recognised mistake, or else the parser's message.
+fn invalid_json_detail(text: &str, error: &serde_json::Error) -> String {
     match json_mistake(text.as_bytes()) {
         Some(cause) if text.contains('\n') => format!("this is not JSON at line {} of it: {cause}", error.line()),
         Some(cause) => format!("the line is not JSON at column {}: {cause}", error.column()),
@@ -172,7 +175,7 @@ fn no_json(text: &str, error: &serde_json::Error) -> String {
 }
 
 /// Whether the line is itself an answer. No error is ever sent in reply to an answer.
-fn is_answer(fields: &Fields) -> bool {
+fn is_answer(fields: &LineFields) -> bool {
     let answer_type = |key: &str| fields.text(key).is_some_and(is_answer_type);
     !fields.is_absent("RESPONSE")
         || !fields.is_absent("response")
@@ -183,47 +186,47 @@ fn is_answer(fields: &Fields) -> bool {
 }
 
 /// The ID of the request that an `ACK` answers.
-fn mark(fields: &Fields, body: &Body) -> Option<RequestId> {
-    let mark = matches!(body, Body::StatusAck(_)).then(|| cycle::id_text(fields, "request_id", "REQUEST_ID"));
-    mark.flatten().and_then(RequestId::new)
+fn acked_request_id(fields: &LineFields, body: &Body) -> Option<RequestId> {
+    let id = matches!(body, Body::StatusAck(_)).then(|| cycle::id_text(fields, "request_id", "REQUEST_ID"));
+    id.flatten().and_then(RequestId::new)
 }
 
 /// Reads the body of an answer. `None` if it is invalid, or if this node never asks for such an answer.
-fn answer(text: &str, fields: &Fields) -> Option<(Body, Shape)> {
+fn read_answer_body(text: &str, fields: &LineFields) -> Option<(Body, LineShape)> {
     let task = fields.text("TASK");
     let Some(response) = fields.text("RESPONSE") else {
         return match task {
             Some(task) if cycle::is_worker_response(task) => {
-                older::read(older::Kind::WorkerResponse, text, fields).ok()
+                gen2025::read(gen2025::LoanLineKind::WorkerResponse, text, fields).ok()
             }
-            _ if fields.stands("RESPONSE") => None,
-            // In lower case, this node knows only the answers about loans of 2025/2.
-            _ if fields.stands("response") => {
-                older::read(older::of_response(fields.text("response")?)?, text, fields).ok()
+            _ if fields.has_key("RESPONSE") => None,
+            // The only supported answers with a lower-case `response` key are the loan answers of 2025/2.
+            _ if fields.has_key("response") => {
+                gen2025::read(gen2025::kind_from_response(fields.text("response")?)?, text, fields).ok()
             }
             None if fields.text("task").is_some_and(cycle::is_worker_response) => {
-                older::read(older::Kind::WorkerResponse, text, fields).ok()
+                gen2025::read(gen2025::LoanLineKind::WorkerResponse, text, fields).ok()
             }
-            Some("EVENTS" | "RESULT") if !fields.is_absent("EVENT") => Some((event(fields)?, Shape::Plain)),
-            _ => cycle::answer(fields),
+            Some("EVENTS" | "RESULT") if !fields.is_absent("EVENT") => Some((read_event(fields)?, LineShape::Plain)),
+            _ => cycle::read_answer(fields),
         };
     };
-    let parts = fields.parts.by(Manner::Quoted);
+    let parts = fields.parts.with_mode(ParseMode::Quoted);
     let body = match (task, response) {
         (_, "ERROR") => Body::Error(Box::new(error_answer(fields))),
         (Some("HEARTBEAT"), "ALIVE") => return heartbeat_answer(fields),
         // Only a native master sends a welcome.
-        (Some("WORKER"), "OK") => return Some((Body::WorkerWelcome(Declared::read(parts).ok()?), Shape::Native)),
+        (Some("WORKER"), "OK") => return Some((Body::WorkerWelcome(Declared::read(parts).ok()?), LineShape::Native)),
         (Some(task), "OK") => task_answer(task, parts).ok()?,
         (Some(_), "REDIRECT") => Body::Redirect(Declared::read(parts).ok()?),
-        (_, response) => return older::read(older::of_response(response)?, text, fields).ok(),
+        (_, response) => return gen2025::read(gen2025::kind_from_response(response)?, text, fields).ok(),
     };
-    Some((body, Shape::Plain))
+    Some((body, LineShape::Plain))
 }
 
-/// Reads an event of `EVENTS`, or what a job prints.
-fn event(fields: &Fields) -> Option<Body> {
-    let parts = fields.parts.by(Manner::Quoted);
+/// Reads an `EVENTS` event or a job's output.
+fn read_event(fields: &LineFields) -> Option<Body> {
+    let parts = fields.parts.with_mode(ParseMode::Quoted);
     Some(match (fields.text("TASK")?, fields.text("EVENT")?) {
         ("EVENTS", _) => Body::Event(Declared::read(parts).ok()?),
         (_, "OUTPUT") => Body::JobOutput(Declared::read(parts).ok()?),
@@ -234,19 +237,19 @@ fn event(fields: &Fields) -> Option<Body> {
 }
 
 /// Reads the answer to a task, in a line with `RESPONSE` `OK`.
-fn task_answer(task: &str, parts: &Parts<'_>) -> Result<Body, Fault> {
+fn task_answer(task: &str, parts: &JsonParts<'_>) -> Result<Body, FieldError> {
     // The result of a call may be null.
     if task == "CALL" && parts.raw("RESULT")?.is_some() {
         return Ok(Body::CallAnswer(Declared::read(parts)?));
     }
     match read_answer(task, parts)? {
         Some(Body::JobsAnswer(mut answer)) => {
-            // Without a page there is no next one.
+            // `MORE` is meaningless without a list of jobs.
             answer.more &= answer.jobs.is_some();
             Ok(Body::JobsAnswer(answer))
         }
         Some(body) => Ok(body),
-        None if task == "HELLO" => Ok(Body::Proof(Box::new(Proof::answered(parts)?))),
+        None if task == "HELLO" => Ok(Body::Proof(Box::new(Proof::read_answer(parts)?))),
         None => match JobTask::parse(task) {
             Some(task) if parts.has_any(&["USAGE"]) && !parts.has_any(&["JOB_ID"]) => Ok(Body::UsageAnswer(task)),
             _ => Ok(Body::JobAnswer(Declared::read(parts)?)),
@@ -254,31 +257,32 @@ fn task_answer(task: &str, parts: &Parts<'_>) -> Result<Body, Fault> {
     }
 }
 
-fn error_answer(fields: &Fields) -> ErrorAnswer {
+fn error_answer(fields: &LineFields) -> ErrorAnswer {
     let text = |key: &str| fields.text(key).unwrap_or_default();
     let code = ErrorCode::parse(text("ERROR"));
     let retry = fields.flag("RETRY").unwrap_or_else(|| code.retry());
     ErrorAnswer { task: text("TASK").to_owned(), code, detail: text("DETAIL").to_owned(), retry }
 }
 
-fn heartbeat_answer(fields: &Fields) -> Option<(Body, Shape)> {
+fn heartbeat_answer(fields: &LineFields) -> Option<(Body, LineShape)> {
     let presence = presence(fields);
     let uuid = server_id(fields, "SERVER_UUID");
     let shape = match (&presence, &uuid) {
-        (Some(_), _) => Shape::Native,
-        (None, Some(_)) => Shape::Uuid,
-        (None, None) => Shape::Id,
+        (Some(_), _) => LineShape::Native,
+        (None, Some(_)) => LineShape::Uuid,
+        (None, None) => LineShape::Id,
     };
     let server_id = server_id(fields, "SERVER_ID").or(uuid)?;
     Some((Body::HeartbeatAnswer(HeartbeatAnswer { server_id, presence }), shape))
 }
 
-/// Describes a native node. `None` if a required field is missing or invalid. Other invalid fields count as absent.
-fn presence(fields: &Fields) -> Option<Box<Presence>> {
-    Declared::read(fields.parts.by(Manner::Lenient)).ok()
+/// Reads a native node's self-description. `None` if a required field is missing or invalid. Other invalid fields count
+/// as absent.
+fn presence(fields: &LineFields) -> Option<Box<Presence>> {
+    Declared::read(fields.parts.with_mode(ParseMode::Lenient)).ok()
 }
 
-fn server_id(fields: &Fields, key: &str) -> Option<ServerId> {
+fn server_id(fields: &LineFields, key: &str) -> Option<ServerId> {
     fields.text(key).and_then(ServerId::new)
 }
 

@@ -11,12 +11,12 @@ mod group;
 mod loans;
 mod tables;
 
-/// The body of a line that is a message.
+/// Decodes a valid line, and returns its body.
 fn body(line: &str) -> Body {
     decode(line.as_bytes()).unwrap_or_else(|error| panic!("{line}: {error:?}")).body
 }
 
-/// The error answer that a line deserves, and the `ID` on it.
+/// The error answer for a line, and its `ID`.
 fn error(line: impl AsRef<[u8]>) -> (Option<String>, ErrorAnswer) {
     let line = line.as_ref();
     match decode(line) {
@@ -39,7 +39,7 @@ fn id(text: &str) -> Option<ServerId> {
 const NATIVE: &str = r#""SERVER_ID":"S","NAME":"a","ADDRESS":"h:1","ROLE":"MASTER","GROUP":"g""#;
 
 #[test]
-fn a_bare_task_is_always_a_valid_question() {
+fn a_task_without_fields_is_always_a_valid_request() {
     assert_eq!(body(r#"{"TASK":"HEARTBEAT"}"#), Body::Heartbeat(Heartbeat::default()));
     assert_eq!(body(r#"{"TASK":"HELLO"}"#), Body::Hello);
     assert_eq!(body(r#"{"TASK":"NODES"}"#), Body::Nodes(Box::default()));
@@ -66,7 +66,7 @@ fn a_heartbeat_says_who_sends_it_in_every_generation() {
 }
 
 #[test]
-fn a_strange_heartbeat_is_a_heartbeat_all_the_same() {
+fn a_heartbeat_with_invalid_fields_is_still_a_heartbeat() {
     for extras in [
         r#""ID":5"#,
         r#""SERVER_UUID":{}"#,
@@ -190,7 +190,7 @@ fn an_unknown_task_is_told_which_tasks_to_try() {
 }
 
 #[test]
-fn errors_quote_little_and_never_cut_a_character() {
+fn errors_truncate_quotes_at_character_boundaries() {
     let (_, error) = error(format!(r#"{{"TASK":"{}"}}"#, "ç".repeat(500)));
     assert_eq!(error.task, "ç".repeat(QUOTE_CHARS));
     assert_eq!(error.detail.matches('ç').count(), QUOTE_CHARS);
@@ -206,7 +206,7 @@ fn errors_echo_a_valid_id_and_no_other() {
 }
 
 #[test]
-fn what_is_not_json_or_no_object_or_not_utf8_says_so() {
+fn invalid_json_non_objects_and_invalid_utf8_get_specific_errors() {
     for line in
         [&b"{\"TASK\":\"LOAD\",\"x\":\"\xff\"}"[..], b"\xef\xbb\xbf{}", b"{", b"{\"TASK\":\"LOAD\"} x", b"hello"]
     {
@@ -219,7 +219,7 @@ fn what_is_not_json_or_no_object_or_not_utf8_says_so() {
 }
 
 #[test]
-fn a_known_key_that_stands_twice_is_an_error_that_names_it() {
+fn a_duplicate_known_key_is_an_error_that_names_it() {
     let (id, error) = error(r#"{"TASK":"LOAD","ID":"7","TASK":"HELLO"}"#);
     assert_eq!((id.as_deref(), error.code), (Some("7"), ErrorCode::BadJson));
     assert!(error.detail.contains("`TASK` stands twice"), "{}", error.detail);
@@ -290,28 +290,28 @@ fn envelopes_and_workers_lines_are_ignored_and_their_tasks_are_not() {
 }
 
 #[test]
-fn a_heartbeat_answer_reads_in_every_generation() {
+fn a_heartbeat_answer_decodes_in_every_generation() {
     let answer = |line: &str| match read(line.as_bytes()) {
         Ok((Message { body: Body::HeartbeatAnswer(answer), .. }, shape)) => (answer, shape),
         other => panic!("{other:?}"),
     };
     let (seed, shape) = answer(r#"{"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": "S"}"#);
-    assert_eq!((seed.server_id.as_str(), seed.presence, shape), ("S", None, Shape::Id));
+    assert_eq!((seed.server_id.as_str(), seed.presence, shape), ("S", None, LineShape::Id));
     let (uuid, shape) = answer(r#"{"SERVER_UUID":"U","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#);
-    assert_eq!((uuid.server_id.as_str(), shape), ("U", Shape::Uuid));
+    assert_eq!((uuid.server_id.as_str(), shape), ("U", LineShape::Uuid));
     let (native, shape) = answer(&format!(r#"{{"TASK":"HEARTBEAT","RESPONSE":"ALIVE",{NATIVE}}}"#));
-    assert_eq!((native.server_id.as_str(), native.presence.is_some(), shape), ("S", true, Shape::Native));
+    assert_eq!((native.server_id.as_str(), native.presence.is_some(), shape), ("S", true, LineShape::Native));
 }
 
 #[test]
-fn a_foreign_error_is_kept_as_it_came() {
+fn a_third_party_error_is_kept_unchanged() {
     let line = r#"{"TASK":"X","RESPONSE":"ERROR","ERROR":"ODD","DETAIL":5}"#;
     let expected = ErrorAnswer::new("X", ErrorCode::Other("ODD".to_owned()), "");
     assert_eq!(body(line), Body::Error(Box::new(expected)));
 }
 
 #[test]
-fn a_bare_task_about_jobs_is_a_question_about_itself() {
+fn a_bare_job_task_asks_for_its_usage() {
     for task in JobTask::ALL {
         assert_eq!(body(&format!(r#"{{"TASK":"{}","ID":"1"}}"#, task.as_str())), Body::Usage(task));
     }
@@ -343,7 +343,7 @@ fn a_job_needs_no_more_than_its_service() {
 }
 
 #[test]
-fn what_passes_through_is_bounded() {
+fn opaque_values_are_limited_in_size() {
     let line = |task: &str, key: &str, bytes: usize| {
         format!(r#"{{"TASK":"{task}","SERVICE":"a","{key}":"{}"}}"#, "x".repeat(bytes))
     };
@@ -357,7 +357,7 @@ fn what_passes_through_is_bounded() {
 }
 
 #[test]
-fn every_line_of_the_classrooms_cycle_reads() {
+fn every_line_of_the_classroom_worker_cycle_decodes() {
     let worker = |text: &str| id(text).unwrap();
     let alive = |name: &str, owner: Option<&str>| {
         let owner = owner.map(str::to_owned);
@@ -378,67 +378,71 @@ fn every_line_of_the_classrooms_cycle_reads() {
     let elect = || Body::ElectionAck { worker: worker("W-61CC"), selected: "MASTER_8".to_owned() };
     let elected = || Body::ElectionAccepted { master: "MASTER_8".to_owned() };
     for (line, body, shape) in [
-        (r#"{"WORKER": "ALIVE", "WORKER_UUID": "W-B1"}"#, alive("W-B1", None), Shape::Upper),
-        (r#"{"WORKER": "ALIVE", "WORKER_UUID": 17}"#, alive("17", None), Shape::Upper),
-        (r#"{"WORKER":"ALIVE","WORKER_UUID":"B1","WORKER_HOST":"127.0.0.1"}"#, alive("B1", None), Shape::Upper),
+        (r#"{"WORKER": "ALIVE", "WORKER_UUID": "W-B1"}"#, alive("W-B1", None), LineShape::Upper),
+        (r#"{"WORKER": "ALIVE", "WORKER_UUID": 17}"#, alive("17", None), LineShape::Upper),
+        (r#"{"WORKER":"ALIVE","WORKER_UUID":"B1","WORKER_HOST":"127.0.0.1"}"#, alive("B1", None), LineShape::Upper),
         (
             r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"127.0.0.1:20302"}"#,
             alive("W", Some("127.0.0.1:20302")),
-            Shape::Upper,
+            LineShape::Upper,
         ),
-        (r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":5}"#, alive("W", Some("5")), Shape::Upper),
-        (r#"{"WORKER":"alive","WORKER_UUID":"W","TASK":"X"}"#, alive("W", None), Shape::Upper),
-        (r#"{"worker":"alive","worker_uuid":"W","server_uuid":"B"}"#, alive("W", Some("B")), Shape::Lower),
-        (r#"{"TASK": "QUERY", "USER": "11111111111"}"#, user("\"11111111111\""), Shape::Upper),
-        (r#"{"TASK":"query","USER":["a",{"b":1}]}"#, user(r#"["a",{"b":1}]"#), Shape::Upper),
-        (r#"{"task":"query","user":null}"#, user("null"), Shape::Lower),
-        (r#"{"TASK": "NO_TASK"}"#, Body::NoTask, Shape::Upper),
-        (r#"{"task":"no_task"}"#, Body::NoTask, Shape::Lower),
-        (r#"{"STATUS": "OK", "TASK": "QUERY", "WORKER_UUID": "A1"}"#, status(Some("A1"), true, None), Shape::Upper),
-        (r#"{"STATUS":"NOK","TASK":"QUERY","WORKER_UUID":"W"}"#, status(Some("W"), false, None), Shape::Upper),
-        (r#"{"STATUS":"OK"}"#, status(None, true, None), Shape::Upper),
+        (r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":5}"#, alive("W", Some("5")), LineShape::Upper),
+        (r#"{"WORKER":"alive","WORKER_UUID":"W","TASK":"X"}"#, alive("W", None), LineShape::Upper),
+        (r#"{"worker":"alive","worker_uuid":"W","server_uuid":"B"}"#, alive("W", Some("B")), LineShape::Lower),
+        (r#"{"TASK": "QUERY", "USER": "11111111111"}"#, user("\"11111111111\""), LineShape::Upper),
+        (r#"{"TASK":"query","USER":["a",{"b":1}]}"#, user(r#"["a",{"b":1}]"#), LineShape::Upper),
+        (r#"{"task":"query","user":null}"#, user("null"), LineShape::Lower),
+        (r#"{"TASK": "NO_TASK"}"#, Body::NoTask, LineShape::Upper),
+        (r#"{"task":"no_task"}"#, Body::NoTask, LineShape::Lower),
+        (r#"{"STATUS": "OK", "TASK": "QUERY", "WORKER_UUID": "A1"}"#, status(Some("A1"), true, None), LineShape::Upper),
+        (r#"{"STATUS":"NOK","TASK":"QUERY","WORKER_UUID":"W"}"#, status(Some("W"), false, None), LineShape::Upper),
+        (r#"{"STATUS":"OK"}"#, status(None, true, None), LineShape::Upper),
         (
             r#"{"STATUS":"ok","TASK":"SOMETHING","WORKER_UUID":7,"request_id":"r"}"#,
             status(Some("7"), true, None),
-            Shape::Upper,
+            LineShape::Upper,
         ),
         (
             r#"{"WORKER_UUID": "W-B1", "TASK": "QUERY", "STATUS": "OK", "CPF": "11111111111", "SALDO": "25.000"}"#,
             status(Some("W-B1"), true, Some(r#"{"CPF":"11111111111","SALDO":"25.000"}"#)),
-            Shape::Upper,
+            LineShape::Upper,
         ),
         (
             r#"{"STATUS":"OK","USER":[1, 2],"a\"b":{"c":null},"WORKER_UUID":"W"}"#,
             status(Some("W"), true, Some(r#"{"USER":[1, 2],"a\"b":{"c":null}}"#)),
-            Shape::Upper,
+            LineShape::Upper,
         ),
-        (r#"{"status":"nok","task":"query","worker_uuid":"W"}"#, status(Some("W"), false, None), Shape::Lower),
-        (r#"{"STATUS": "ACK"}"#, ack(None), Shape::Upper),
-        (r#"{"STATUS": "ACK", "WORKER_UUID": "A1"}"#, ack(Some("A1")), Shape::Upper),
-        (r#"{"STATUS":"ACK","WORKER_UUID":"B1","request_id":"3fc0"}"#, ack(Some("B1")), Shape::Upper),
-        (r#"{"status":"ack","worker_uuid":"A1"}"#, ack(Some("A1")), Shape::Lower),
-        (r#"{"TASK": "KEEPALIVE"}"#, Body::KeepAlive, Shape::Upper),
-        (r#"{"task":"keepalive"}"#, Body::KeepAlive, Shape::Lower),
-        (r#"{"STATUS": "PONG", "WORKER_UUID": "W-B1"}"#, Body::Pong { worker: id("W-B1") }, Shape::Upper),
-        (r#"{"STATUS":"PONG","TASK":"KEEPALIVE"}"#, Body::Pong { worker: None }, Shape::Upper),
-        (r#"{"TASK":"REQUEST","WORKER_UUID":"W"}"#, Body::TaskRequest { worker: id("W") }, Shape::Upper),
-        (r#"{"task":"request"}"#, Body::TaskRequest { worker: None }, Shape::Lower),
-        (r#"{"TYPE": "ELECTION_ACK", "WORKER_UUID": "W-61CC", "SELECTED_MASTER": "MASTER_8"}"#, elect(), Shape::Upper),
-        (r#"{"type":"ELECTION_ACK","WORKER_UUID":"W-61CC","SELECTED_MASTER":"MASTER_8"}"#, elect(), Shape::Upper),
-        (r#"{"type":"election_ack","worker_uuid":"W-61CC","selected_master":"MASTER_8"}"#, elect(), Shape::Lower),
-        (r#"{"TYPE": "ELECTION_ACK", "STATUS": "ACCEPTED", "MASTER_NAME": "MASTER_8"}"#, elected(), Shape::Upper),
-        (r#"{"type":"election_ack","status":"accepted","master_name":"MASTER_8"}"#, elected(), Shape::Lower),
+        (r#"{"status":"nok","task":"query","worker_uuid":"W"}"#, status(Some("W"), false, None), LineShape::Lower),
+        (r#"{"STATUS": "ACK"}"#, ack(None), LineShape::Upper),
+        (r#"{"STATUS": "ACK", "WORKER_UUID": "A1"}"#, ack(Some("A1")), LineShape::Upper),
+        (r#"{"STATUS":"ACK","WORKER_UUID":"B1","request_id":"3fc0"}"#, ack(Some("B1")), LineShape::Upper),
+        (r#"{"status":"ack","worker_uuid":"A1"}"#, ack(Some("A1")), LineShape::Lower),
+        (r#"{"TASK": "KEEPALIVE"}"#, Body::KeepAlive, LineShape::Upper),
+        (r#"{"task":"keepalive"}"#, Body::KeepAlive, LineShape::Lower),
+        (r#"{"STATUS": "PONG", "WORKER_UUID": "W-B1"}"#, Body::Pong { worker: id("W-B1") }, LineShape::Upper),
+        (r#"{"STATUS":"PONG","TASK":"KEEPALIVE"}"#, Body::Pong { worker: None }, LineShape::Upper),
+        (r#"{"TASK":"REQUEST","WORKER_UUID":"W"}"#, Body::TaskRequest { worker: id("W") }, LineShape::Upper),
+        (r#"{"task":"request"}"#, Body::TaskRequest { worker: None }, LineShape::Lower),
+        (
+            r#"{"TYPE": "ELECTION_ACK", "WORKER_UUID": "W-61CC", "SELECTED_MASTER": "MASTER_8"}"#,
+            elect(),
+            LineShape::Upper,
+        ),
+        (r#"{"type":"ELECTION_ACK","WORKER_UUID":"W-61CC","SELECTED_MASTER":"MASTER_8"}"#, elect(), LineShape::Upper),
+        (r#"{"type":"election_ack","worker_uuid":"W-61CC","selected_master":"MASTER_8"}"#, elect(), LineShape::Lower),
+        (r#"{"TYPE": "ELECTION_ACK", "STATUS": "ACCEPTED", "MASTER_NAME": "MASTER_8"}"#, elected(), LineShape::Upper),
+        (r#"{"type":"election_ack","status":"accepted","master_name":"MASTER_8"}"#, elected(), LineShape::Lower),
     ] {
         let (message, found) = read(line.as_bytes()).unwrap_or_else(|error| panic!("{line}: {error:?}"));
         assert_eq!((message.body, found), (body, shape), "{line}");
     }
     let (message, shape) = read(br#"{"server_uuid":"W","task":"heartbeat"}"#).unwrap();
-    assert_eq!(shape, Shape::Lower);
+    assert_eq!(shape, LineShape::Lower);
     assert_eq!(message.body, Body::Heartbeat(Heartbeat { sender: id("W"), presence: None, listens: None }));
 }
 
 #[test]
-fn a_native_worker_may_say_too_much_or_too_little_of_its_services() {
+fn the_service_list_of_a_native_worker_is_read_leniently() {
     let native =
         |fields: &str| match body(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"0123456789","SLOTS":2{fields}}}"#)) {
             Body::WorkerAlive(alive) => *alive.native.unwrap(),
@@ -469,7 +473,7 @@ proptest! {
     }
 
     #[test]
-    fn nor_does_anything_that_looks_like_a_line(
+    fn no_plausible_line_makes_decoding_panic(
         pairs in proptest::collection::vec(("(TASK|RESPONSE|ID|EVENT|SERVER_ID|NODES|CPU|type|x|STATUS|WORKER|WORKER_UUID|SERVICE|PARAMS|RESULT|JOB_ID|status|task|worker|SLOTS|JOBS|SERVICES)",
             "(\"(HEARTBEAT|NODES|LOAD|EVENTS|ALIVE|OK|ERROR|x|SUBMIT|RESULT|CALL|JOBS|JOB|WORKER|WORKERS|QUERY|query|alive|ack|REDIRECT)\"|null|-?[0-9]{1,25}(\\.[0-9])?|\\[\\{\\}\\]|\\{\\}|true)"), 0..6),
     ) {
@@ -503,7 +507,7 @@ fn a_native_worker_is_told_what_is_wrong_with_its_line() {
 }
 
 #[test]
-fn who_reports_again_is_known_by_the_same_id_and_another_by_its_own() {
+fn a_worker_id_is_reused_only_for_the_same_worker() {
     let line = br#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"W1","JOB_ID":"a-1-1","ATTEMPT":1}"#;
     let known = |id: &str| read_from(line, ServerId::new(id).as_ref()).unwrap();
     assert_eq!(known("W1"), read(line).unwrap());
@@ -515,7 +519,7 @@ fn who_reports_again_is_known_by_the_same_id_and_another_by_its_own() {
 }
 
 #[test]
-fn tasks_of_people_are_read_in_any_letter_case_and_ignored_fields_are_named() {
+fn user_tasks_are_read_in_any_letter_case_and_ignored_fields_are_named() {
     let submit = |line: &str| match body(line) {
         Body::Submit(submit) => submit,
         other => panic!("{line}: {other:?}"),
@@ -534,7 +538,7 @@ fn tasks_of_people_are_read_in_any_letter_case_and_ignored_fields_are_named() {
         ignored.starts_with("ignored: `PRAMS`, `ATTEMPT`; the fields of SUBMIT are SERVICE, METHOD, PARAMS"),
         "{ignored}"
     );
-    // What would be wrong as a field of the task is something of the program's own.
+    // A field that would be invalid for the task is treated as the program's own.
     let odd = submit(r#"{"TASK":"SUBMIT","SERVICE":"x","id":5,"priority":"high"}"#);
     assert!(odd.priority == DEFAULT_PRIORITY && odd.ignored.unwrap().contains("`id`, `priority`"));
     assert_eq!(body(r#"{"task":"load"}"#), Body::Load);

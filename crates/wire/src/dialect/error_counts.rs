@@ -4,12 +4,13 @@ use std::mem::discriminant;
 
 use crate::ErrorCode;
 
-/// The codes that have occurred, each with its count. Only the first error with a code allocates.
+/// The error codes that have occurred, each with its count. Only the first error with a given code allocates.
 #[derive(Debug, Default)]
 pub struct ErrorCounts(Vec<(ErrorCode, u64)>);
 
 impl ErrorCounts {
-    /// Other programs may invent any number of codes, so those count together as `OTHER`.
+    /// Adds `count` errors. Other programs may invent any number of codes, so unknown ones are counted together as
+    /// `OTHER`.
     pub fn add(&mut self, code: &ErrorCode, count: u64) {
         match (self.0.iter_mut().find(|(known, _)| discriminant(known) == discriminant(code)), code) {
             (Some((_, total)), _) => *total += count,

@@ -1,17 +1,18 @@
-//! The heartbeats of 2025/2, in which `SERVER_UUID` comes first, and their answers. 2026/1 has the same.
+//! Encodes the heartbeats and heartbeat answers of generation 2025/2, in which `SERVER_UUID` comes first. Generation
+//! 2026/1 uses the same format.
 
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{Heartbeat, RequestId, ServerId};
 
-/// Appends a heartbeat. That of a worker may also say where the worker listens.
+/// Appends a heartbeat. A worker's heartbeat may also include its listening address.
 pub(super) fn heartbeat(server_id: &ServerId, heartbeat: &Heartbeat, out: &mut Vec<u8>) {
-    let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
+    let line = ObjectWriter::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
     line.worker_listens(heartbeat).end();
 }
 
 /// Appends the heartbeat of a worker without `SERVER_UUID`.
 pub(super) fn worker_heartbeat(heartbeat: &Heartbeat, out: &mut Vec<u8>) {
-    Object::begin(out).text("TASK", "HEARTBEAT").worker_listens(heartbeat).end();
+    ObjectWriter::begin(out).text("TASK", "HEARTBEAT").worker_listens(heartbeat).end();
 }
 
 impl Heartbeat {
@@ -21,7 +22,7 @@ impl Heartbeat {
 }
 
 /// Appends the answer to a heartbeat. It repeats the request ID, if there is one.
-pub(super) fn alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
+pub(super) fn heartbeat_answer(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let line = ObjectWriter::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
     line.text("RESPONSE", "ALIVE").id(id).end();
 }

@@ -1,13 +1,14 @@
-//! 2026/1 has the heartbeats of 2025/2, and adds envelopes with a lower-case `type`.
+//! Generation 2026/1 of the classroom protocol. It keeps the heartbeats of 2025/2, and adds envelopes with a lower-case
+//! `type` key.
 
 /// Heartbeats are the same in both generations.
 pub(super) use super::gen2025_2::heartbeat;
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{RequestId, ServerId};
 
-/// Appends the answer to a lower-case heartbeat. One family of programs writes everything so.
-pub(super) fn lower_alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).text("server_uuid", server_id.as_str()).text("task", "heartbeat");
+/// Appends the answer to a lower-case heartbeat. One family of programs writes everything in lower case.
+pub(super) fn lower_heartbeat_answer(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let line = ObjectWriter::begin(out).text("server_uuid", server_id.as_str()).text("task", "heartbeat");
     line.text("response", "alive").id(id).end();
 }
 

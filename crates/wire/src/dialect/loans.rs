@@ -1,35 +1,40 @@
-//! Messages about loans on one link: chooses their form, and joins a registration with the ALIVE that follows it.
+//! Per-link handling of loan messages: chooses their form, and merges a registration with the ALIVE that follows it.
 //!
 //! ```text
-//!   a request, or an order to a worker, that names a form     that form
+//!   a request or move command that specifies a form           that form
 //!   an answer, or a later message on the link                 the form that the link used last
 //!   the first message on a link                               2025/2 if the link was opened in that dialect, else envelopes,
 //!                                                             which native nodes speak, too
 //! ```
 
 use super::Decoded;
-use super::cycle::Form;
-use crate::decode::Shape;
-use crate::encode::{Object, encode, loans as forms};
+use super::cycle::CycleForm;
+use crate::decode::LineShape;
+use crate::encode::{ObjectWriter, encode, loans as forms};
 use crate::time::Time;
 use crate::{Body, Dialect, LoanForm, Message, REGISTER_WAIT, Registration};
 
 impl LoanForm {
-    /// The form that the shape of a line shows. `None` if the line is not about loans.
-    pub(super) fn of(shape: Shape) -> Option<LoanForm> {
+    /// The loan form that a line's shape implies. `None` if the line is not a loan message.
+    pub(super) fn from_shape(shape: LineShape) -> Option<LoanForm> {
         match shape {
-            Shape::Envelope | Shape::UpperPayload => Some(LoanForm::Envelope),
-            Shape::UpperEnvelope => Some(LoanForm::UpperEnvelope),
-            Shape::Older => Some(LoanForm::Older),
-            Shape::Draft => Some(LoanForm::Draft),
-            Shape::LowerOlder => Some(LoanForm::LowerOlder),
-            Shape::LowerDraft => Some(LoanForm::LowerDraft),
-            Shape::Plain | Shape::Id | Shape::Uuid | Shape::Native | Shape::Upper | Shape::Lower => None,
+            LineShape::Envelope | LineShape::UpperPayload => Some(LoanForm::Envelope),
+            LineShape::UpperEnvelope => Some(LoanForm::UpperEnvelope),
+            LineShape::Gen2025 => Some(LoanForm::Older),
+            LineShape::Draft => Some(LoanForm::Draft),
+            LineShape::LowerGen2025 => Some(LoanForm::LowerOlder),
+            LineShape::LowerDraft => Some(LoanForm::LowerDraft),
+            LineShape::Plain
+            | LineShape::Id
+            | LineShape::Uuid
+            | LineShape::Native
+            | LineShape::Upper
+            | LineShape::Lower => None,
         }
     }
 
     /// The same form with upper-case keys. Envelopes stay as they are.
-    fn raised(self) -> LoanForm {
+    fn to_upper(self) -> LoanForm {
         match self {
             LoanForm::LowerOlder => LoanForm::Older,
             LoanForm::LowerDraft => LoanForm::Draft,
@@ -37,7 +42,7 @@ impl LoanForm {
         }
     }
 
-    fn lowered(self) -> LoanForm {
+    fn to_lower(self) -> LoanForm {
         match self {
             LoanForm::Older => LoanForm::LowerOlder,
             LoanForm::Draft => LoanForm::LowerDraft,
@@ -46,56 +51,55 @@ impl LoanForm {
     }
 }
 
-/// What is known of a link when a message is written to it.
+/// The message forms that a link is known to use, from which the form of an outgoing message is chosen.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
-    /// The form of the messages about loans on this link so far.
-    pub(super) shown: Option<LoanForm>,
+pub(super) struct KnownForms {
+    /// The form of the loan messages seen on this link so far.
+    pub(super) observed: Option<LoanForm>,
     /// The dialect in which this node opened the link, if it was known.
-    pub(super) told: Option<Dialect>,
+    pub(super) opened_as: Option<Dialect>,
     /// The form of the worker cycle on this link.
-    pub(super) cycle: Option<Form>,
+    pub(super) cycle: Option<CycleForm>,
 }
 
-impl Known {
-    /// The form of a message, which may name one itself (`named`).
+impl KnownForms {
+    /// Chooses the form of an outgoing message. `named` is the form that the message itself specifies, if any.
     fn form(self, named: Option<LoanForm>) -> LoanForm {
-        match (named, self.shown) {
+        match (named, self.observed) {
             (Some(LoanForm::Envelope), Some(LoanForm::UpperEnvelope)) => LoanForm::UpperEnvelope,
             (Some(named), _) => named,
-            (None, Some(shown)) => shown,
-            (None, None) if self.told == Some(Dialect::Gen2025_2) => LoanForm::Older,
+            (None, Some(observed)) => observed,
+            (None, None) if self.opened_as == Some(Dialect::Gen2025_2) => LoanForm::Older,
             (None, None) => LoanForm::Envelope,
         }
     }
 
-    /// The form of an order to a worker. The worker's own letter case counts more than that of the master that asked
-    /// for the worker.
-    fn form_of_order(self, named: Option<LoanForm>) -> LoanForm {
-        match (self.form(named), self.shown, self.cycle) {
-            (LoanForm::Older, Some(shown), _) if shown.raised() == LoanForm::Draft => shown,
-            (LoanForm::UpperEnvelope, None, Some(Form::Lower)) => LoanForm::Envelope,
-            (form, None, Some(Form::Upper)) => form.raised(),
+    /// The form of a move command to a worker. The worker's own letter case takes precedence over that of the borrower.
+    fn form_of_command(self, named: Option<LoanForm>) -> LoanForm {
+        match (self.form(named), self.observed, self.cycle) {
+            (LoanForm::Older, Some(observed), _) if observed.to_upper() == LoanForm::Draft => observed,
+            (LoanForm::UpperEnvelope, None, Some(CycleForm::Lower)) => LoanForm::Envelope,
+            (form, None, Some(CycleForm::Upper)) => form.to_upper(),
             (form, ..) => form,
         }
     }
 
     /// Whether the other side writes 2025/2 in lower case.
     fn is_lower(self) -> bool {
-        match self.shown {
-            Some(shown) => shown != shown.raised(),
-            None => self.cycle == Some(Form::Lower),
+        match self.observed {
+            Some(observed) => observed != observed.to_upper(),
+            None => self.cycle == Some(CycleForm::Lower),
         }
     }
 }
 
-/// Appends a message about loans, or an answer whose form depends on such a message. Returns its form.
+/// Appends a loan message, or an answer whose form depends on one. Returns the form used.
 ///
 /// Returns `None`, and appends nothing, for any other message.
-pub(super) fn render(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm> {
+pub(super) fn render(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
     let start = out.len();
-    let found = render_raised(message, known, out)?;
-    let form = if known.is_lower() { found.lowered() } else { found };
+    let found = render_upper(message, known, out)?;
+    let form = if known.is_lower() { found.to_lower() } else { found };
     match form {
         LoanForm::UpperEnvelope => recase(&mut out[start..], <[u8]>::make_ascii_uppercase, &["type"]),
         LoanForm::LowerOlder | LoanForm::LowerDraft => {
@@ -106,53 +110,53 @@ pub(super) fn render(message: &Message, known: Known, out: &mut Vec<u8>) -> Opti
     Some(form)
 }
 
-/// Like [`render`], but writes 2025/2 always in upper case. Returns a lower-case form only if the message or the link
-/// has named it.
-fn render_raised(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm> {
+/// Like [`render`], but always writes 2025/2 in upper case. Returns a lower-case form only if the message or the link
+/// specifies one.
+fn render_upper(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
     let id = message.id.as_ref();
     let form = match &message.body {
-        Body::LoanRequest(asked) => known.form(asked.dialect),
+        Body::LoanRequest(request) => known.form(request.dialect),
         Body::LoanAnswer(_) | Body::Register(_) => known.form(None),
         // Only envelopes can hold native fields.
-        Body::Move(order) if order.native.is_some() => known.form_of_order(Some(LoanForm::Envelope)),
-        Body::Move(order) => known.form_of_order(order.dialect),
+        Body::Move(command) if command.native.is_some() => known.form_of_command(Some(LoanForm::Envelope)),
+        Body::Move(command) => known.form_of_command(command.dialect),
         Body::Returned(_) => known.form(Some(LoanForm::Envelope)),
         Body::Release(_) | Body::ReleaseAnswer(_) => LoanForm::Older,
-        _ => return answer(message, known, out),
+        _ => return render_cycle_answer(message, known, out),
     };
-    match (&message.body, form.raised()) {
-        (Body::LoanRequest(asked), LoanForm::Older | LoanForm::Draft) => forms::older_request(asked, None, out),
-        (Body::LoanRequest(asked), _) => forms::loan_request(asked, id, out),
-        (Body::LoanAnswer(answer), LoanForm::Older) => forms::older_answer(answer, id, out),
+    match (&message.body, form.to_upper()) {
+        (Body::LoanRequest(request), LoanForm::Older | LoanForm::Draft) => forms::gen2025_request(request, None, out),
+        (Body::LoanRequest(request), _) => forms::loan_request(request, id, out),
+        (Body::LoanAnswer(answer), LoanForm::Older) => forms::gen2025_answer(answer, id, out),
         (Body::LoanAnswer(answer), LoanForm::Draft) => forms::draft_answer(answer, id, out),
         (Body::LoanAnswer(answer), _) => forms::loan_answer(answer, id, out),
-        (Body::Move(order), LoanForm::Older) => forms::older_move(order, None, out),
-        (Body::Move(order), LoanForm::Draft) => forms::draft_move(order, None, out),
-        (Body::Move(order), _) => forms::worker_move(order, id, out),
+        (Body::Move(command), LoanForm::Older) => forms::gen2025_move(command, None, out),
+        (Body::Move(command), LoanForm::Draft) => forms::draft_move(command, None, out),
+        (Body::Move(command), _) => forms::worker_move(command, id, out),
         // In 2025/2, a borrowed worker sends an ALIVE that names its owner, and no registration.
         (Body::Register(registration), LoanForm::Older | LoanForm::Draft) => borrowed_alive(registration, out),
-        (Body::Release(release), _) => forms::older_release(release, None, out),
+        (Body::Release(release), _) => forms::gen2025_release(release, None, out),
         _ => encode(message, out),
     }
     Some(form)
 }
 
-/// Appends an answer to an envelope that is a line of the worker cycle.
+/// Appends a worker-cycle message that is sent in reply to an envelope.
 ///
-/// An `ACK` has the request ID under the key of envelopes. The other answers have none.
-fn answer(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm> {
-    let form = known.shown.filter(|form| matches!(form, LoanForm::Envelope | LoanForm::UpperEnvelope))?;
+/// An `ACK` echoes the request id under the envelope's key. Other answers omit it.
+fn render_cycle_answer(message: &Message, known: KnownForms, out: &mut Vec<u8>) -> Option<LoanForm> {
+    let form = known.observed.filter(|form| matches!(form, LoanForm::Envelope | LoanForm::UpperEnvelope))?;
     let id = message.id.as_ref()?;
     match &message.body {
         Body::StatusAck(ack) if ack.attempt.is_none() => {
-            let mark = if form == LoanForm::UpperEnvelope { "REQUEST_ID" } else { "request_id" };
-            let lower = known.cycle == Some(Form::Lower);
-            let line = Object::begin(out);
+            let request_id_key = if form == LoanForm::UpperEnvelope { "REQUEST_ID" } else { "request_id" };
+            let lower = known.cycle == Some(CycleForm::Lower);
+            let line = ObjectWriter::begin(out);
             let line = if lower { line.text("status", "ack") } else { line.text("STATUS", "ACK") };
             let line = line.server(if lower { "worker_uuid" } else { "WORKER_UUID" }, ack.worker.as_ref());
-            line.text(mark, id.as_str()).end();
+            line.text(request_id_key, id.as_str()).end();
         }
-        Body::Query { .. } | Body::NoTask if known.cycle != Some(Form::Native) => {
+        Body::Query { .. } | Body::NoTask if known.cycle != Some(CycleForm::Native) => {
             super::cycle::render(&Message::plain(message.body.clone()), known.cycle, out);
         }
         _ => return None,
@@ -163,14 +167,14 @@ fn answer(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm
 fn borrowed_alive(registration: &Registration, out: &mut Vec<u8>) {
     let Registration { worker, home, owner, .. } = registration;
     let owner = owner.clone().or_else(|| home.as_ref().map(|home| home.to_string()));
-    let line = Object::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(worker));
+    let line = ObjectWriter::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(worker));
     line.maybe("SERVER_UUID", owner.as_deref()).end();
 }
 
 /// Changes the letter case of all keys in a line, and of the values of the keys in `words`.
 ///
-/// The line must be compact and have no escapes in its keys, as lines have that were just written.
-pub(super) fn recase(line: &mut [u8], turn: fn(&mut [u8]), words: &[&str]) {
+/// The line must be compact and have no escapes in its keys, which is true of the encoder's output.
+pub(super) fn recase(line: &mut [u8], convert: fn(&mut [u8]), words: &[&str]) {
     let mut at = 0;
     let mut is_word = false;
     while let Some(begin) = line[at..].iter().position(|byte| *byte == b'"').map(|quote| at + quote + 1) {
@@ -181,73 +185,71 @@ pub(super) fn recase(line: &mut [u8], turn: fn(&mut [u8]), words: &[&str]) {
         let end = end.min(line.len());
         let is_key = line.get(end + 1) == Some(&b':');
         if is_key || is_word {
-            turn(&mut line[begin..end]);
+            convert(&mut line[begin..end]);
         }
         is_word = is_key && words.iter().any(|word| line[begin..end].eq_ignore_ascii_case(word.as_bytes()));
         at = (end + 1).min(line.len());
     }
 }
 
-/// Notes in a request for workers the form in which it came. The workers that are lent get their orders in the same
-/// form.
-pub(super) fn name_form(body: &mut Body, shape: Shape) {
-    if let Body::LoanRequest(asked) = body {
-        asked.dialect = LoanForm::of(shape).filter(|form| *form != LoanForm::Envelope);
+/// Records in a loan request the form in which it arrived. The lent workers get their move commands in the same form.
+pub(super) fn record_request_form(body: &mut Body, shape: LineShape) {
+    if let Body::LoanRequest(request) = body {
+        request.dialect = LoanForm::from_shape(shape).filter(|form| *form != LoanForm::Envelope);
     }
 }
 
 /// A registration that is held back, because an ALIVE may follow it.
 #[derive(Debug)]
-pub(super) struct Held {
-    /// The registration. Once that was handed on: the message that came after it, which had to wait.
+pub(super) struct HeldRegistration {
+    /// The registration or, once that has been delivered, the deferred message that followed it.
     decoded: Decoded,
-    /// The time at which it is handed on, if nothing follows it.
+    /// The time at which `decoded` is delivered if nothing follows it.
     until: Time,
 }
 
-impl Held {
+impl HeldRegistration {
     /// Whether `decoded` is a registration, which must be held back.
-    pub(super) fn is_due(decoded: &Decoded) -> bool {
+    pub(super) fn is_registration(decoded: &Decoded) -> bool {
         matches!(decoded, Decoded::Message(Message { body: Body::Register(_), .. }))
     }
 
-    /// When [`give_up`] must hand on the registration.
+    /// The deadline for delivering the registration with [`take_registration`].
     pub(super) fn until(&self) -> Time {
         self.until
     }
 }
 
-/// Takes the next message, and returns what to hand on now.
+/// Takes the next message, and returns the one to deliver now, if any.
 ///
-/// A registration is held back. An ALIVE of the same worker replaces it, and takes over its fields. Any other message
-/// is handed on after it.
-pub(super) fn look_ahead(held: &mut Option<Box<Held>>, mut decoded: Decoded, now: Time) -> Option<Decoded> {
-    let first = give_up(held);
+/// A registration is held back. An ALIVE from the same worker replaces it and inherits its fields. Any other message is
+/// delivered after the registration.
+pub(super) fn look_ahead(held: &mut Option<Box<HeldRegistration>>, mut decoded: Decoded, now: Time) -> Option<Decoded> {
+    let first = take_registration(held);
     let passes = match &first {
-        None => !Held::is_due(&decoded),
-        // If the connection is being closed, nobody could answer the registration any more.
+        None => !HeldRegistration::is_registration(&decoded),
+        // Drop the registration if the connection is closing, since it can no longer be answered.
         Some(first) => matches!(decoded, Decoded::Close(_)) || merge(first, &mut decoded),
     };
     if passes {
         return Some(decoded);
     }
-    let until = if Held::is_due(&decoded) { now + REGISTER_WAIT } else { now };
-    *held = Some(Box::new(Held { decoded, until }));
+    let until = if HeldRegistration::is_registration(&decoded) { now + REGISTER_WAIT } else { now };
+    *held = Some(Box::new(HeldRegistration { decoded, until }));
     first
 }
 
-/// The message that came after a registration, once the registration was handed on.
-pub(super) fn after(held: &mut Option<Box<Held>>) -> Option<Decoded> {
-    held.take_if(|held| !Held::is_due(&held.decoded)).map(|held| held.decoded)
+/// Takes the message that followed a registration, once the registration has been delivered.
+pub(super) fn take_deferred(held: &mut Option<Box<HeldRegistration>>) -> Option<Decoded> {
+    held.take_if(|held| !HeldRegistration::is_registration(&held.decoded)).map(|held| held.decoded)
 }
 
-/// Hands on a registration that nothing has followed.
-pub(super) fn give_up(held: &mut Option<Box<Held>>) -> Option<Decoded> {
-    held.take().map(|held| held.decoded).filter(Held::is_due)
+/// Takes a held registration that nothing has followed.
+pub(super) fn take_registration(held: &mut Option<Box<HeldRegistration>>) -> Option<Decoded> {
+    held.take().map(|held| held.decoded).filter(HeldRegistration::is_registration)
 }
 
-/// Adds the fields of the registration in `first` to `second`, if that is an ALIVE of the same worker. Returns whether
-/// it is.
+/// Merges the registration `first` into `second`, if that is an ALIVE from the same worker. Returns whether it did.
 fn merge(first: &Decoded, second: &mut Decoded) -> bool {
     let Decoded::Message(Message { body: Body::Register(registration), .. }) = first else { return false };
     let Decoded::Message(Message { body: Body::WorkerAlive(alive), .. }) = second else { return false };
@@ -278,63 +280,63 @@ mod tests {
         ServerId::new(text).unwrap()
     }
 
-    /// An edge, its clock, and what it has handed on.
-    struct Link {
+    /// A codec with a virtual clock, and the results that it has delivered.
+    struct LoanHarness {
         edge: Edge,
         now: Time,
-        heard: Vec<Decoded>,
+        delivered: Vec<Decoded>,
         out: Vec<u8>,
     }
 
-    impl Link {
-        fn new(edge: Edge) -> Link {
-            Link { edge, now: Time::ZERO, heard: Vec::new(), out: Vec::new() }
+    impl LoanHarness {
+        fn new(edge: Edge) -> LoanHarness {
+            LoanHarness { edge, now: Time::ZERO, delivered: Vec::new(), out: Vec::new() }
         }
 
         fn prepared() -> Prepared {
             Prepared::new(&id("ME"))
         }
 
-        fn feed(&mut self, text: &str) -> &mut Link {
+        fn feed(&mut self, text: &str) -> &mut LoanHarness {
             let mut input = text.as_bytes();
-            while let Some(decoded) = self.edge.poll(&Link::prepared(), &mut input, self.now, &mut self.out) {
-                self.act(decoded);
+            while let Some(decoded) = self.edge.poll(&LoanHarness::prepared(), &mut input, self.now, &mut self.out) {
+                self.handle(decoded);
             }
             self
         }
 
-        fn act(&mut self, decoded: Decoded) {
-            if let Decoded::Message(Message { id: mark, body: Body::Heartbeat(_) }) = &decoded {
+        fn handle(&mut self, decoded: Decoded) {
+            if let Decoded::Message(Message { id: request_id, body: Body::Heartbeat(_) }) = &decoded {
                 let answer = Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("ME"), presence: None });
-                self.edge.render(&Message { id: mark.clone(), body: answer }, &mut self.out);
+                self.edge.render(&Message { id: request_id.clone(), body: answer }, &mut self.out);
             }
-            self.heard.push(decoded);
+            self.delivered.push(decoded);
         }
 
-        fn wait(&mut self, millis: u64) -> &mut Link {
+        fn wait(&mut self, millis: u64) -> &mut LoanHarness {
             self.now = self.now + Duration::from_millis(millis);
-            while let Some(decoded) = self.edge.expire(&Link::prepared(), self.now, &mut self.out) {
-                self.act(decoded);
+            while let Some(decoded) = self.edge.expire(&LoanHarness::prepared(), self.now, &mut self.out) {
+                self.handle(decoded);
             }
             self
         }
 
-        fn finish(&mut self) -> &mut Link {
-            while let Some(decoded) = self.edge.finish(&Link::prepared(), self.now, &mut self.out) {
-                self.act(decoded);
+        fn finish(&mut self) -> &mut LoanHarness {
+            while let Some(decoded) = self.edge.finish(&LoanHarness::prepared(), self.now, &mut self.out) {
+                self.handle(decoded);
             }
             self
         }
 
-        fn say(&mut self, mark: Option<&str>, body: Body) -> String {
+        fn send(&mut self, request_id: Option<&str>, body: Body) -> String {
             self.out.clear();
-            self.edge.render(&Message { id: mark.and_then(RequestId::new), body }, &mut self.out);
-            let said = String::from_utf8(std::mem::take(&mut self.out)).unwrap();
-            said.strip_suffix('\n').map(str::to_owned).unwrap_or(said)
+            self.edge.render(&Message { id: request_id.and_then(RequestId::new), body }, &mut self.out);
+            let output = String::from_utf8(std::mem::take(&mut self.out)).unwrap();
+            output.strip_suffix('\n').map(str::to_owned).unwrap_or(output)
         }
 
-        /// What the edge has handed on, in short.
-        fn words(&mut self) -> Vec<String> {
+        /// Takes the delivered results, summarised as short strings.
+        fn take_summary(&mut self) -> Vec<String> {
             let word = |decoded: Decoded| match decoded {
                 Decoded::Message(Message { body: Body::WorkerAlive(alive), .. }) => {
                     format!("ALIVE of {:?}", alive.owner.as_deref().unwrap_or_default())
@@ -342,7 +344,7 @@ mod tests {
                 Decoded::Message(message) => format!("{:?}", message.body).split(['(', ' ']).next().unwrap().to_owned(),
                 other => format!("{other:?}").split(['(', ' ']).next().unwrap().to_owned(),
             };
-            std::mem::take(&mut self.heard).into_iter().map(word).collect()
+            std::mem::take(&mut self.delivered).into_iter().map(word).collect()
         }
     }
 
@@ -351,71 +353,71 @@ mod tests {
     const BARE: &str = r#"{"TASK":"HEARTBEAT"}"#;
 
     #[test]
-    fn an_edge_without_loans_owns_nothing_for_them() {
+    fn a_codec_without_loans_allocates_nothing_for_them() {
         assert!(size_of::<Edge>() <= 96, "{}", size_of::<Edge>());
     }
 
     #[test]
-    fn alive_right_behind_a_registration_takes_its_place_and_what_it_said() {
+    fn an_alive_right_after_a_registration_replaces_it_and_inherits_its_fields() {
         for pause in [0, 249] {
-            let mut link = Link::new(Edge::inbound());
+            let mut link = LoanHarness::new(Edge::inbound());
             link.feed(&format!("{REGISTER}\n"));
-            assert_eq!(link.heard, [], "it waits");
+            assert_eq!(link.delivered, [], "it waits");
             assert_eq!(link.edge.deadline(), Some(Time::ZERO + REGISTER_WAIT));
             assert!(link.edge.heap_bytes() > 0);
             link.wait(pause).feed(&format!("{ALIVE}\n"));
-            assert_eq!(link.words(), [r#"ALIVE of "10.0.0.2:8000""#]);
+            assert_eq!(link.take_summary(), [r#"ALIVE of "10.0.0.2:8000""#]);
             assert_eq!((link.edge.deadline(), link.edge.heap_bytes()), (None, 0));
         }
         let named = REGISTER.replace(r#""}}"#, r#"","original_master_id":"B","worker_address":"10.0.0.3:9"}}"#);
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{named}\n{ALIVE}\n"));
-        let Some(Decoded::Message(Message { body: Body::WorkerAlive(alive), .. })) = link.heard.first() else {
+        let Some(Decoded::Message(Message { body: Body::WorkerAlive(alive), .. })) = link.delivered.first() else {
             panic!()
         };
         assert_eq!(alive.owner.as_deref(), Some("B"));
         assert_eq!(alive.listens.as_ref().map(|at| at.port), Some(9));
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{named}\n{}\n", ALIVE.replace("}", r#","SERVER_UUID":"C"}"#)));
-        assert_eq!(link.words(), [r#"ALIVE of "C""#], "what it says itself goes before");
+        assert_eq!(link.take_summary(), [r#"ALIVE of "C""#], "what it says itself goes before");
         // The last line may have no newline.
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{REGISTER}\n{ALIVE}")).wait(99);
-        assert_eq!(link.heard, []);
+        assert_eq!(link.delivered, []);
         link.wait(1);
-        assert_eq!(link.words(), [r#"ALIVE of "10.0.0.2:8000""#]);
+        assert_eq!(link.take_summary(), [r#"ALIVE of "10.0.0.2:8000""#]);
     }
 
     #[test]
-    fn a_registration_that_nothing_follows_is_handed_on_and_so_is_what_is_no_part_of_it() {
-        let mut link = Link::new(Edge::inbound());
+    fn a_lone_registration_is_delivered_and_so_are_unrelated_messages() {
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{REGISTER}\n")).wait(250);
-        assert_eq!(link.words(), ["Register"]);
+        assert_eq!(link.take_summary(), ["Register"]);
         assert_eq!((link.edge.deadline(), link.edge.heap_bytes()), (None, 0));
         link.feed(&format!("{ALIVE}\n"));
-        assert_eq!(link.words(), [r#"ALIVE of """#], "too late");
+        assert_eq!(link.take_summary(), [r#"ALIVE of """#], "too late");
 
         link.feed(&format!("{REGISTER}\n")).finish();
-        assert_eq!(link.words(), ["Register"], "the stream has ended");
+        assert_eq!(link.take_summary(), ["Register"], "the stream has ended");
         let other = ALIVE.replace("\"W\"", "\"V\"");
         link.feed(&format!("{REGISTER}\n{other}\n"));
-        assert_eq!(link.words(), ["Register", r#"ALIVE of """#], "another worker");
+        assert_eq!(link.take_summary(), ["Register", r#"ALIVE of """#], "another worker");
         link.feed(&format!("{REGISTER}\n{REGISTER}\n{ALIVE}\n"));
-        assert_eq!(link.words(), ["Register", r#"ALIVE of "10.0.0.2:8000""#]);
+        assert_eq!(link.take_summary(), ["Register", r#"ALIVE of "10.0.0.2:8000""#]);
         link.feed(&format!("{REGISTER}\n{BARE}\n{BARE}\n"));
-        assert_eq!(link.words(), ["Register", "Heartbeat"], "its answer comes before that of the heartbeat");
+        assert_eq!(link.take_summary(), ["Register", "Heartbeat"], "its answer comes before that of the heartbeat");
         assert_eq!(link.edge.take_heartbeats(), 1, "the next is answered at the edge again");
         link.feed(&format!("{REGISTER}\nx\n"));
-        assert_eq!(link.words(), ["Register", "Refused"], "and before an error");
+        assert_eq!(link.take_summary(), ["Register", "Refused"], "and before an error");
         link.feed(&format!("{REGISTER}\n{{\"type\":\"x\"}}\n"));
-        assert_eq!(link.words(), ["Register", "Ignored"]);
+        assert_eq!(link.take_summary(), ["Register", "Ignored"]);
         let long = "x".repeat(crate::MAX_LINE_BYTES + 1);
         link.feed(&format!("{REGISTER}\n{long}\n"));
-        assert_eq!(link.words(), ["Close"]);
+        assert_eq!(link.take_summary(), ["Close"]);
         assert_eq!((link.edge.deadline(), link.edge.heap_bytes()), (None, 0));
-        let mut ours = Link::new(Edge::outbound(None));
+        let mut ours = LoanHarness::new(Edge::outbound(None));
         ours.feed(&format!("{REGISTER}\n"));
-        assert_eq!(ours.words(), ["Stray"], "on a link that this node opened");
+        assert_eq!(ours.take_summary(), ["Stray"], "on a link that this node opened");
     }
 
     fn request(dialect: Option<LoanForm>) -> Body {
@@ -441,7 +443,7 @@ mod tests {
         Body::LoanAnswer(Box::new(LoanAnswer::Rejected { master: Some(id("B")), reason: "high_load".to_owned() }))
     }
 
-    fn order(kind: MoveKind, dialect: Option<LoanForm>) -> Body {
+    fn move_command(kind: MoveKind, dialect: Option<LoanForm>) -> Body {
         let target = Some("10.0.0.1:8000".parse().unwrap());
         let target_id = Some(id("A"));
         let target_name = None;
@@ -458,7 +460,7 @@ mod tests {
 
     #[test]
     fn a_request_is_answered_in_the_form_in_which_it_came() {
-        for (line, mark, yes, no) in [
+        for (line, request_id, yes, no) in [
             (
                 r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A"}}"#,
                 Some("r"),
@@ -496,16 +498,16 @@ mod tests {
                 r#"{"task":"worker_response","status":"nack","master_uuid":"B"}"#,
             ),
         ] {
-            let mut link = Link::new(Edge::inbound());
+            let mut link = LoanHarness::new(Edge::inbound());
             link.feed(&format!("{line}\n"));
-            assert_eq!(link.words(), ["LoanRequest"], "{line}");
-            assert_eq!((link.say(mark, accept()).as_str(), link.say(mark, reject()).as_str()), (yes, no));
+            assert_eq!(link.take_summary(), ["LoanRequest"], "{line}");
+            assert_eq!((link.send(request_id, accept()).as_str(), link.send(request_id, reject()).as_str()), (yes, no));
         }
     }
 
     #[test]
     fn a_request_that_cannot_be_read_is_refused_in_the_form_in_which_it_came() {
-        for (line, mark, refusal) in [
+        for (line, request_id, refusal) in [
             (
                 r#"{"type":"request_help","request_id":"r","payload":{"master_id":[]}}"#,
                 Some("r"),
@@ -529,26 +531,26 @@ mod tests {
             ),
             (r#"{"task":"worker_request"}"#, None, r#"{"response":"unavailable"}"#),
         ] {
-            let mut link = Link::new(Edge::inbound());
+            let mut link = LoanHarness::new(Edge::inbound());
             link.feed(&format!(
                 "{line}
 "
             ));
-            let Some(Decoded::Ignored { refusal: Some(answer), .. }) = link.heard.first() else {
-                panic!("{line}: {:?}", link.heard)
+            let Some(Decoded::Ignored { refusal: Some(answer), .. }) = link.delivered.first() else {
+                panic!("{line}: {:?}", link.delivered)
             };
-            assert_eq!(answer.id.as_ref().map(RequestId::as_str), mark, "{line}");
+            assert_eq!(answer.id.as_ref().map(RequestId::as_str), request_id, "{line}");
             let body = answer.body.clone();
-            assert_eq!(link.say(mark, body), refusal, "{line}");
-            let mut ours = Link::new(Edge::outbound(None));
+            assert_eq!(link.send(request_id, body), refusal, "{line}");
+            let mut ours = LoanHarness::new(Edge::outbound(None));
             ours.feed(&format!("{line}\n"));
             assert_eq!(
-                (ours.words(), ours.out.len()),
+                (ours.take_summary(), ours.out.len()),
                 (vec!["Stray".to_owned()], 0),
                 "nobody answers on a link of his own"
             );
         }
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         for line in [
             r#"{"type":"request_help","type":"x"}"#,
             r#"{"type":"notify_worker_returned"}"#,
@@ -556,20 +558,20 @@ mod tests {
         ] {
             link.feed(&format!("{line}\n"));
         }
-        assert_eq!(link.heard.len(), 3);
+        assert_eq!(link.delivered.len(), 3);
         assert!(
-            link.heard.iter().all(|heard| matches!(heard, Decoded::Ignored { refusal: None, .. })),
+            link.delivered.iter().all(|delivered| matches!(delivered, Decoded::Ignored { refusal: None, .. })),
             "{:?}",
-            link.heard
+            link.delivered
         );
     }
 
     #[test]
-    fn an_answer_that_cannot_be_read_is_told_from_what_is_none() {
-        let mut link = Link::new(Edge::outbound(None));
+    fn an_unreadable_answer_is_distinguished_from_a_non_answer() {
+        let mut link = LoanHarness::new(Edge::outbound(None));
         let mut wrong = |line: &str| {
             link.feed(&format!("{line}\n"));
-            match link.heard.pop() {
+            match link.delivered.pop() {
                 Some(Decoded::Stray { wrong, .. }) => wrong,
                 other => panic!("{line}: {other:?}"),
             }
@@ -590,14 +592,14 @@ mod tests {
     }
 
     #[test]
-    fn who_speaks_first_does_so_in_the_form_that_it_was_told() {
+    fn the_first_message_uses_the_configured_form() {
         let older = r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":{"ip":"10.0.0.1","port":8000,"needed":2},"WORKERS_NEEDED":2,"SERVER_UUID":"A"}"#;
         let envelope = r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A","current_load":150,"capacity":100,"workers_needed":2,"master_address":"10.0.0.1:8000","master_host":"10.0.0.1","master_port":8000,"host":"10.0.0.1","port":8000,"master_uuid":"A","MASTER_ID":"A","CURRENT_LOAD":150,"CAPACITY":100,"WORKERS_NEEDED":2,"MASTER_ADDRESS":"10.0.0.1:8000"}}"#;
         let old = Some(Dialect::Gen2025_2);
         let new = Some(Dialect::Gen2026_1);
         let older_form = Some(LoanForm::Older);
         let newer_form = Some(LoanForm::Envelope);
-        for (told, named, said) in [
+        for (opened_as, named, output) in [
             (None, None, envelope),
             (Some(Dialect::Native), None, envelope),
             (old, None, older),
@@ -605,52 +607,58 @@ mod tests {
             (new, older_form, older),
             (None, older_form, older),
         ] {
-            assert_eq!(Link::new(Edge::outbound(told)).say(Some("r"), request(named)), said, "{told:?} {named:?}");
+            assert_eq!(
+                LoanHarness::new(Edge::outbound(opened_as)).send(Some("r"), request(named)),
+                output,
+                "{opened_as:?} {named:?}"
+            );
         }
-        // If the envelope gets no answer, the same link is asked in the other form. The form of the answer is
-        // remembered.
-        let mut link = Link::new(Edge::outbound(None));
-        assert_eq!(link.say(Some("r"), request(None)), envelope);
-        assert_eq!(link.say(Some("r"), request(older_form)), older);
+        // If the envelope gets no answer, the request is repeated on the same link in the other form. The form of the
+        // answer is remembered.
+        let mut link = LoanHarness::new(Edge::outbound(None));
+        assert_eq!(link.send(Some("r"), request(None)), envelope);
+        assert_eq!(link.send(Some("r"), request(older_form)), older);
         assert_eq!(link.edge.spoken(), None);
         link.feed("{\"SERVER_UUID\":\"B\",\"RESPONSE\":\"UNAVAILABLE\"}\n");
-        assert_eq!((link.words(), link.edge.spoken()), (vec!["LoanAnswer".to_owned()], old));
-        assert_eq!(link.say(Some("r"), request(None)), older);
+        assert_eq!((link.take_summary(), link.edge.spoken()), (vec!["LoanAnswer".to_owned()], old));
+        assert_eq!(link.send(Some("r"), request(None)), older);
         let release = Release { master: Some(id("A")), workers: vec![id("W")] };
-        let said = Link::new(Edge::outbound(None)).say(Some("r"), Body::Release(Box::new(release)));
-        assert_eq!(said, r#"{"SERVER_UUID":"A","TASK":"COMMAND_RELEASE","WORKERS_UUID":["W"]}"#);
+        let output = LoanHarness::new(Edge::outbound(None)).send(Some("r"), Body::Release(Box::new(release)));
+        assert_eq!(output, r#"{"SERVER_UUID":"A","TASK":"COMMAND_RELEASE","WORKERS_UUID":["W"]}"#);
         let completed = ReleaseAnswer { master: Some(id("B")), workers: vec![id("W")], completed: true };
-        let said = Link::new(Edge::outbound(None)).say(None, Body::ReleaseAnswer(Box::new(completed)));
-        assert_eq!(said, r#"{"SERVER_UUID":"B","RESPONSE":"RELEASE_COMPLETED","WORKERS_UUID":["W"]}"#);
+        let output = LoanHarness::new(Edge::outbound(None)).send(None, Body::ReleaseAnswer(Box::new(completed)));
+        assert_eq!(output, r#"{"SERVER_UUID":"B","RESPONSE":"RELEASE_COMPLETED","WORKERS_UUID":["W"]}"#);
     }
 
     #[test]
-    fn an_order_has_the_form_that_it_names_or_that_its_worker_has_shown() {
+    fn a_move_command_uses_its_own_form_or_that_of_the_worker() {
         let redirect = r#"{"type":"command_redirect","request_id":"r","payload":{"new_master_address":"10.0.0.1:8000","new_master_host":"10.0.0.1","new_master_port":8000,"new_master_id":"A","new_master_uuid":"A","NEW_MASTER_ADDRESS":"10.0.0.1:8000","NEW_MASTER_HOST":"10.0.0.1","NEW_MASTER_PORT":8000}}"#;
         let release = r#"{"type":"command_release","request_id":"r","payload":{"original_master_address":"10.0.0.1:8000","return_to_master_host":"10.0.0.1","return_to_master_port":8000,"original_master_id":"A","original_master_uuid":"A","ORIGINAL_MASTER_ADDRESS":"10.0.0.1:8000","RETURN_TO_MASTER_HOST":"10.0.0.1","RETURN_TO_MASTER_PORT":8000}}"#;
         let old = Some(LoanForm::Older);
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{ALIVE}\n"));
-        let mut say = |kind, dialect| link.say(Some("r"), order(kind, dialect));
+        let mut send = |kind, dialect| link.send(Some("r"), move_command(kind, dialect));
         assert_eq!(
-            say(MoveKind::Redirect, old),
+            send(MoveKind::Redirect, old),
             r#"{"TASK":"REDIRECT","SERVER_REDIRECT":{"ip":"10.0.0.1","port":8000}}"#
         );
-        assert_eq!(say(MoveKind::Return, old), r#"{"TASK":"RETURN","SERVER_RETURN":{"ip":"10.0.0.1","port":8000}}"#);
-        // A master that has used the form of the drafts gets its orders in that form.
+        assert_eq!(send(MoveKind::Return, old), r#"{"TASK":"RETURN","SERVER_RETURN":{"ip":"10.0.0.1","port":8000}}"#);
+        // A master that has used the draft form gets its commands in that form.
         for lower in [false, true] {
-            let mut link = Link::new(Edge::inbound());
+            let mut link = LoanHarness::new(Edge::inbound());
             let ask = r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":5}"#;
             link.feed(&format!("{}\n{ALIVE}\n", if lower { ask.to_ascii_lowercase() } else { ask.to_owned() }));
-            let mut said = |kind| {
-                let said = link.say(Some("r"), order(kind, old));
-                let Ok(Message { body: Body::Move(read), .. }) = decode(said.as_bytes()) else { panic!("{said}") };
-                let Body::Move(order) = order(kind, old) else { panic!() };
-                assert_eq!((read.kind, read.target), (kind, order.target), "{said}");
-                said
+            let mut output_for = |kind| {
+                let output_for = link.send(Some("r"), move_command(kind, old));
+                let Ok(Message { body: Body::Move(read), .. }) = decode(output_for.as_bytes()) else {
+                    panic!("{output_for}")
+                };
+                let Body::Move(command) = move_command(kind, old) else { panic!() };
+                assert_eq!((read.kind, read.target), (kind, command.target), "{output_for}");
+                output_for
             };
-            let go = said(MoveKind::Redirect);
-            let back = said(MoveKind::Return);
+            let go = output_for(MoveKind::Redirect);
+            let back = output_for(MoveKind::Return);
             if lower {
                 assert_eq!(
                     go,
@@ -664,13 +672,13 @@ mod tests {
                 assert_eq!(back, format!(r#"{{"TASK":"RETURN","TARGET_MASTER":{to},"HOME_MASTER":{to}}}"#));
             }
         }
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{ALIVE}\n"));
-        assert_eq!(link.say(Some("r"), order(MoveKind::Redirect, None)), redirect);
-        assert_eq!(link.say(Some("r"), order(MoveKind::Return, Some(LoanForm::Envelope))), release);
-        let mut upper = Link::new(Edge::inbound());
+        assert_eq!(link.send(Some("r"), move_command(MoveKind::Redirect, None)), redirect);
+        assert_eq!(link.send(Some("r"), move_command(MoveKind::Return, Some(LoanForm::Envelope))), release);
+        let mut upper = LoanHarness::new(Edge::inbound());
         upper.feed("{\"TYPE\":\"REGISTER_TEMPORARY_WORKER\",\"PAYLOAD\":{\"WORKER_ID\":\"W\"}}\n").wait(250);
-        assert!(upper.say(Some("r"), order(MoveKind::Return, None)).starts_with(
+        assert!(upper.send(Some("r"), move_command(MoveKind::Return, None)).starts_with(
             r#"{"TYPE":"COMMAND_RELEASE","REQUEST_ID":"r","PAYLOAD":{"ORIGINAL_MASTER_ADDRESS":"10.0.0.1:8000""#
         ));
         // Native fields are never lost.
@@ -682,34 +690,37 @@ mod tests {
             stay: None,
             grace: None,
         };
-        let Body::Move(order) = order(MoveKind::Redirect, old) else { panic!() };
-        let said = link.say(None, Body::Move(Box::new(WorkerMove { native: Some(native), ..*order })));
+        let Body::Move(command) = move_command(MoveKind::Redirect, old) else { panic!() };
+        let output_for = link.send(None, Body::Move(Box::new(WorkerMove { native: Some(native), ..*command })));
         assert!(
-            said.starts_with(r#"{"type":"command_redirect","SERVER_ID":"A","OWNER":"B","EPOCH":[0,7],"payload""#),
-            "{said}"
+            output_for.starts_with(r#"{"type":"command_redirect","SERVER_ID":"A","OWNER":"B","EPOCH":[0,7],"payload""#),
+            "{output_for}"
         );
     }
 
     #[test]
-    fn an_acknowledgement_bears_the_mark_as_envelopes_do() {
+    fn an_ack_carries_the_request_id_under_the_envelope_key() {
         let ack = || Body::StatusAck(Box::new(StatusAck { worker: Some(id("W")), attempt: None }));
-        let mut link = Link::new(Edge::inbound());
+        let mut link = LoanHarness::new(Edge::inbound());
         link.feed(&format!("{REGISTER}\n")).wait(250);
-        assert_eq!(link.say(Some("r"), ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W","request_id":"r"}"#);
-        assert_eq!(link.say(Some("r"), Body::NoTask), r#"{"TASK":"NO_TASK"}"#);
-        assert_eq!(link.say(None, ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W"}"#);
-        let mut upper = Link::new(Edge::inbound());
+        assert_eq!(link.send(Some("r"), ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W","request_id":"r"}"#);
+        assert_eq!(link.send(Some("r"), Body::NoTask), r#"{"TASK":"NO_TASK"}"#);
+        assert_eq!(link.send(None, ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W"}"#);
+        let mut upper = LoanHarness::new(Edge::inbound());
         upper.feed("{\"TYPE\":\"NOTIFY_WORKER_RETURNED\",\"REQUEST_ID\":\"r\",\"PAYLOAD\":{\"WORKER_ID\":\"W\"}}\n");
-        assert_eq!(upper.say(Some("r"), ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W","REQUEST_ID":"r"}"#);
-        let mut lower = Link::new(Edge::inbound());
+        assert_eq!(upper.send(Some("r"), ack()), r#"{"STATUS":"ACK","WORKER_UUID":"W","REQUEST_ID":"r"}"#);
+        let mut lower = LoanHarness::new(Edge::inbound());
         lower.feed("{\"worker\":\"alive\",\"worker_uuid\":\"W\"}\n").feed(&format!("{REGISTER}\n")).wait(250);
-        assert_eq!(lower.say(Some("r"), ack()), r#"{"status":"ack","worker_uuid":"W","request_id":"r"}"#);
+        assert_eq!(lower.send(Some("r"), ack()), r#"{"status":"ack","worker_uuid":"W","request_id":"r"}"#);
         // On a link without envelopes, the request ID has the native key.
-        assert_eq!(Link::new(Edge::inbound()).say(Some("r"), ack()), r#"{"STATUS":"ACK","ID":"r","WORKER_UUID":"W"}"#);
+        assert_eq!(
+            LoanHarness::new(Edge::inbound()).send(Some("r"), ack()),
+            r#"{"STATUS":"ACK","ID":"r","WORKER_UUID":"W"}"#
+        );
     }
 
     #[test]
-    fn who_may_say_what_on_which_link() {
+    fn loan_messages_are_accepted_according_to_link_direction() {
         let lines = [
             ("LoanRequest", r#"{"type":"request_help","payload":{"master_id":"A"}}"#),
             ("LoanAnswer", r#"{"type":"response_rejected","payload":{"reason":"refused"}}"#),
@@ -722,8 +733,8 @@ mod tests {
         ];
         let hears = |edge: fn() -> Edge| -> Vec<&str> {
             let understood = |(kind, line): &(&'static str, &str)| {
-                let mut link = Link::new(edge());
-                (link.feed(&format!("{line}\n")).words() == [*kind]).then_some(*kind)
+                let mut link = LoanHarness::new(edge());
+                (link.feed(&format!("{line}\n")).take_summary() == [*kind]).then_some(*kind)
             };
             lines.iter().filter_map(understood).collect()
         };
@@ -748,16 +759,18 @@ mod tests {
             edge
         };
         assert_eq!(hears(told), all);
-        // No error answers any of these lines.
+        // None of these lines is answered with an error.
         for (_, line) in lines {
-            for mut link in [Link::new(Edge::inbound()), Link::new(Edge::outbound(None)), Link::new(works())] {
+            for mut link in
+                [LoanHarness::new(Edge::inbound()), LoanHarness::new(Edge::outbound(None)), LoanHarness::new(works())]
+            {
                 assert_eq!(link.feed(&format!("{line}\n")).out, b"", "{line}");
             }
         }
     }
 
     #[test]
-    fn a_borrowed_worker_of_ours_says_whose_it_is_where_envelopes_are_not_known() {
+    fn a_lent_worker_names_its_lender_in_dialects_without_envelopes() {
         let registration = Registration {
             worker: id("W"),
             home: Some("10.0.0.2:8000".parse().unwrap()),
@@ -765,27 +778,28 @@ mod tests {
             listens: None,
             wants_ack: true,
         };
-        let said =
-            |told| Link::new(Edge::outbound(told)).say(Some("r"), Body::Register(Box::new(registration.clone())));
-        assert_eq!(said(Some(Dialect::Gen2025_2)), r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"B"}"#);
+        let output = |opened_as| {
+            LoanHarness::new(Edge::outbound(opened_as)).send(Some("r"), Body::Register(Box::new(registration.clone())))
+        };
+        assert_eq!(output(Some(Dialect::Gen2025_2)), r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"B"}"#);
         assert_eq!(
-            said(None),
+            output(None),
             r#"{"type":"register_temporary_worker","request_id":"r","payload":{"worker_id":"W","worker_uuid":"W","original_master_address":"10.0.0.2:8000","original_master_id":"B","WORKER_ID":"W","ORIGINAL_MASTER_ADDRESS":"10.0.0.2:8000"}}"#
         );
-        // The answers of a foreign master to a registration are read as usual.
-        let mut link = Link::new(Edge::outbound(None));
-        link.say(Some("r"), Body::Register(Box::new(registration)));
+        // The answers of a third-party master to a registration are read as usual.
+        let mut link = LoanHarness::new(Edge::outbound(None));
+        link.send(Some("r"), Body::Register(Box::new(registration)));
         link.feed("{\"STATUS\":\"ACK\",\"WORKER_UUID\":\"W\",\"request_id\":\"r\"}\n{\"TASK\":\"QUERY\",\"USER\":1}\n{\"TASK\":\"NO_TASK\"}\n");
-        assert_eq!(link.words(), ["StatusAck", "Query", "NoTask"]);
+        assert_eq!(link.take_summary(), ["StatusAck", "Query", "NoTask"]);
     }
 
     proptest! {
         #[test]
-        fn an_order_and_a_registration_say_the_same_in_upper_case(order in worker_move(), comer in registration()) {
-            for body in [Body::Move(Box::new(WorkerMove { registers: order.kind == MoveKind::Redirect, dialect: None, native: None, ..order })), Body::Register(Box::new(comer))] {
+        fn move_commands_and_registrations_round_trip_in_upper_case(command in worker_move(), registered in registration()) {
+            for body in [Body::Move(Box::new(WorkerMove { registers: command.kind == MoveKind::Redirect, dialect: None, native: None, ..command })), Body::Register(Box::new(registered))] {
                 let message = Message { id: RequestId::new("r\\\"x"), body };
                 let mut out = Vec::new();
-                let known = Known { shown: Some(LoanForm::UpperEnvelope), told: None, cycle: None };
+                let known = KnownForms { observed: Some(LoanForm::UpperEnvelope), opened_as: None, cycle: None };
                 render(&message, known, &mut out);
                 prop_assert!(out.starts_with(br#"{"TYPE":""#), "{}", String::from_utf8_lossy(&out));
                 prop_assert_eq!(decode(&out), Ok(message), "{}", String::from_utf8_lossy(&out));

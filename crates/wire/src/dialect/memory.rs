@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::Dialect;
 use crate::{Address, MAX_DIALECTS};
 
-/// Remembers which dialect the peer at each address speaks. The operator tells it with `--peer host:port,dialect=NAME`,
-/// or this node finds out.
+/// Remembers which dialect the peer at each address speaks. It is either configured with
+/// `--peer host:port,dialect=NAME` or detected.
 ///
-/// If the operator has not told the dialect, each connection opens with the universal heartbeat, which every generation
-/// understands. So a native node that replaces an older program at the same address is recognised at once. Only a peer
-/// that does not answer the universal heartbeat gets other forms:
+/// If no dialect is configured, each connection opens with the universal heartbeat, which every generation understands.
+/// So a native node that replaces an older program at the same address is recognised immediately. Other forms are tried
+/// only on a peer that does not answer the universal heartbeat:
 ///
 /// ```text
 ///             unanswered               unanswered                  unanswered
@@ -24,125 +24,132 @@ use crate::{Address, MAX_DIALECTS};
 /// rejects the form.
 #[derive(Clone, Debug, Default)]
 pub struct DialectMemory {
-    entries: BTreeMap<Address, Entry>,
+    entries: BTreeMap<Address, DialectEntry>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Entry {
-    told: Option<Dialect>,
-    found: Option<Dialect>,
-    stage: Stage,
+struct DialectEntry {
+    configured: Option<Dialect>,
+    detected: Option<Dialect>,
+    stage: DetectionStage,
 }
 
-/// Which form the next connection opens with.
+/// The progress of dialect detection, which determines the heartbeat that opens the next connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
+enum DetectionStage {
     /// The universal heartbeat, or the native one if the peer is known to be native.
     #[default]
     Universal,
-    /// This dialect, because the peer did not answer other forms.
+    /// Try this dialect, because the peer did not answer other forms.
     Trying(Dialect),
-    /// The universal heartbeat once more. The peer did not answer it before, but it answered this dialect.
+    /// The peer answered this dialect but not the universal heartbeat, which gets one more try.
     Proved(Dialect),
-    /// This dialect. The peer has refused the universal heartbeat both before and after it answered this dialect.
+    /// Always use this dialect. The peer refused the universal heartbeat both before and after it answered this
+    /// dialect.
     Strict(Dialect),
 }
 
 impl DialectMemory {
-    /// Notes which dialect the operator says the peer speaks. Nothing that this node finds out later changes it.
+    /// Records the dialect that the operator configured for the peer. Detection never overrides it.
     pub fn tell(&mut self, address: &Address, dialect: Dialect) {
-        self.entries.entry(address.clone()).or_default().told = Some(dialect);
+        self.entries.entry(address.clone()).or_default().configured = Some(dialect);
     }
 
-    /// Whether the operator has said that the peer speaks one of the course's generations.
+    /// Whether the peer is configured as one of the course's generations.
     #[doc(hidden)]
-    pub fn is_told_course(&self, address: &Address) -> bool {
-        self.entries.get(address).and_then(|entry| entry.told).is_some_and(|told| told != Dialect::Native)
+    pub fn is_configured_course(&self, address: &Address) -> bool {
+        self.entries
+            .get(address)
+            .and_then(|entry| entry.configured)
+            .is_some_and(|configured| configured != Dialect::Native)
     }
 
-    /// Notes which dialect the peer has shown to speak. Returns whether this is new, and so worth storing.
+    /// Records the dialect that the peer was seen to use. Returns whether it is new, and so worth storing.
     pub fn learn(&mut self, address: &Address, dialect: Dialect) -> bool {
         let Some(entry) = self.entry(address) else { return false };
         entry.stage = match entry.stage {
-            _ if dialect == Dialect::Native => Stage::Universal,
-            Stage::Trying(tried) => Stage::Proved(tried),
+            _ if dialect == Dialect::Native => DetectionStage::Universal,
+            DetectionStage::Trying(tried) => DetectionStage::Proved(tried),
             stage => stage,
         };
         // 2025/2 and 2026/1 have the same heartbeats. A peer that was found to speak 2025/2 keeps that dialect.
-        let alike = entry.found == Some(Dialect::Gen2025_2) && dialect == Dialect::Gen2026_1;
-        let news = entry.found != Some(dialect) && !alike;
-        if news {
-            entry.found = Some(dialect);
+        let is_ambiguous = entry.detected == Some(Dialect::Gen2025_2) && dialect == Dialect::Gen2026_1;
+        let is_new = entry.detected != Some(dialect) && !is_ambiguous;
+        if is_new {
+            entry.detected = Some(dialect);
         }
-        news
+        is_new
     }
 
     /// The dialect with which to open the next connection to this address. `None` means the universal heartbeat.
     ///
-    /// A foreign peer gets `None` even if its dialect was found out, as long as it answers the universal heartbeat.
+    /// A third-party peer gets `None` even if its dialect was found out, as long as it answers the universal heartbeat.
     pub fn get(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;
-        let found = match entry.stage {
-            Stage::Trying(dialect) | Stage::Strict(dialect) => Some(dialect),
-            Stage::Universal | Stage::Proved(_) => entry.found.filter(|found| *found == Dialect::Native),
+        let detected = match entry.stage {
+            DetectionStage::Trying(dialect) | DetectionStage::Strict(dialect) => Some(dialect),
+            DetectionStage::Universal | DetectionStage::Proved(_) => {
+                entry.detected.filter(|detected| *detected == Dialect::Native)
+            }
         };
-        entry.told.or(found)
+        entry.configured.or(detected)
     }
 
-    /// Like [`DialectMemory::get`], but never a form that is only being tried. For connections that carry more than
-    /// heartbeats.
+    /// Like [`DialectMemory::get`], but never returns a dialect that is only being probed. Use this for connections
+    /// that carry more than heartbeats.
     ///
-    /// A port forwarder accepts and closes connections while its node is down, just as a strict program does. A worker
-    /// that used the tried form would count as a program of the classroom when its master is back.
+    /// While a node is down, a port forwarder in front of it accepts and closes connections just like a strict program.
+    /// A worker that used the probed dialect would be mistaken for a classroom program once its master came back.
     #[doc(hidden)]
     pub fn confirmed(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;
-        if matches!(entry.stage, Stage::Trying(_)) { entry.told } else { self.get(address) }
+        if matches!(entry.stage, DetectionStage::Trying(_)) { entry.configured } else { self.get(address) }
     }
 
-    /// Notes that the peer accepted a connection and closed it without an answer to the heartbeat.
+    /// Records that the peer accepted a connection, but closed it without answering the heartbeat.
     ///
     /// The heartbeat had the form that [`DialectMemory::get`] returned. The next connection tries another form, unless
-    /// the operator has told one.
+    /// a dialect is configured.
     pub fn unanswered(&mut self, address: &Address) {
         let Some(entry) = self.entry(address) else { return };
-        let native = entry.found == Some(Dialect::Native);
+        let native = entry.detected == Some(Dialect::Native);
         entry.stage = match entry.stage {
             // Another program may have replaced the native node, so forget the dialect.
-            Stage::Universal if native => {
-                entry.found = None;
-                Stage::Universal
+            DetectionStage::Universal if native => {
+                entry.detected = None;
+                DetectionStage::Universal
             }
-            Stage::Universal => Stage::Trying(Dialect::Seed),
+            DetectionStage::Universal => DetectionStage::Trying(Dialect::Seed),
             // 2025/2 and 2026/1 have the same heartbeat, so one try covers both.
-            Stage::Trying(Dialect::Seed) => Stage::Trying(Dialect::Gen2026_1),
-            Stage::Trying(_) | Stage::Strict(_) => Stage::Universal,
-            Stage::Proved(dialect) => Stage::Strict(dialect),
+            DetectionStage::Trying(Dialect::Seed) => DetectionStage::Trying(Dialect::Gen2026_1),
+            DetectionStage::Trying(_) | DetectionStage::Strict(_) => DetectionStage::Universal,
+            DetectionStage::Proved(dialect) => DetectionStage::Strict(dialect),
         };
     }
 
-    /// Notes that no connection could be made. The last heartbeat may have been unanswered only because the peer was
-    /// ending, so the search for a form starts again.
+    /// Records a failure to connect, and restarts detection: the last heartbeat may have gone unanswered only because
+    /// the peer was shutting down.
     #[doc(hidden)]
-    pub fn unreachable(&mut self, address: &Address) {
-        if let Some(entry) = self.entries.get_mut(address).filter(|entry| matches!(entry.stage, Stage::Trying(_))) {
-            entry.stage = Stage::Universal;
+    pub fn on_unreachable(&mut self, address: &Address) {
+        if let Some(entry) =
+            self.entries.get_mut(address).filter(|entry| matches!(entry.stage, DetectionStage::Trying(_)))
+        {
+            entry.stage = DetectionStage::Universal;
         }
     }
 
-    /// The entry of an address, created if necessary. `None` if the operator has told its dialect, or if it is new
-    /// and there are already [`MAX_DIALECTS`] others.
-    fn entry(&mut self, address: &Address) -> Option<&mut Entry> {
+    /// The entry for an address, created if necessary. `None` if its dialect is configured, or if it is new and there
+    /// are already [`MAX_DIALECTS`] entries.
+    fn entry(&mut self, address: &Address) -> Option<&mut DialectEntry> {
         if self.entries.len() >= MAX_DIALECTS && !self.entries.contains_key(address) {
             return None;
         }
-        Some(self.entries.entry(address.clone()).or_default()).filter(|entry| entry.told.is_none())
+        Some(self.entries.entry(address.clone()).or_default()).filter(|entry| entry.configured.is_none())
     }
 
-    /// The dialects that this node has found out, sorted by address, for storing. The operator tells the others again
-    /// at each start.
+    /// The detected dialects, sorted by address, for storing. Configured ones are supplied again at each start.
     pub fn known(&self) -> impl Iterator<Item = (&Address, Dialect)> {
-        self.entries.iter().filter_map(|(address, entry)| Some((address, entry.found?)))
+        self.entries.iter().filter_map(|(address, entry)| Some((address, entry.detected?)))
     }
 }
 
@@ -155,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_told_is_never_given_up() {
+    fn a_configured_dialect_is_never_overridden() {
         let mut memory = DialectMemory::default();
         memory.tell(&address(), Dialect::Gen2025_2);
         assert!(!memory.learn(&address(), Dialect::Native));
@@ -167,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_that_both_speak_do_not_hide_who_has_spoken_2025_2() {
+    fn ambiguous_heartbeats_do_not_override_a_detected_2025_2() {
         let mut memory = DialectMemory::default();
         assert!(memory.learn(&address(), Dialect::Gen2026_1));
         assert!(memory.learn(&address(), Dialect::Gen2025_2));
@@ -181,7 +188,7 @@ mod tests {
         let mut memory = DialectMemory::default();
         memory.unanswered(&address());
         assert_eq!(memory.get(&address()), Some(Dialect::Seed));
-        memory.unreachable(&address());
+        memory.on_unreachable(&address());
         assert_eq!(memory.get(&address()), None);
     }
 

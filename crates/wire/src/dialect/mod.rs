@@ -1,7 +1,7 @@
-//! The edge: a state machine for each link that turns bytes into messages and messages into bytes. It does no I/O
+//! The *edge* is the codec of one link: a state machine that converts between bytes and messages. It does no I/O
 //! itself.
 //!
-//! Other programs in the classroom speak older generations of the protocol, such as 2025/2 and 2026/1. The edge finds
+//! Other programs in the classroom speak older generations of the protocol, such as 2025/2 and 2026/1. The codec finds
 //! out which form the other side understands, and answers in that form.
 
 mod cycle;
@@ -9,24 +9,24 @@ mod edge;
 mod error_counts;
 mod gen2025_2;
 pub(super) mod gen2026_1;
+mod key_case;
 mod loans;
 mod memory;
 mod native;
-pub(super) mod opening;
 mod seed;
-mod spelling;
+pub(super) mod sniff;
 
-pub use edge::{Edge, Probe};
+pub use edge::{Edge, PeerProbe};
 pub use error_counts::ErrorCounts;
 pub use memory::DialectMemory;
-pub use opening::Opening;
+pub use sniff::SniffedProtocol;
 
 use super::{Body, Message, ServerId};
 use crate::declaration::declare::words;
 
 words! {
-    /// A generation of the protocol, as far as its heartbeats and their answers differ from those of others.
-    /// Its word names it in `--peer host:port,dialect=NAME`, in `HELLO` and in the store.
+    /// A generation of the protocol, distinguished by its heartbeats and their answers. Its name is used in
+    /// `--peer host:port,dialect=NAME`, in `HELLO` and in the store.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum Dialect of "the name of a dialect" {
         /// `native`: the form of this project. `SERVER_ID` with `NAME`, `ADDRESS`, `ROLE`, `GROUP` and the load.
@@ -40,44 +40,44 @@ words! {
     }
 }
 
-/// What the edge asks its caller to do.
+/// The result of decoding: an action for the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded {
     /// Hand this message to the core.
     Message(Message),
     /// The error answer for an invalid line that came right after a registration. It must be written after the answer
-    /// to that, so the edge leaves it to the [`super::Session`].
+    /// to that, so the codec leaves it to the [`super::Session`].
     Refused(Box<Message>),
-    /// A line that this node cannot use as an answer, on a link that this node opened. Tell the core, which reports it
-    /// to people. Send no answer.
+    /// A line on an outbound link that is not a usable answer. Pass it to the core, which logs it, and send no answer.
     Stray {
         /// The beginning of the line: at most [`super::MAX_QUOTE`] characters, without control characters.
         line: String,
-        /// What is wrong with the line, if it is an answer or no JSON object.
+        /// Why the line is invalid, if it is an answer or not a JSON object.
         wrong: Option<&'static str>,
     },
-    /// An invalid or unknown line on an accepted link, which the edge answers only if a person may have typed it. Tell
-    /// the core as its `Input::Ignored`.
+    /// An invalid or unknown line on an accepted link, which the codec answers only if it looks hand-typed. Pass it to
+    /// the core as `Input::Ignored`.
     Ignored {
-        /// What is wrong with the line, for people.
+        /// What is wrong with the line, for display.
         why: &'static str,
         /// The beginning of the line: at most [`super::MAX_QUOTE`] characters, without control characters.
         line: String,
-        /// A refusal to send after all, if the line clearly asks for workers. The core adds the ID of this node.
+        /// A refusal to send anyway, if the line is clearly a request for workers. The core adds this node's id.
         refusal: Option<Box<Message>>,
     },
-    /// Send what is queued, then close the connection. Read nothing more from it.
+    /// Flush the queued output and close the connection, without reading any more.
     Close(CloseReason),
 }
 
-/// Why the edge wants a connection closed.
+/// Why the codec wants a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CloseReason {
     /// A line is longer than the limit. An error answer is queued.
     LineTooLong,
-    /// A line was begun but not ended in time. An error answer is queued.
+    /// A line was not completed in time. An error answer is queued.
     LineTooSlow,
-    /// The other side speaks HTTP, which an edge does not serve. If it opened the connection, a 501 answer is queued.
+    /// The peer speaks HTTP, which this codec does not serve. If the peer opened the connection, a 501 answer is
+    /// queued.
     Http,
     /// The first bytes looked like the beginning of HTTP, and then nothing more came.
     HeadTooSlow,
@@ -86,7 +86,7 @@ pub enum CloseReason {
     Tls,
 }
 
-/// Answers that are written once and shared by all edges of a node.
+/// Pre-encoded answers, shared by all links of a node.
 #[derive(Clone, Debug)]
 pub struct Prepared {
     /// The answer to the bare heartbeat, newline included.
@@ -97,7 +97,7 @@ impl Prepared {
     /// Prepares the answers of the node with this ID.
     pub fn new(server_id: &ServerId) -> Prepared {
         let mut bare_heartbeat = Vec::new();
-        seed::alive(server_id, None, &mut bare_heartbeat);
+        seed::heartbeat_answer(server_id, None, &mut bare_heartbeat);
         Prepared { bare_heartbeat }
     }
 

@@ -1,13 +1,14 @@
-//! The seed dialect: `{"TASK":"HEARTBEAT"}`, answered with `SERVER_ID` and nothing else.
+//! The *seed* dialect, the simplest form of the protocol: a bare `{"TASK":"HEARTBEAT"}`, answered with only
+//! `SERVER_ID`.
 
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{RequestId, ServerId};
 
-/// The bare heartbeat, newline included, exactly as this project writes it, and as Python's `json.dumps` does.
+/// The exact bytes of a bare heartbeat, as written by this program and by Python's `json.dumps`.
 const COMPACT: &[u8; 21] = b"{\"TASK\":\"HEARTBEAT\"}\n";
 const SPACED: &[u8; 22] = b"{\"TASK\": \"HEARTBEAT\"}\n";
 
-/// Takes the bare heartbeats at the front of `input`, and counts them. `input` must begin with a new line.
+/// Consumes and counts the bare heartbeats at the front of `input`, which must be at the start of a line.
 pub(super) fn take_bare(input: &mut &[u8]) -> usize {
     let mut count = 0;
     let mut rest = *input;
@@ -57,8 +58,8 @@ pub(super) fn heartbeat(out: &mut Vec<u8>) {
 }
 
 /// Appends the answer to a heartbeat. It repeats the request ID, if there is one.
-pub(super) fn alive(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    let line = Object::begin(out).text("TASK", "HEARTBEAT").text("RESPONSE", "ALIVE").id(id);
+pub(super) fn heartbeat_answer(server_id: &ServerId, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    let line = ObjectWriter::begin(out).text("TASK", "HEARTBEAT").text("RESPONSE", "ALIVE").id(id);
     line.text("SERVER_ID", server_id.as_str()).end();
 }
 

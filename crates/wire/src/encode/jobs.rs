@@ -1,9 +1,9 @@
-//! Writes how the tasks about jobs are used.
+//! Writes the usage help for the job tasks.
 
-use super::object::Object;
+use super::object::ObjectWriter;
 use crate::JobTask;
 
-/// How to use a task: one sentence, and an example to type.
+/// Returns a task's usage text and an example request.
 fn usage(task: JobTask) -> (&'static str, &'static str) {
     match task {
         JobTask::Submit => (
@@ -31,8 +31,8 @@ fn usage(task: JobTask) -> (&'static str, &'static str) {
     }
 }
 
-impl<'o> Object<'o> {
-    pub(super) fn usage(self, task: JobTask) -> Object<'o> {
+impl<'o> ObjectWriter<'o> {
+    pub(super) fn usage(self, task: JobTask) -> ObjectWriter<'o> {
         let (usage, example) = usage(task);
         self.text("USAGE", usage).text("EXAMPLE", example)
     }

@@ -15,23 +15,23 @@ mod report;
 #[cfg(test)]
 pub(super) mod tests;
 
-pub use object::{Object, push_number};
+pub use object::{ObjectWriter, push_number};
 pub(super) use object::{push_decimal, push_text, push_thousandths};
 pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::write_declared;
 use super::{Body, Message, Proof, RequestId};
-use crate::cause::Extra;
-use crate::declaration::declare::{Choice, Codec, Declared, PAGE_END, Plain};
-use crate::needs::Stock;
+use crate::cause::ExtraKeys;
+use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, TaggedEnum};
+use crate::needs::WorkerResources;
 
-/// The most bytes of `NON_VOTERS` with one entry.
-const NON_VOTER_ROOM: usize = 4096;
+/// The maximum size of `NON_VOTERS` with one entry, in bytes.
+const NON_VOTER_RESERVE: usize = 4096;
 
 /// Appends `message` as a line in native form, newline included.
 ///
-/// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the
-/// line says `MORE`. A sentence for people is cut as well, but the line does not say so.
+/// If the line would exceed [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and `MORE` is set.
+/// Human-readable texts are truncated too, without any marker.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
     encode_body(&message.body, message.id.as_ref(), out);
 }
@@ -43,27 +43,27 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
         Body::HeartbeatAnswer(answer) => {
             let line = response("HEARTBEAT", "ALIVE", id, out);
             match &answer.presence {
-                Some(presence) => line.all(presence).end(),
+                Some(presence) => line.flatten(presence).end(),
                 None => line.text("SERVER_ID", answer.server_id.as_str()).end(),
             }
         }
-        Body::Event(event) => put_request("EVENTS", event, id, out),
-        Body::Incident(incident) => put_request("EVENTS", incident, id, out),
+        Body::Event(event) => write_request("EVENTS", event, id, out),
+        Body::Incident(incident) => write_request("EVENTS", incident, id, out),
         Body::Error(error) => response(&error.task, "ERROR", id, out).error(error).end(),
 
         Body::Usage(task) => request(task.as_str(), id, out).end(),
         Body::UsageAnswer(task) => response(task.as_str(), "OK", id, out).usage(*task).end(),
         Body::JobAnswer(answer) => {
-            let line = Object::begin(out).text("TASK", answer.task.as_str());
-            line.constant("RESPONSE", "OK").id(id).all(&**answer).end();
+            let line = ObjectWriter::begin(out).text("TASK", answer.task.as_str());
+            line.constant("RESPONSE", "OK").id(id).flatten(&**answer).end();
         }
-        Body::JobOutput(output) => request("RESULT", id, out).text("EVENT", "OUTPUT").all(output).end(),
-        Body::Progress(progress) => request("RESULT", id, out).text("EVENT", "PROGRESS").all(progress).end(),
-        Body::OutputTaken(taken) => request("RESULT", id, out).text("EVENT", "TAKEN").all(taken).end(),
-        Body::Redirect(redirect) => response(&redirect.task, "REDIRECT", id, out).all(redirect).end(),
+        Body::JobOutput(output) => request("RESULT", id, out).text("EVENT", "OUTPUT").flatten(output).end(),
+        Body::Progress(progress) => request("RESULT", id, out).text("EVENT", "PROGRESS").flatten(progress).end(),
+        Body::OutputTaken(taken) => request("RESULT", id, out).text("EVENT", "TAKEN").flatten(taken).end(),
+        Body::Redirect(redirect) => response(&redirect.task, "REDIRECT", id, out).flatten(redirect).end(),
 
         Body::WorkerAlive(alive) => line("WORKER", "ALIVE", id, out).worker_alive(alive).end(),
-        Body::WorkerWelcome(welcome) => put_answer("WORKER", welcome, id, out),
+        Body::WorkerWelcome(welcome) => write_answer("WORKER", welcome, id, out),
         Body::TaskRequest { worker } => request("REQUEST", id, out).worker_uuid(worker.as_ref()).end(),
         Body::Query { user } => request("QUERY", id, out).json("USER", user).end(),
         Body::QueryWith(params) => {
@@ -72,9 +72,9 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
             query::add_other_keys(params, start, out);
         }
         Body::NoTask => request("NO_TASK", id, out).end(),
-        Body::Job(order) => Object::begin(out).constant("TASK", "JOB").id(id).all(&**order).end(),
-        Body::JobNeeds(needs) => put_request("NEEDS", needs, id, out),
-        Body::JobStop(stop) => put_request("STOP", stop, id, out),
+        Body::Job(order) => ObjectWriter::begin(out).constant("TASK", "JOB").id(id).flatten(&**order).end(),
+        Body::JobNeeds(needs) => write_request("NEEDS", needs, id, out),
+        Body::JobStop(stop) => write_request("STOP", stop, id, out),
         Body::WorkerStatus(status) => farm::worker_status(status, id, out),
         Body::StatusAck(ack) => farm::ack(ack, id, out),
         Body::KeepAlive => request("KEEPALIVE", id, out).end(),
@@ -107,63 +107,75 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
         Body::Piggyback(line) => line.write(None, out),
-        Body::PeerLoad(load) => response("LOAD", "OK", id, out).all(&(**load).clone().unwrap_or_default()).end(),
+        Body::PeerLoad(load) => response("LOAD", "OK", id, out).flatten(&(**load).clone().unwrap_or_default()).end(),
         body => write_declared(body, id, out),
     }
 }
 
-fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    if let (Body::WorkersAnswer(page), Extra::Stocks(stocks)) = (body, extra) {
+fn encode_explained(body: &Body, extra: &ExtraKeys, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    if let (Body::WorkersAnswer(page), ExtraKeys::Resources(resources)) = (body, extra) {
         let line = response("WORKERS", "OK", id, out).text("SERVER_ID", page.server_id.as_str());
-        let entries = page.workers.iter().zip(stocks);
-        let (line, is_cut) = line.list("WORKERS", crate::MAX_LINE_BYTES - PAGE_END, entries, |(worker, stock), out| {
-            <Plain as Codec<Option<Stock>>>::write(stock, "HAS", Object::begin(out).all(worker)).close();
-        });
-        return line.flag("MORE", page.more || is_cut).end();
+        let entries = page.workers.iter().zip(resources);
+        let (line, is_truncated) =
+            line.list("WORKERS", crate::MAX_LINE_BYTES - PAGE_END_RESERVE, entries, |(worker, has), out| {
+                <PlainCodec as Codec<Option<WorkerResources>>>::write(
+                    has,
+                    "HAS",
+                    ObjectWriter::begin(out).flatten(worker),
+                )
+                .close();
+            });
+        return line.flag("MORE", page.more || is_truncated).end();
     }
     let start = out.len();
     encode_body(body, id, out);
-    // A sentence that is cut leaves room for a code.
+    // Truncated message texts leave enough space for a cause code.
     out.truncate(out.len() - "}\n".len());
-    // A list is written with at least one entry, and the members of a huge group may have filled the line.
-    let is_full = matches!(extra, Extra::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_ROOM;
-    let line = Object { out, start, page: None };
+    // A list always includes its first entry, which may not fit if the members of a very large group have filled the
+    // line.
+    let is_full =
+        matches!(extra, ExtraKeys::NonVoters(_)) && out.len() - start > crate::MAX_LINE_BYTES - NON_VOTER_RESERVE;
+    let line = ObjectWriter { out, start, page: None };
     match extra {
-        Extra::Facts(facts) => line.all(facts).end(),
-        Extra::Advice(advice) => line.all(advice).end(),
-        Extra::Bookmark(bookmark) => line.all(bookmark).end(),
-        Extra::Sender(sender) => line.all(sender).end(),
-        Extra::Job(job) => line.text("JOB_ID", job.as_str()).end(),
-        Extra::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
-        Extra::NonVoters(_) if is_full => line.end(),
-        Extra::NonVoters(peers) => line.all(peers).end(),
-        Extra::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
-        Extra::Stocks(_) => line.end(),
+        ExtraKeys::CauseCodes(codes) => line.flatten(codes).end(),
+        ExtraKeys::Advice(advice) => line.flatten(advice).end(),
+        ExtraKeys::Cursor(cursor) => line.flatten(cursor).end(),
+        ExtraKeys::Sender(sender) => line.flatten(sender).end(),
+        ExtraKeys::Job(job) => line.text("JOB_ID", job.as_str()).end(),
+        ExtraKeys::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
+        ExtraKeys::NonVoters(_) if is_full => line.end(),
+        ExtraKeys::NonVoters(peers) => line.flatten(peers).end(),
+        ExtraKeys::Heartbeat(details) => line.maybe("NAME", details.name.as_deref()).end(),
+        ExtraKeys::Resources(_) => line.end(),
     }
 }
 
-/// Appends a request with declared fields. Each type gets a function of its own, in which the compiler writes keys
-/// without calls.
-pub(super) fn put_request<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    request(task, id, out).all(fields).end();
+/// Appends a request with declared fields. It is monomorphised for each type, so that writing the keys is inlined.
+pub(super) fn write_request<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    request(task, id, out).flatten(fields).end();
 }
 
 /// Appends an answer with `RESPONSE` `OK` and declared fields.
-pub(super) fn put_answer<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
-    response(task, "OK", id, out).all(fields).end();
+pub(super) fn write_answer<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    response(task, "OK", id, out).flatten(fields).end();
 }
 
 /// Begins a request.
-pub(super) fn request<'o>(task: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
+pub(super) fn request<'o>(task: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> ObjectWriter<'o> {
     line("TASK", task, id, out)
 }
 
 /// Begins an answer.
-pub(super) fn response<'o>(task: &str, response: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
-    Object::begin(out).text("TASK", task).text("RESPONSE", response).id(id)
+pub(super) fn response<'o>(
+    task: &str,
+    response: &str,
+    id: Option<&RequestId>,
+    out: &'o mut Vec<u8>,
+) -> ObjectWriter<'o> {
+    ObjectWriter::begin(out).text("TASK", task).text("RESPONSE", response).id(id)
 }
 
 /// Begins a line with `key` and `word`.
-fn line<'o>(key: &str, word: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> Object<'o> {
-    Object::begin(out).text(key, word).id(id)
+fn line<'o>(key: &str, word: &str, id: Option<&RequestId>, out: &'o mut Vec<u8>) -> ObjectWriter<'o> {
+    ObjectWriter::begin(out).text(key, word).id(id)
 }

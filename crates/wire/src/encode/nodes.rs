@@ -1,18 +1,18 @@
-//! Writes what nodes say about themselves, and errors.
+//! Writes heartbeats and errors.
 
-use super::object::Object;
+use super::object::ObjectWriter;
 use crate::{ErrorAnswer, Heartbeat};
 
-impl<'o> Object<'o> {
-    pub(super) fn heartbeat(self, heartbeat: &Heartbeat) -> Object<'o> {
+impl<'o> ObjectWriter<'o> {
+    pub(super) fn heartbeat(self, heartbeat: &Heartbeat) -> ObjectWriter<'o> {
         let line = self.maybe("SERVER_UUID", heartbeat.sender.as_ref().map(|id| id.as_str()));
         match &heartbeat.presence {
-            Some(presence) => line.all(presence),
+            Some(presence) => line.flatten(presence),
             None => line,
         }
     }
 
-    pub(super) fn error(self, error: &ErrorAnswer) -> Object<'o> {
-        self.text("ERROR", error.code.as_str()).sentence("DETAIL", &error.detail).flag("RETRY", error.retry)
+    pub(super) fn error(self, error: &ErrorAnswer) -> ObjectWriter<'o> {
+        self.text("ERROR", error.code.as_str()).message_text("DETAIL", &error.detail).flag("RETRY", error.retry)
     }
 }

@@ -1,46 +1,44 @@
-//! Writes a JSON object field by field, directly into the output buffer and without a tree in memory.
+//! A streaming JSON writer that appends fields directly to the output buffer.
 
 use std::time::Duration;
 
 use crate::declaration::declare::Declared;
-use crate::declaration::scan::{both_ends, is_special, plain_bytes};
+use crate::declaration::scan::{both_ends, is_special, plain_prefix_len};
 use crate::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
 
-/// A JSON object that is being written. Its keys are constants of this program and need no escapes.
-pub struct Object<'o> {
+/// Writes one JSON object. Keys are not escaped, because they are constants of this program.
+pub struct ObjectWriter<'o> {
     pub(super) out: &'o mut Vec<u8>,
-    /// Where the object begins in `out`. Every key is written with a comma before it, so the first comma stands here
-    /// until `{` replaces it.
+    /// The offset of the object in `out`. Every key is written with a leading comma, so the first comma sits here until
+    /// `{` replaces it.
     pub(super) start: usize,
-    /// Whether the last page that was written was cut. `None` if there was no page, or if a field has reported this
-    /// already.
+    /// Whether the last page written was truncated. `None` if there was no page, or if a field has already reported it.
     pub(crate) page: Option<bool>,
 }
 
-// Inlining lets the compiler write a key and the punctuation around it as constants, in a few instructions and without
-// calls.
-impl<'o> Object<'o> {
-    /// Begins an object after the bytes that are already in `out`.
+// These methods are inlined, so that each key and its punctuation compile to a few constant stores.
+impl<'o> ObjectWriter<'o> {
+    /// Starts an object at the end of `out`.
     #[inline(always)]
-    pub fn begin(out: &'o mut Vec<u8>) -> Object<'o> {
+    pub fn begin(out: &'o mut Vec<u8>) -> ObjectWriter<'o> {
         let start = out.len();
-        Object { out, start, page: None }
+        ObjectWriter { out, start, page: None }
     }
 
     /// Ends the object and the line: writes `}` and a newline.
     #[inline(always)]
     pub(crate) fn end(self) {
-        self.ended().extend_from_slice(b"}\n");
+        self.open_brace().extend_from_slice(b"}\n");
     }
 
-    /// Ends an object within another: writes `}`.
+    /// Closes the object without ending the line.
     pub fn close(self) {
-        self.ended().push(b'}');
+        self.open_brace().push(b'}');
     }
 
     /// Writes `{` at the beginning of the object, and returns the buffer, which still lacks the `}`.
     #[inline(always)]
-    fn ended(self) -> &'o mut Vec<u8> {
+    fn open_brace(self) -> &'o mut Vec<u8> {
         match self.out.get_mut(self.start) {
             Some(comma) => *comma = b'{',
             None => self.out.push(b'{'),
@@ -54,37 +52,37 @@ impl<'o> Object<'o> {
         push_joined(self.out, [",\"", key, "\":"]);
     }
 
-    /// A string.
+    /// Writes a string field.
     #[inline(always)]
-    pub fn text(mut self, key: &str, text: &str) -> Object<'o> {
+    pub fn text(mut self, key: &str, text: &str) -> ObjectWriter<'o> {
         self.key(key);
         push_text(self.out, text);
         self
     }
 
-    /// A string that is constant in the code and needs no escapes. It is written together with its key.
+    /// Writes a constant string that needs no escaping, in one operation with its key.
     #[inline(always)]
-    pub(crate) fn constant(self, key: &str, word: &str) -> Object<'o> {
+    pub(crate) fn constant(self, key: &str, word: &str) -> ObjectWriter<'o> {
         debug_assert!(!word.bytes().any(is_special), "{word:?}");
         push_joined(self.out, [",\"", key, "\":\"", word, "\""]);
         self
     }
 
-    /// A list of strings.
-    pub(crate) fn texts<'t>(self, key: &str, texts: impl IntoIterator<Item = &'t str>) -> Object<'o> {
+    /// Writes a list of strings.
+    pub(crate) fn texts<'t>(self, key: &str, texts: impl IntoIterator<Item = &'t str>) -> ObjectWriter<'o> {
         self.each(key, texts, |text, out| push_text(out, text))
     }
 
-    /// A list, cut after the last item with which the line is at most `room` bytes long. Returns whether it was cut.
+    /// Writes a list, cut after the last item that keeps the line within `space` bytes. Returns whether it was cut.
     ///
     /// The first item is always written: with an empty page, a client would ask for the same page for ever.
     pub(crate) fn list<T>(
         mut self,
         key: &str,
-        room: usize,
+        space: usize,
         items: impl IntoIterator<Item = T>,
         mut write: impl FnMut(T, &mut Vec<u8>),
-    ) -> (Object<'o>, bool) {
+    ) -> (ObjectWriter<'o>, bool) {
         self.key(key);
         self.out.push(b'[');
         for (nth, item) in items.into_iter().enumerate() {
@@ -93,7 +91,7 @@ impl<'o> Object<'o> {
                 self.out.push(b',');
             }
             write(item, self.out);
-            if nth > 0 && self.out.len() - self.start > room {
+            if nth > 0 && self.out.len() - self.start > space {
                 self.out.truncate(before);
                 self.out.push(b']');
                 return (self, true);
@@ -103,129 +101,129 @@ impl<'o> Object<'o> {
         (self, false)
     }
 
-    /// A list of any length.
+    /// Writes a list without a size limit.
     pub fn each<T>(
         self,
         key: &str,
         items: impl IntoIterator<Item = T>,
         write: impl FnMut(T, &mut Vec<u8>),
-    ) -> Object<'o> {
+    ) -> ObjectWriter<'o> {
         self.list(key, usize::MAX, items, write).0
     }
 
-    /// The fields of a struct that is [`Declared`].
+    /// Writes the fields of a [`Declared`] struct into this object.
     #[inline(always)]
-    pub(crate) fn all<T: Declared>(self, fields: &T) -> Object<'o> {
+    pub(crate) fn flatten<T: Declared>(self, fields: &T) -> ObjectWriter<'o> {
         fields.write(self)
     }
 
-    /// The output buffer. The line that is being written is the last one in it.
+    /// The output buffer, which ends with the line being written.
     #[inline(always)]
     pub(crate) fn out(&mut self) -> &mut Vec<u8> {
         self.out
     }
 
-    /// Bytes of the object so far.
+    /// The number of bytes written for this object so far.
     pub(crate) fn length(&self) -> usize {
         self.out.len() - self.start
     }
 
-    /// A JSON value, written unchanged.
+    /// Writes a raw JSON value.
     #[inline(always)]
-    pub fn json(mut self, key: &str, json: &Json) -> Object<'o> {
+    pub fn json(mut self, key: &str, json: &Json) -> ObjectWriter<'o> {
         self.key(key);
         self.out.extend_from_slice(json.as_str().as_bytes());
         self
     }
 
-    /// A sentence for people, cut so that the line is at most [`MAX_LINE_BYTES`] long. No other long field may follow
-    /// it.
-    pub(crate) fn sentence(self, key: &str, text: &str) -> Object<'o> {
-        // Room for the key itself, and for what follows the sentence: a flag or a `CAUSE`.
-        const REST: usize = 64;
-        let room = (MAX_LINE_BYTES - REST).saturating_sub(self.length());
-        self.text(key, fitting(text, room))
+    /// Writes a human-readable text, truncated so that the line is at most [`MAX_LINE_BYTES`] long. No other long field
+    /// may follow it.
+    pub(crate) fn message_text(self, key: &str, text: &str) -> ObjectWriter<'o> {
+        // Space for the key itself and for what follows the text: a flag or a `CAUSE`.
+        const RESERVE: usize = 64;
+        let space = (MAX_LINE_BYTES - RESERVE).saturating_sub(self.length());
+        self.text(key, truncate_to_fit(text, space))
     }
 
-    /// A text for people, cut to at most `room` bytes as JSON.
-    pub(crate) fn cut_text(self, key: &str, text: &str, room: usize) -> Object<'o> {
-        self.text(key, fitting(text, room))
+    /// Writes a human-readable text, truncated to at most `space` bytes of JSON.
+    pub(crate) fn truncated_text(self, key: &str, text: &str, space: usize) -> ObjectWriter<'o> {
+        self.text(key, truncate_to_fit(text, space))
     }
 
-    /// An address, as a string.
-    pub(crate) fn address(self, key: &str, address: &Address) -> Object<'o> {
+    /// Writes an address as a string.
+    pub(crate) fn address(self, key: &str, address: &Address) -> ObjectWriter<'o> {
         self.text(key, &address.to_string())
     }
 
-    /// A string, left out if `None`.
+    /// Writes a string field, unless it is `None`.
     #[inline(always)]
-    pub(crate) fn maybe(self, key: &str, text: Option<&str>) -> Object<'o> {
+    pub(crate) fn maybe(self, key: &str, text: Option<&str>) -> ObjectWriter<'o> {
         match text {
             Some(text) => self.text(key, text),
             None => self,
         }
     }
 
-    /// The ID of the request, left out if `None`.
+    /// Writes the request `ID`, unless it is `None`.
     #[inline(always)]
-    pub(crate) fn id(self, id: Option<&RequestId>) -> Object<'o> {
+    pub(crate) fn id(self, id: Option<&RequestId>) -> ObjectWriter<'o> {
         self.maybe("ID", id.map(RequestId::as_str))
     }
 
-    /// A whole number.
+    /// Writes an integer field.
     #[inline(always)]
-    pub fn number(mut self, key: &str, number: u64) -> Object<'o> {
+    pub fn number(mut self, key: &str, number: u64) -> ObjectWriter<'o> {
         self.key(key);
         push_number(self.out, number);
         self
     }
 
-    /// `true` or `false`.
+    /// Writes a boolean field.
     #[inline(always)]
-    pub(crate) fn flag(mut self, key: &str, flag: bool) -> Object<'o> {
+    pub(crate) fn flag(mut self, key: &str, flag: bool) -> ObjectWriter<'o> {
         self.key(key);
         self.out.extend_from_slice(if flag { b"true" } else { b"false" });
         self
     }
 
-    /// A duration, in whole milliseconds.
+    /// Writes a duration in whole milliseconds.
     #[inline(always)]
-    pub fn millis(self, key: &str, duration: Duration) -> Object<'o> {
+    pub fn millis(self, key: &str, duration: Duration) -> ObjectWriter<'o> {
         let seconds = duration.as_secs().saturating_mul(1000);
         self.number(key, seconds.saturating_add(u64::from(duration.subsec_millis())))
     }
 
-    /// A duration in whole milliseconds, left out if `None`.
+    /// Writes a duration in whole milliseconds, unless it is `None`.
     #[inline(always)]
-    pub(crate) fn maybe_millis(self, key: &str, duration: Option<Duration>) -> Object<'o> {
+    pub(crate) fn maybe_millis(self, key: &str, duration: Option<Duration>) -> ObjectWriter<'o> {
         match duration {
             Some(duration) => self.millis(key, duration),
             None => self,
         }
     }
 
-    /// A flag that is written only if it is `true`.
+    /// Writes a boolean field only if it is `true`.
     #[inline(always)]
-    pub(crate) fn mark(self, key: &str, flag: bool) -> Object<'o> {
+    pub(crate) fn flag_if_set(self, key: &str, flag: bool) -> ObjectWriter<'o> {
         if flag { self.flag(key, true) } else { self }
     }
 
-    /// A percentage with one decimal.
-    pub(super) fn share(mut self, key: &str, share: Permille) -> Object<'o> {
+    /// Writes a percentage with one decimal place.
+    pub(super) fn percent(mut self, key: &str, share: Permille) -> ObjectWriter<'o> {
         self.key(key);
         push_decimal(self.out, share.get() / 10, share.get() % 10, 1);
         self
     }
 
-    /// A number with one to three decimals, given in thousandths.
-    pub(crate) fn thousandths(mut self, key: &str, number: u64) -> Object<'o> {
+    /// Writes `number / 1000` with one to three decimal places.
+    pub(crate) fn thousandths(mut self, key: &str, number: u64) -> ObjectWriter<'o> {
         self.key(key);
         push_thousandths(self.out, number);
         self
     }
 }
 
-/// Writes a number with one to three decimals, given in thousandths.
+/// Writes `number / 1000` with one to three decimal places.
 pub(crate) fn push_thousandths(out: &mut Vec<u8>, number: u64) {
     let whole = number / 1000;
     let rest = number % 1000;
@@ -244,20 +242,20 @@ pub(crate) fn push_decimal(out: &mut Vec<u8>, whole: u64, rest: u64, digits: usi
     out.extend_from_slice(&[digit(100), digit(10), digit(1)][3 - digits..]);
 }
 
-/// The longest beginning of `text` that has at most `room` bytes as a JSON string without its quotes.
-fn fitting(text: &str, room: usize) -> &str {
-    // The longest escape has six bytes, so such a short text fits in any case.
-    if text.len().saturating_mul(6) <= room {
+/// The longest prefix of `text` that takes at most `space` bytes as a JSON string without its quotes.
+fn truncate_to_fit(text: &str, space: usize) -> &str {
+    // An escape takes at most six bytes, so a text this short always fits.
+    if text.len().saturating_mul(6) <= space {
         return text;
     }
     let mut length = 0;
-    for (at, letter) in text.char_indices() {
-        length += match letter {
+    for (at, ch) in text.char_indices() {
+        length += match ch {
             '"' | '\\' | '\n' | '\r' | '\t' | '\u{8}' | '\u{c}' => 2,
-            letter if letter < ' ' => 6,
-            letter => letter.len_utf8(),
+            ch if ch < ' ' => 6,
+            ch => ch.len_utf8(),
         };
-        if length > room {
+        if length > space {
             return &text[..at];
         }
     }
@@ -275,8 +273,8 @@ pub(crate) fn push_text(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Most texts are ids and names. One of `N` to `2 * N` bytes is checked and copied as two halves that overlap, which
-/// needs no loop and no call.
+/// Fast path for short strings such as ids and names. A string of `N` to `2 * N` bytes is checked and copied as two
+/// overlapping halves, without loops or calls.
 #[inline(never)]
 fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
     let bytes = text.as_bytes();
@@ -286,15 +284,15 @@ fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
         return push_any(out, text);
     }
     out.extend_from_slice(&[b'"'; 66][..2 * N + 2]);
-    let room = &mut out[start + 1..];
-    room[..N].copy_from_slice(&bytes[..N]);
-    room[length - N..length].copy_from_slice(&bytes[length - N..]);
+    let space = &mut out[start + 1..];
+    space[..N].copy_from_slice(&bytes[..N]);
+    space[length - N..length].copy_from_slice(&bytes[length - N..]);
     out.truncate(start + length + 2);
 }
 
 #[inline(never)]
 fn push_any(out: &mut Vec<u8>, text: &str) {
-    if plain_bytes(text.as_bytes()) < text.len() {
+    if plain_prefix_len(text.as_bytes()) < text.len() {
         return serde_json::to_writer(out, text).expect("writing a string into memory cannot fail");
     }
     out.push(b'"');
@@ -309,10 +307,10 @@ fn push_joined<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
     let mut joined = [0; 64];
     let mut length = 0;
     for text in texts {
-        let Some(room) = joined.get_mut(length..length + text.len()) else {
+        let Some(space) = joined.get_mut(length..length + text.len()) else {
             return texts.iter().for_each(|text| out.extend_from_slice(text.as_bytes()));
         };
-        room.copy_from_slice(text.as_bytes());
+        space.copy_from_slice(text.as_bytes());
         length += text.len();
     }
     out.extend_from_slice(&joined[..length]);
@@ -333,8 +331,8 @@ fn push_digits(out: &mut Vec<u8>, number: u64) {
     if high > 0 {
         push_number(out, high);
     }
-    // Splits the number into two fours, four pairs and eight digits, side by side in one word. The products divide all
-    // parts at once by 100 and by 10.
+    // Splits the number into groups of four, two and one digits, packed into one `u64`. Each multiplication divides all
+    // groups at once, by 100 and then by 10.
     let fours = (low / 10_000) | ((low % 10_000) << 32);
     let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
     let pairs = hundreds | ((fours - 100 * hundreds) << 16);
@@ -349,18 +347,18 @@ fn push_digits(out: &mut Vec<u8>, number: u64) {
 mod tests {
     use super::*;
 
-    fn line(write: impl for<'o> FnOnce(Object<'o>) -> Object<'o>) -> String {
+    fn line(write: impl for<'o> FnOnce(ObjectWriter<'o>) -> ObjectWriter<'o>) -> String {
         // Write after another line, as in the output of a connection.
         let mut out = b"before\n".to_vec();
-        // With room to spare, or else short texts would not take their own way.
+        // Reserve spare capacity, or short texts would not take their fast path.
         out.reserve(100);
-        write(Object::begin(&mut out)).end();
+        write(ObjectWriter::begin(&mut out)).end();
         let line = String::from_utf8(out).unwrap();
         line.strip_prefix("before\n").unwrap().to_owned()
     }
 
     #[test]
-    fn texts_of_every_length_are_written_as_the_library_writes_them() {
+    fn strings_of_every_length_match_serde_json() {
         for length in 0..70 {
             let plain: String = ('0'..='9').cycle().take(length).collect();
             let json = |text: &str| serde_json::to_string(text).unwrap();
@@ -383,9 +381,9 @@ mod tests {
     }
 
     #[test]
-    fn objects_stand_in_each_other_and_may_be_empty() {
+    fn objects_nest_and_may_be_empty() {
         assert_eq!(line(|o| o), "{}\n");
-        let empty = |_, out: &mut Vec<u8>| Object::begin(out).close();
+        let empty = |_, out: &mut Vec<u8>| ObjectWriter::begin(out).close();
         assert_eq!(line(|o| o.list("A", 99, [1, 2], empty).0), "{\"A\":[{},{}]}\n");
     }
 

@@ -1,24 +1,24 @@
 //! Writes the report to a supervisor. `docs/protocol/supervisor.md` explains its fields.
 
-use super::object::Object;
+use super::object::ObjectWriter;
 use crate::classroom::report::Iso8601;
 use crate::{
     BorrowedWorker, Json, MAX_LINE_BYTES, MachineReport, NeighbourReport, Permille, Report, TasksReport,
     ThresholdsReport, WorkersReport,
 };
 
-/// Most bytes of the list of workers that are not at home: enough for about three hundred. The counts beside the list
-/// include all of them.
-const LENT_BYTES: usize = 24 * 1024;
+/// The maximum size of the list of lent and borrowed workers, enough for about three hundred. The counts beside the
+/// list include all of them.
+const MAX_LOAN_LIST_BYTES: usize = 24 * 1024;
 
-/// Most bytes of `performance` up to the end of its list of neighbours. The fields before `performance` have room in
-/// the rest of the line, so the line is never longer than [`MAX_LINE_BYTES`].
+/// Maximum number of bytes of `performance` up to the end of its list of neighbours. The fields before `performance`
+/// have room in the rest of the line, so the line is never longer than [`MAX_LINE_BYTES`].
 const NEIGHBOURS_END: usize = MAX_LINE_BYTES - 4 * 1024;
 
-/// Most bytes of the name of a machine or of another master, as JSON.
-const NAME_BYTES: usize = 1024;
+/// Maximum number of bytes of the name of a machine or of another master, as JSON.
+const MAX_NAME_JSON_BYTES: usize = 1024;
 
-/// The names that people gave, which a [`Report`] lacks.
+/// The user-assigned names of the master and its workers, which a [`Report`] lacks.
 #[derive(Clone, Debug, Default)]
 pub struct ReportNames {
     /// `node_label`: the name of the master.
@@ -33,22 +33,22 @@ pub fn encode_report(report: &Report, out: &mut Vec<u8>) {
     encode_named_report(report, &ReportNames::default(), out);
 }
 
-/// Like [`encode_report`], with names.
+/// Like [`encode_report`], but includes the names of the master and its workers.
 pub fn encode_named_report(report: &Report, names: &ReportNames, out: &mut Vec<u8>) {
     let Report { master, machine, taken, message_id } = report;
-    let farm = |farm: Object<'_>| {
-        let farm = farm.object("workers", |it| workers(it, &master.workers, &names.workers));
-        farm.object("tasks", |it| tasks(it, &master.tasks)).close();
+    let farm = |farm: ObjectWriter<'_>| {
+        let farm = farm.object("workers", |object| workers(object, &master.workers, &names.workers));
+        farm.object("tasks", |object| tasks(object, &master.tasks)).close();
     };
-    let performance = |it: Object<'_>| {
-        let it = it.object("system", |it| system(it, machine, master.cpu)).object("farm_state", farm);
-        let it = it.object("config_thresholds", |it| thresholds(it, &master.thresholds));
-        let one = |one: &NeighbourReport, out: &mut Vec<u8>| neighbour(Object::begin(out), one, report);
-        it.list("neighbors", NEIGHBOURS_END, &master.neighbours, one).0.close();
+    let performance = |object: ObjectWriter<'_>| {
+        let object = object.object("system", |object| system(object, machine, master.cpu)).object("farm_state", farm);
+        let object = object.object("config_thresholds", |object| thresholds(object, &master.thresholds));
+        let one = |one: &NeighbourReport, out: &mut Vec<u8>| neighbour(ObjectWriter::begin(out), one, report);
+        object.list("neighbors", NEIGHBOURS_END, &master.neighbours, one).0.close();
     };
-    Object::begin(out)
+    ObjectWriter::begin(out)
         .text("server_uuid", master.server_id.as_str())
-        .cut_text("hostname", &machine.hostname, NAME_BYTES)
+        .truncated_text("hostname", &machine.hostname, MAX_NAME_JSON_BYTES)
         .maybe("node_label", names.master.as_deref())
         .text("role", "master")
         .text("task", "performance_report")
@@ -59,25 +59,26 @@ pub fn encode_named_report(report: &Report, names: &ReportNames, out: &mut Vec<u
         .end();
 }
 
-fn system(it: Object<'_>, machine: &MachineReport, usage: Permille) {
-    let cpu = |it: Object<'_>| {
-        let it = it.share("usage_percent", usage).number("count_logical", machine.logical_cores);
-        it.number("count_physical", machine.physical_cores).close();
+fn system(object: ObjectWriter<'_>, machine: &MachineReport, usage: Permille) {
+    let cpu = |object: ObjectWriter<'_>| {
+        let object = object.percent("usage_percent", usage).number("count_logical", machine.logical_cores);
+        object.number("count_physical", machine.physical_cores).close();
     };
-    let memory = |it: Object<'_>| {
+    let memory = |object: ObjectWriter<'_>| {
         let total = machine.memory_total;
         let available = machine.memory_available.min(machine.memory_total);
         let used = total - available;
-        let it = it.number("total_mb", total >> 20).number("available_mb", available >> 20);
-        it.share("percent_used", Permille::of(used, total)).number("memory_used", used >> 20).close();
+        let object = object.number("total_mb", total >> 20).number("available_mb", available >> 20);
+        object.percent("percent_used", Permille::of(used, total)).number("memory_used", used >> 20).close();
     };
-    let disk = |it: Object<'_>| {
+    let disk = |object: ObjectWriter<'_>| {
         let total = machine.disk_total;
         let free = machine.disk_free.min(machine.disk_total);
-        let it = it.thousandths("total_gb", gigabytes(total)).thousandths("free_gb", gigabytes(free));
-        it.share("percent_used", Permille::of(total - free, total)).close();
+        let object = object.thousandths("total_gb", gigabytes(total)).thousandths("free_gb", gigabytes(free));
+        object.percent("percent_used", Permille::of(total - free, total)).close();
     };
-    it.number("uptime_seconds", machine.uptime.as_secs())
+    object
+        .number("uptime_seconds", machine.uptime.as_secs())
         .thousandths("load_average_1m", machine.load_1m)
         .thousandths("load_average_5m", machine.load_5m)
         .object("cpu", cpu)
@@ -86,15 +87,16 @@ fn system(it: Object<'_>, machine: &MachineReport, usage: Permille) {
         .close();
 }
 
-fn workers(it: Object<'_>, workers: &WorkersReport, names: &[Option<String>]) {
+fn workers(object: ObjectWriter<'_>, workers: &WorkersReport, names: &[Option<String>]) {
     let count = |out| workers.away_from_home.iter().filter(|one| one.out == out).count() as u64;
     let one = |(nth, one): (usize, &BorrowedWorker), out: &mut Vec<u8>| {
-        let it = Object::begin(out).text("direction", if one.out { "out" } else { "in" });
+        let object = ObjectWriter::begin(out).text("direction", if one.out { "out" } else { "in" });
         let name = names.get(nth).and_then(Option::as_deref);
-        it.cut_text("peer_uuid", &one.peer, NAME_BYTES).maybe("worker_label", name).close();
+        object.truncated_text("peer_uuid", &one.peer, MAX_NAME_JSON_BYTES).maybe("worker_label", name).close();
     };
-    it.number("total_registered", workers.registered)
-        .share("workers_utilization", workers.utilization)
+    object
+        .number("total_registered", workers.registered)
+        .percent("workers_utilization", workers.utilization)
         .number("workers_alive", workers.alive)
         .number("workers_idle", workers.idle)
         .number("workers_borrowed", count(true))
@@ -102,14 +104,15 @@ fn workers(it: Object<'_>, workers: &WorkersReport, names: &[Option<String>]) {
         .number("workers_failed", workers.failed)
         .number("workers_home", workers.home)
         .number("workers_available_capacity", workers.available)
-        .list("borrowed_workers", LENT_BYTES, workers.away_from_home.iter().enumerate(), one)
+        .list("borrowed_workers", MAX_LOAN_LIST_BYTES, workers.away_from_home.iter().enumerate(), one)
         .0
         .close();
 }
 
-fn tasks(it: Object<'_>, tasks: &TasksReport) {
+fn tasks(object: ObjectWriter<'_>, tasks: &TasksReport) {
     let age = u64::try_from(tasks.oldest.as_millis()).unwrap_or(u64::MAX);
-    it.number("tasks_pending", tasks.pending)
+    object
+        .number("tasks_pending", tasks.pending)
         .number("tasks_running", tasks.running)
         .number("tasks_completed", tasks.completed)
         .number("tasks_failed", tasks.failed)
@@ -117,21 +120,22 @@ fn tasks(it: Object<'_>, tasks: &TasksReport) {
         .close();
 }
 
-fn thresholds(it: Object<'_>, thresholds: &ThresholdsReport) {
-    it.number("max_task", thresholds.max_tasks)
-        .share("warn_cpu_percent", thresholds.warn_cpu)
-        .share("warn_memory_percent", thresholds.warn_memory)
+fn thresholds(object: ObjectWriter<'_>, thresholds: &ThresholdsReport) {
+    object
+        .number("max_task", thresholds.max_tasks)
+        .percent("warn_cpu_percent", thresholds.warn_cpu)
+        .percent("warn_memory_percent", thresholds.warn_memory)
         .number("release_task", thresholds.release_tasks)
         .close();
 }
 
-fn neighbour(it: Object<'_>, neighbour: &NeighbourReport, report: &Report) {
-    let it = it.cut_text("server_uuid", &neighbour.server, NAME_BYTES);
-    let it = it.text("status", if neighbour.available { "available" } else { "unavailable" });
-    let heard = neighbour.silent.map(|silent| Iso8601(report.taken.saturating_sub(silent)).to_string());
-    match heard {
-        Some(heard) => it.text("last_heartbeat", &heard),
-        None => it.json("last_heartbeat", &Json::null()),
+fn neighbour(object: ObjectWriter<'_>, neighbour: &NeighbourReport, report: &Report) {
+    let object = object.truncated_text("server_uuid", &neighbour.server, MAX_NAME_JSON_BYTES);
+    let object = object.text("status", if neighbour.available { "available" } else { "unavailable" });
+    let last_seen = neighbour.silent.map(|silent| Iso8601(report.taken.saturating_sub(silent)).to_string());
+    match last_seen {
+        Some(last_seen) => object.text("last_heartbeat", &last_seen),
+        None => object.json("last_heartbeat", &Json::null()),
     }
     .close();
 }
@@ -230,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_holds_what_the_course_asks_for_and_nothing_else() {
+    fn the_report_has_exactly_the_fields_that_the_course_requires() {
         // All fields that the course asks for in this report.
         let official = "server_uuid hostname role task timestamp message_id payload_version performance \
             performance.system performance.system.uptime_seconds performance.system.load_average_1m \
@@ -281,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn every_figure_stands_in_its_place_and_unit() {
+    fn every_value_has_the_right_key_and_unit() {
         let text = line(&report());
         assert!(text.ends_with("}\n") && text.matches('\n').count() == 1, "{text}");
         let value: Value = serde_json::from_str(&text).unwrap();
@@ -343,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_of_which_nothing_is_known_and_one_that_is_too_large_are_told_as_well() {
+    fn unknown_and_extreme_machine_values_are_reported() {
         let mut unknown = report();
         unknown.machine = MachineReport::default();
         let value: Value = serde_json::from_str(&line(&unknown)).unwrap();

@@ -44,7 +44,7 @@ fn millis() -> impl Strategy<Value = Duration> {
     any::<u64>().prop_map(Duration::from_millis)
 }
 
-/// Thousandths up to the largest that a double keeps.
+/// Generates thousandths up to the largest value that a double represents exactly.
 fn thousandths() -> impl Strategy<Value = u64> {
     prop_oneof![0..5000u64, 0..=crate::declaration::field_types::MAX_THOUSANDTHS]
 }
@@ -79,14 +79,14 @@ fn presence() -> impl Strategy<Value = Presence> {
 }
 
 fn node() -> impl Strategy<Value = NodeEntry> {
-    let who = (any::<String>(), of(server_id()), of(name()), address(), of(role()), of(name()));
-    let who = (who, of(group_id()), any::<bool>());
+    let identity = (any::<String>(), of(server_id()), of(name()), address(), of(role()), of(name()));
+    let identity = (identity, of(group_id()), any::<bool>());
     let status = select(vec![Status::Unknown, Status::Alive, Status::Timeout, Status::Left]);
     let learnt = select(vec![Learnt::Configured, Learnt::Heartbeat]);
     let seen = (status, of(millis()), of(thousandths().prop_map(Duration::from_micros)));
-    (who, seen, of(load()), of(thousandths().prop_map(Score)), learnt, any::<String>()).prop_map(
-        |((who, group_id, leads), (status, last_seen, rtt), load, score, learnt, reason)| {
-            let (key, server_id, name, address, role, group) = who;
+    (identity, seen, of(load()), of(thousandths().prop_map(Score)), learnt, any::<String>()).prop_map(
+        |((identity, group_id, leads), (status, last_seen, rtt), load, score, learnt, reason)| {
+            let (key, server_id, name, address, role, group) = identity;
             NodeEntry {
                 key,
                 server_id,
@@ -110,11 +110,11 @@ fn node() -> impl Strategy<Value = NodeEntry> {
 
 fn hello() -> impl Strategy<Value = HelloAnswer> {
     let words = (any::<String>(), vec(any::<String>(), 0..4));
-    let figures = (any::<u64>(), any::<bool>(), millis(), any::<u64>(), millis(), millis());
-    (presence(), words, figures, (of(address()), any::<Option<bool>>())).prop_map(
-        |(presence, words, figures, reports)| {
+    let numbers = (any::<u64>(), any::<bool>(), millis(), any::<u64>(), millis(), millis());
+    (presence(), words, numbers, (of(address()), any::<Option<bool>>())).prop_map(
+        |(presence, words, numbers, reports)| {
             let (version, dialects) = words;
-            let (line_bytes, secret, uptime, heartbeats, interval, timeout) = figures;
+            let (line_bytes, secret, uptime, heartbeats, interval, timeout) = numbers;
             let (supervisor, supervisor_reached) = reports;
             HelloAnswer {
                 presence,
@@ -158,7 +158,8 @@ fn offer() -> impl Strategy<Value = ServiceOffer> {
         .prop_map(|(name, methods, idempotent)| ServiceOffer { name, methods, idempotent })
 }
 
-/// Any JSON value, as a parser hands it on: without line ends, but with blanks, escapes and odd figures.
+/// Generates any JSON value as the parser passes it on: without line breaks, but with blanks, escapes and unusual
+/// numbers.
 pub(crate) fn json() -> impl Strategy<Value = Json> {
     let leaf = prop_oneof![
         select(vec!["null", "true", "0", "-0.10e+2", "12345678901234567890123", "\"\\ud800\"", "{}", "[ ]", "1e999"])
@@ -186,10 +187,10 @@ fn attempt() -> impl Strategy<Value = Attempt> {
     (job_id(), any::<u32>()).prop_map(|(job_id, attempt)| Attempt { job_id, attempt })
 }
 
-/// A duration of whole milliseconds up to `most`.
-fn within(least: u64, most: Duration) -> impl Strategy<Value = Duration> {
-    let most = u64::try_from(most.as_millis()).unwrap();
-    prop_oneof![least..=most, Just(least), Just(most)].prop_map(Duration::from_millis)
+/// Generates a duration of whole milliseconds between `min` and `max`.
+fn duration_between(min: u64, max: Duration) -> impl Strategy<Value = Duration> {
+    let max = u64::try_from(max.as_millis()).unwrap();
+    prop_oneof![min..=max, Just(min), Just(max)].prop_map(Duration::from_millis)
 }
 
 fn key() -> impl Strategy<Value = String> {
@@ -201,8 +202,13 @@ fn watch() -> impl Strategy<Value = Watch> {
 }
 
 fn submit() -> impl Strategy<Value = Submit> {
-    let what = (service_name(), service_name(), json(), 0..=MAX_PRIORITY, within(0, MAX_DELAY));
-    let how = (of(within(1, crate::MAX_JOB_TIME)), of(1..=MAX_ATTEMPTS), of(key()), of(within(0, MAX_WAIT)));
+    let what = (service_name(), service_name(), json(), 0..=MAX_PRIORITY, duration_between(0, MAX_DELAY));
+    let how = (
+        of(duration_between(1, crate::MAX_JOB_TIME)),
+        of(1..=MAX_ATTEMPTS),
+        of(key()),
+        of(duration_between(0, MAX_WAIT)),
+    );
     (what, how, watch(), any::<bool>(), any::<u32>()).prop_map(
         |((service, method, params, priority, delay), (timeout, attempts, key, wait), output, follow, hops)| Submit {
             service,
@@ -227,9 +233,9 @@ fn job_ref() -> impl Strategy<Value = JobRef> {
 }
 
 fn job_view() -> impl Strategy<Value = JobView> {
-    let who = (job_id(), select(JobStatus::ALL.to_vec()), of(service_name()), of(service_name()));
+    let identity = (job_id(), select(JobStatus::ALL.to_vec()), of(service_name()), of(service_name()));
     let how = (any::<u32>(), of(millis()), of(server_id()), of(json()), of(any::<String>()));
-    (who, how).prop_map(|((job_id, status, service, method), (attempt, age, worker, result, reason))| JobView {
+    (identity, how).prop_map(|((job_id, status, service, method), (attempt, age, worker, result, reason))| JobView {
         job_id,
         status,
         service,
@@ -284,19 +290,19 @@ fn jobs_query() -> impl Strategy<Value = JobsQuery> {
     )
 }
 
-/// What clients and masters say about jobs and calls.
+/// Generates the messages about jobs and calls between clients and masters.
 fn job_body() -> impl Strategy<Value = Body> {
     let task = || select(JobTask::ALL.to_vec());
     let stream = select(vec![Stream::Out, Stream::Err]);
     let data = prop_oneof![any::<String>().prop_map(String::into_bytes), vec(any::<u8>(), 0..40)];
     let taken = (attempt(), any::<u64>()).prop_map(|(attempt, through)| OutputTaken { attempt, through });
-    let call = (service_name(), service_name(), json(), within(1, MAX_CALL), any::<u32>());
+    let call = (service_name(), service_name(), json(), duration_between(1, MAX_CALL), any::<u32>());
     let place = select(vec![Place::Here, Place::Worker, Place::Peer]);
     let instance = (server_id(), any::<String>(), place, vec(offer(), 0..3))
         .prop_map(|(server_id, name, place, services)| Instance { server_id, name, place, services });
     prop_oneof![
         submit().prop_map(|submit| Body::Submit(Box::new(submit))),
-        (job_ref(), of(within(0, MAX_WAIT)), watch())
+        (job_ref(), of(duration_between(0, MAX_WAIT)), watch())
             .prop_map(|(job, wait, output)| Body::Result(Box::new(ResultQuery { job, wait, output }))),
         job_ref().prop_map(Body::Cancel),
         job_ref().prop_map(Body::Bury),
@@ -357,7 +363,7 @@ pub(crate) fn worker_alive() -> impl Strategy<Value = WorkerAlive> {
     (server_id(), of(key()), of(listens), of(native)).prop_map(|(worker, owner, listens, native)| WorkerAlive {
         worker,
         owner,
-        // Native workers are called back on the links that they open.
+        // Native workers are reached over the links that they open, so they have no listening address.
         listens: listens.filter(|_| native.is_none()),
         native,
     })
@@ -370,9 +376,10 @@ pub(crate) fn worker_status() -> impl Strategy<Value = WorkerStatus> {
 }
 
 fn worker_view() -> impl Strategy<Value = WorkerView> {
-    let who = (server_id(), any::<String>(), select(WorkerState::ALL.to_vec()), any::<bool>(), of(any::<String>()));
-    let figures = (any::<(u32, u32)>(), any::<(u64, u64)>(), vec(service_name(), 0..3), millis(), any::<String>());
-    (who, figures).prop_map(
+    let identity =
+        (server_id(), any::<String>(), select(WorkerState::ALL.to_vec()), any::<bool>(), of(any::<String>()));
+    let numbers = (any::<(u32, u32)>(), any::<(u64, u64)>(), vec(service_name(), 0..3), millis(), any::<String>());
+    (identity, numbers).prop_map(
         |((worker, name, status, native, owner), ((slots, running), (done, failed), services, last_seen, reason))| {
             WorkerView {
                 worker,
@@ -392,7 +399,7 @@ fn worker_view() -> impl Strategy<Value = WorkerView> {
     )
 }
 
-/// WHY and its answers.
+/// Generates WHY requests and answers.
 fn why() -> impl Strategy<Value = Body> {
     let text = || ".{0,40}";
     let query = prop_oneof![
@@ -413,7 +420,7 @@ fn why() -> impl Strategy<Value = Body> {
     ]
 }
 
-/// What workers and masters say to each other.
+/// Generates the messages between workers and masters.
 fn farm_body() -> impl Strategy<Value = Body> {
     let failover = (vec(address(), 0..3), of(any::<bool>()));
     let welcome = (server_id(), name(), millis(), failover, vec(attempt(), 0..3), of(loans::terms())).prop_map(
@@ -461,12 +468,12 @@ fn farm_body() -> impl Strategy<Value = Body> {
     ]
 }
 
-/// Every body that a line can hold.
+/// Generates any message body.
 pub(crate) fn body() -> impl Strategy<Value = Body> {
     prop_oneof![node_body(), job_body(), farm_body(), group_body(), loan_body()]
 }
 
-/// What nodes say of themselves and of their peers.
+/// Generates the messages about nodes and their peers.
 fn node_body() -> impl Strategy<Value = Body> {
     let event = (any::<u64>(), select(EventKind::ALL.to_vec()), of(server_id()), of(address()), any::<String>());
     let query = (of(server_id()), of(address()), of(name()), of(any::<String>()));
@@ -520,7 +527,7 @@ fn line(message: &Message) -> String {
 
 proptest! {
     #[test]
-    fn what_was_encoded_decodes_to_the_same(message in message()) {
+    fn messages_round_trip(message in message()) {
         let line = line(&message);
         prop_assert!(!line.contains('\n'));
         prop_assert_eq!(decode(line.as_bytes()), Ok(message), "{}", line);
@@ -541,7 +548,7 @@ fn longest_presence() -> Presence {
 }
 
 #[test]
-fn keys_stand_in_one_order_and_figures_have_their_decimals() {
+fn keys_have_a_fixed_order_and_numbers_their_decimals() {
     let load = LoadReport { cpu: Permille::new(123), memory: Permille::new(1000), pending: 3, ..Default::default() };
     let answer = LoadAnswer {
         server_id: ServerId::new("S").unwrap(),
@@ -562,7 +569,7 @@ fn keys_stand_in_one_order_and_figures_have_their_decimals() {
     );
     for (number, text) in [(0, "0.0"), (38_000, "38.0"), (2_170, "2.17"), (305, "0.305"), (1_005, "1.005")] {
         let mut out = Vec::new();
-        Object::begin(&mut out).thousandths("RTT_MS", number).end();
+        ObjectWriter::begin(&mut out).thousandths("RTT_MS", number).end();
         assert_eq!(out, format!("{{\"RTT_MS\":{text}}}\n").into_bytes());
     }
 }

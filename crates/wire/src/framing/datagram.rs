@@ -7,26 +7,26 @@ use mutirao_primitives::{json_mistake, line};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{Address, Datagram, Host, MAX_DATAGRAM_BYTES, MAX_QUOTE, MasterOffer, ServerId, quote};
 
 /// The default port for discovery, as in the classroom.
 pub const DISCOVERY_PORT: u16 = 5000;
 
-/// Why a datagram is ignored. Nobody answers it.
+/// Why a datagram is ignored. It gets no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecodable {
-    /// The datagram has nothing to do with discovery. It is not worth a line in the log.
+    /// The datagram is unrelated to discovery, and is not worth logging.
     #[error("it is no datagram of discovery")]
     Noise,
-    /// The datagram is meant for discovery but malformed. The text is a warning for the log, which says what is wrong.
+    /// A malformed discovery datagram, with the warning to log.
     #[error("{0}")]
     Bad(String),
 }
 
 /// Appends a datagram as JSON. `MASTER_IP` is the host of the offer's address.
 pub fn encode_datagram(datagram: &Datagram, out: &mut Vec<u8>) {
-    let line = Object::begin(out);
+    let line = ObjectWriter::begin(out);
     let line = match datagram {
         Datagram::Discovery { worker } => line.text("TYPE", "DISCOVERY").worker_uuid(Some(worker)),
         Datagram::Reply(offer) => line.text("TYPE", "DISCOVERY_REPLY").offer(offer).text("STATUS", "AVAILABLE"),
@@ -36,15 +36,15 @@ pub fn encode_datagram(datagram: &Datagram, out: &mut Vec<u8>) {
     line.end();
 }
 
-impl<'o> Object<'o> {
-    fn offer(self, offer: &MasterOffer) -> Object<'o> {
+impl<'o> ObjectWriter<'o> {
+    fn offer(self, offer: &MasterOffer) -> ObjectWriter<'o> {
         self.text("MASTER_NAME", &offer.name).host_and_port("MASTER_IP", "MASTER_PORT", &offer.address)
     }
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-struct Read<'a> {
+struct DatagramFields<'a> {
     #[serde(borrow, alias = "type")]
     r#type: Option<Cow<'a, str>>,
     #[serde(borrow, alias = "task")]
@@ -71,28 +71,28 @@ pub fn decode_datagram(bytes: &[u8], from: SocketAddr) -> Result<Datagram, Undec
     }
     // Some programs put a byte order mark before the object or a NUL after it.
     let line = line::first_in(bytes).ok_or(Undecodable::Noise)?;
-    let read: Read = serde_json::from_slice(&line).map_err(|_| no_json(&line, from))?;
-    let word = read.r#type.as_deref().or(read.task.as_deref()).unwrap_or_default();
+    let fields: DatagramFields = serde_json::from_slice(&line).map_err(|_| invalid_json_error(&line, from))?;
+    let word = fields.r#type.as_deref().or(fields.task.as_deref()).unwrap_or_default();
     match word.to_ascii_uppercase().as_str() {
         "DISCOVERY" => {
-            let worker = read.worker_uuid.as_ref().and_then(text).and_then(ServerId::new);
+            let worker = fields.worker_uuid.as_ref().and_then(text).and_then(ServerId::new);
             let worker = worker.ok_or_else(|| {
                 Undecodable::Bad(format!("DISCOVERY from {from}: `WORKER_UUID` is missing or no id; it is ignored"))
             })?;
             Ok(Datagram::Discovery { worker })
         }
-        "DISCOVERY_REPLY" => offer(&read, from, "DISCOVERY_REPLY").map(Datagram::Reply),
+        "DISCOVERY_REPLY" => offer(&fields, from, "DISCOVERY_REPLY").map(Datagram::Reply),
         "FIND_MASTER" => {
-            let master = read.server_uuid.as_ref().and_then(text).and_then(ServerId::new);
+            let master = fields.server_uuid.as_ref().and_then(text).and_then(ServerId::new);
             Ok(Datagram::Find { master })
         }
-        "MASTER_FOUND" => offer(&read, from, "MASTER_FOUND").map(Datagram::Found),
+        "MASTER_FOUND" => offer(&fields, from, "MASTER_FOUND").map(Datagram::Found),
         _ => Err(Undecodable::Noise),
     }
 }
 
 /// The error for a datagram that is not JSON. It is a warning if the datagram seems to be meant for discovery.
-fn no_json(line: &[u8], from: SocketAddr) -> Undecodable {
+fn invalid_json_error(line: &[u8], from: SocketAddr) -> Undecodable {
     // Without the NULs, this also recognises UTF-16.
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_uppercase).collect();
     let word = ["DISCOVERY_REPLY", "DISCOVERY", "FIND_MASTER", "MASTER_FOUND"]
@@ -103,17 +103,17 @@ fn no_json(line: &[u8], from: SocketAddr) -> Undecodable {
     Undecodable::Bad(format!("{word} from {from}: {cause}; the datagram is dropped"))
 }
 
-fn offer(read: &Read, from: SocketAddr, what: &str) -> Result<MasterOffer, Undecodable> {
-    let bad = |why: &str| Undecodable::Bad(format!("{what} from {from}: {why}; the reply is dropped"));
+fn offer(fields: &DatagramFields, from: SocketAddr, kind: &str) -> Result<MasterOffer, Undecodable> {
+    let bad = |why: &str| Undecodable::Bad(format!("{kind} from {from}: {why}; the reply is dropped"));
     let shown = |value: &Value| quote(&value.to_string(), MAX_QUOTE);
 
-    let port = read.master_port.as_ref().ok_or_else(|| bad("`MASTER_PORT` is missing"))?;
+    let port = fields.master_port.as_ref().ok_or_else(|| bad("`MASTER_PORT` is missing"))?;
     let number = text(port).and_then(|text| text.parse::<u16>().ok()).filter(|port| *port != 0);
     let form = "expected a number from 1 to 65535";
     let port = number.ok_or_else(|| bad(&format!("`MASTER_PORT` is {}; {form}", shown(port))))?;
 
     let mut address = Address::of(SocketAddr::new(from.ip(), port));
-    if let Some(ip) = &read.master_ip {
+    if let Some(ip) = &fields.master_ip {
         match text(ip).and_then(|text| text.parse().ok()) {
             None => return Err(bad(&format!("`MASTER_IP` is {}; expected an address", shown(ip)))),
             Some(Host::Ip(ip)) if ip.is_unspecified() => {}
@@ -121,9 +121,9 @@ fn offer(read: &Read, from: SocketAddr, what: &str) -> Result<MasterOffer, Undec
         }
     }
 
-    let name = read.master_name.as_ref().and_then(text).and_then(ServerId::new);
+    let name = fields.master_name.as_ref().and_then(text).and_then(ServerId::new);
     let name = name.ok_or_else(|| bad("`MASTER_NAME` is missing or no name"))?;
-    if let Some(status) = &read.status
+    if let Some(status) = &fields.status
         && !text(status).is_some_and(|status| status.eq_ignore_ascii_case("AVAILABLE"))
     {
         return Err(bad(&format!("`STATUS` is {}; expected \"AVAILABLE\"", shown(status))));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_stand_to_the_byte() {
+    fn our_datagrams_match_byte_for_byte() {
         let worker = ServerId::new("W").unwrap();
         assert_eq!(written(&Datagram::Discovery { worker }), "{\"TYPE\":\"DISCOVERY\",\"WORKER_UUID\":\"W\"}\n");
         assert_eq!(
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_is_read_as_programs_send_it_or_refused_by_its_cause() {
+    fn datagrams_are_decoded_leniently_or_refused_with_the_cause() {
         let find = "{\"TASK\":\"FIND_MASTER\"}";
         let pretty = "{\r\n  \"TASK\": \"FIND_MASTER\"\r\n}\r\n";
         for text in [format!("\u{feff}{find}\r\n"), format!("{find}\0"), format!("\0\u{16}{find}"), pretty.to_owned()] {
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_of_discovery_is_noise() {
+    fn other_datagrams_are_noise() {
         for text in ["", "{", "[]", "5", "{}", r#"{"TYPE":"NOTIFY"}"#, r#"{"TASK":"HEARTBEAT"}"#, "M-SEARCH * HTTP/1.1"]
         {
             assert_eq!(read(text), Err(Undecodable::Noise), "{text}");
@@ -266,7 +266,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_decodes_to_the_same(
+        fn datagrams_round_trip(
             kind in 0..4,
             id in "[a-zA-Z0-9 ç\"\\\\-]{1,40}",
             ip in any::<std::net::IpAddr>().prop_filter("somebody can be called there", |ip| !ip.is_unspecified()),

@@ -1,4 +1,4 @@
-//! From bytes to lines and messages, and back: the session of a connection, and datagrams.
+//! Conversion between bytes and messages, for TCP connections (`session`) and UDP discovery (`datagram`).
 
 pub(crate) mod datagram;
 pub(crate) mod session;

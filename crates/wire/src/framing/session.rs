@@ -3,37 +3,37 @@
 //!
 //! ```text
 //!   while let Some(decoded) = session.poll(.., &mut bytes, now, &mut out) {
-//!       // for a message: note its turn and act on it
+//!       // for a message: get its sequence number (turn), then handle it
 //!       let turn = session.take_turn(&message);
 //!   }
-//!   session.answer(turn, Some(&message), &mut out)     in any order; writes the answers whose turn has come
-//!   session.send(&message, &mut out)                   what answers no request is written at once
+//!   session.answer(turn, Some(&message), &mut out)     in any order; answers are written in request order
+//!   session.send(&message, &mut out)                   unsolicited messages are written immediately
 //! ```
 //!
-//! Stop reading the connection while [`Session::is_full`]. After [`Session::answer`], look whether reading may go on.
+//! Stop reading the connection while [`Session::is_full`]. After [`Session::answer`], check whether reading may resume.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use crate::time::Time;
-use crate::{Decoded, Dialect, Edge, ErrorCounts, Message, Opening, Prepared};
+use crate::{Decoded, Dialect, Edge, ErrorCounts, Message, Prepared, SniffedProtocol};
 
-/// A connection with more requests without an answer than this is full until half of them are answered. This is enough
-/// for a pipeline that keeps a disk busy.
+/// A connection with more unanswered requests than this is full until half of them are answered. The limit is high
+/// enough for a pipeline that keeps a disk busy.
 pub const MAX_WAITING: u32 = 1024;
 
-/// A connection is also full if the answers that wait for their turn have more bytes than this.
-const MAX_EARLY_BYTES: usize = 1 << 20;
+/// A connection is also full if its buffered out-of-order answers exceed this many bytes.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
-/// The place of a request among those of its connection. The answer goes to the same place.
+/// The sequence number of a request on its connection. Answers are sent in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Turn(NonZeroU64);
 
 impl Turn {
-    /// The answer may be sent at any time. This is so for requests with an `ID`.
+    /// The turn of a request whose answer may be sent out of order, such as one with an `ID`.
     pub const ANY: Turn = Turn(NonZeroU64::MAX);
 
-    /// The turn of the request with this number, counted from 1. `None` for 0.
+    /// Wraps a sequence number, counted from 1. Returns `None` for 0.
     pub const fn new(number: u64) -> Option<Turn> {
         match NonZeroU64::new(number) {
             Some(number) => Some(Turn(number)),
@@ -47,49 +47,52 @@ impl Turn {
     }
 }
 
-/// The session of one connection.
+/// The protocol state of one connection: its codec, and the ordering of its answers.
 pub struct Session {
     edge: Edge,
-    /// `None` until the first request for the core, because there may be tens of thousands of idle connections.
-    turns: Option<Box<Turns>>,
+    /// Allocated on the first request for the core, because there may be tens of thousands of idle connections.
+    turns: Option<Box<AnswerOrder>>,
 }
 
-/// The order of the answers on one connection.
+/// The reorder buffer that keeps a connection's answers in request order.
 #[derive(Default)]
-struct Turns {
-    /// The number of the last turn that was given to a request.
-    given: u64,
-    /// All turns up to this number are over.
-    over: u64,
-    /// Answers that wait for their turn, as bytes. They may be empty, because not every request has an answer.
-    early: BTreeMap<u64, Vec<u8>>,
-    early_bytes: usize,
-    /// Requests without an answer, also those with an `ID`.
+struct AnswerOrder {
+    /// The last sequence number assigned to a request.
+    last_issued: u64,
+    /// All turns up to this number are completed.
+    completed: u64,
+    /// Encoded answers that are waiting for earlier ones. An entry may be empty, because not every request has an
+    /// answer.
+    buffered: BTreeMap<u64, Vec<u8>>,
+    buffered_bytes: usize,
+    /// The number of unanswered requests, including those with an `ID`.
     waiting: u32,
     full: bool,
 }
 
 impl Session {
-    /// The session of a connection that the other side opened. Its first bytes decide which protocol it speaks.
+    /// Creates the session for an inbound connection. The protocol is detected from its first bytes.
     pub fn accepted() -> Session {
         Session::new(Edge::inbound())
     }
 
-    /// The session of a connection that this node opened. `dialect`: what the other side speaks, if that is known.
+    /// Creates the session for an outbound connection. `dialect` is the peer's dialect, if known.
     pub fn opened(dialect: Option<Dialect>) -> Session {
         Session::new(Edge::outbound(dialect))
     }
 
-    /// Passes on the causes that workers state. Programs that use the library would not recognise such a message.
+    /// Enables decoding of the cause codes that workers send. It is off by default, because library users would not
+    /// recognise the resulting messages.
     #[doc(hidden)]
     pub fn with_causes(mut self) -> Session {
         self.edge.reads_causes = true;
         self
     }
 
-    /// Decodes the partial answers of third-party peers too. Library users would not recognise the resulting messages.
+    /// Enables decoding of the incomplete answers of third-party peers. It is off by default, because library users
+    /// would not recognise the resulting messages.
     #[doc(hidden)]
-    pub fn with_probe(mut self, probe: Option<crate::Probe>) -> Session {
+    pub fn with_probe(mut self, probe: Option<crate::PeerProbe>) -> Session {
         self.edge.probe = probe;
         self
     }
@@ -98,20 +101,21 @@ impl Session {
         Session { edge, turns: None }
     }
 
-    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if
-    /// the protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them asks this first.
+    /// Detects the connection's protocol, assuming that `input` comes next, and also returns the bytes buffered so far.
+    /// `None` if the protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them must
+    /// call this first.
     #[inline]
     #[doc(hidden)]
-    pub fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
-        self.edge.opening(input)
+    pub fn sniff(&self, input: &[u8]) -> Option<(SniffedProtocol, &[u8])> {
+        self.edge.sniff(input)
     }
 
-    /// Like [`Edge::poll`]. Answers that need no core are written in their turn.
+    /// Like [`Edge::poll`], but the codec's own answers are also kept in request order.
     pub fn poll(&mut self, prepared: &Prepared, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         self.decode(out, |edge, out| edge.poll(prepared, input, now, out))
     }
 
-    /// A shortcut for [`Session::poll`], for the usual lines about jobs. `None` takes nothing from `input`.
+    /// A fast path for [`Session::poll`], for the common job lines. Consumes nothing from `input` if it returns `None`.
     #[inline(always)]
     #[doc(hidden)]
     pub fn poll_job(&self, input: &mut &str) -> Option<Message> {
@@ -133,8 +137,8 @@ impl Session {
         self.edge.deadline()
     }
 
-    /// Notes that the core gets this message, and returns the turn of its answer. `None` on a connection that this node
-    /// opened, where no order is kept. Every turn must be given back with [`Session::answer`].
+    /// Registers a request for the core, and returns its sequence number. `None` on an outbound connection, where no
+    /// order is kept. Every turn must be completed with [`Session::answer`].
     #[inline]
     pub fn take_turn(&mut self, message: &Message) -> Option<Turn> {
         if self.edge.is_outbound() {
@@ -142,147 +146,147 @@ impl Session {
         }
         let turns = self.turns.get_or_insert_default();
         turns.waiting += 1;
-        turns.note_full();
+        turns.update_full();
         if message.id.is_some() {
             return Some(Turn::ANY);
         }
-        turns.given += 1;
-        Turn::new(turns.given)
+        turns.last_issued += 1;
+        Turn::new(turns.last_issued)
     }
 
-    /// Gives back a turn: with the answer, or with `None` if there is none. Appends to `out` what can be written now.
+    /// Completes a turn with its answer, or with `None` if there is none. Appends to `out` all answers that are now in
+    /// order.
     #[inline]
     pub fn answer(&mut self, turn: Turn, message: Option<&Message>, out: &mut Vec<u8>) {
         let turns = self.turns.get_or_insert_default();
         debug_assert!(turns.waiting > 0, "{turn:?} was given back twice");
         turns.waiting = turns.waiting.saturating_sub(1);
         match message {
-            Some(message) if turn != Turn::ANY && turn.number() != turns.over + 1 => {
-                // Written in the form that the other side speaks now, which is that of the request.
+            Some(message) if turn != Turn::ANY && turn.number() != turns.completed + 1 => {
+                // Encode the answer now, while the peer's current form is still that of the request.
                 let mut bytes = Vec::new();
                 self.edge.render(message, &mut bytes);
-                turns.keep(turn.number(), &bytes);
+                turns.buffer(turn.number(), &bytes);
             }
             Some(message) => {
                 self.edge.render(message, out);
-                turns.pass(turn, out);
+                turns.complete(turn, out);
             }
             None => turns.postpone(turn, out),
         }
-        turns.note_full();
+        turns.update_full();
     }
 
-    /// Lets the answers to later requests overtake the one of this turn, which is given back later as [`Turn::ANY`].
+    /// Lets the answers to later requests overtake this turn's, which is completed later as [`Turn::ANY`].
     pub fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
         self.turns.get_or_insert_default().postpone(turn, out);
     }
 
-    /// Appends a message that answers no request.
+    /// Appends a message that is not an answer to a request.
     pub fn send(&mut self, message: &Message, out: &mut Vec<u8>) {
         self.edge.render(message, out);
     }
 
-    /// Whether requests wait for an answer.
+    /// Whether any request is still unanswered.
     pub fn is_waiting(&self) -> bool {
         self.turns.as_ref().is_some_and(|turns| turns.waiting > 0)
     }
 
-    /// Whether so many requests or answers wait that the connection must not be read.
+    /// Whether reading must pause because too many requests or buffered answers are pending.
     pub fn is_full(&self) -> bool {
         self.turns.as_ref().is_some_and(|turns| turns.full)
     }
 
-    /// How many bare heartbeats were answered here since the last call.
+    /// The number of bare heartbeats that the codec has answered since the last call.
     pub fn take_heartbeats(&mut self) -> u64 {
         self.edge.take_heartbeats()
     }
 
-    /// The errors that were answered here, without the core, since the last call. `None` if there were none.
+    /// The error answers that the codec has sent since the last call, if any.
     #[inline]
     #[doc(hidden)]
     pub fn take_errors(&mut self) -> Option<Box<ErrorCounts>> {
         self.edge.take_errors()
     }
 
-    /// The dialect that the other side speaks, once it has shown it.
+    /// The peer's dialect, once it has been detected.
     pub fn spoken(&self) -> Option<Dialect> {
         self.edge.spoken()
     }
 
-    /// Bytes of memory on the heap: a line that is not complete, and answers that wait for their turn.
+    /// The heap memory used by a partial line and by buffered answers, in bytes.
     pub fn heap_bytes(&self) -> usize {
-        self.edge.heap_bytes() + self.turns.as_ref().map_or(0, |turns| turns.early_bytes)
+        self.edge.heap_bytes() + self.turns.as_ref().map_or(0, |turns| turns.buffered_bytes)
     }
 
-    /// Lets the edge decode. What it answers by itself is written now, or waits behind the answers that are due
-    /// earlier.
+    /// Runs the codec. Answers that it produces itself are written now, or queued behind earlier pending answers.
     fn decode(
         &mut self,
         out: &mut Vec<u8>,
         mut decode: impl FnMut(&mut Edge, &mut Vec<u8>) -> Option<Decoded>,
     ) -> Option<Decoded> {
         loop {
-            let in_turn = self.turns.as_ref().is_none_or(|turns| turns.over == turns.given);
-            let mut late = Vec::new();
-            let decoded = decode(&mut self.edge, if in_turn { &mut *out } else { &mut late });
+            let in_order = self.turns.as_ref().is_none_or(|turns| turns.completed == turns.last_issued);
+            let mut deferred = Vec::new();
+            let decoded = decode(&mut self.edge, if in_order { &mut *out } else { &mut deferred });
             match decoded {
-                // Nothing else will be written.
-                Some(Decoded::Close(_)) => out.append(&mut late),
+                // The connection is closing, so do not wait for earlier answers.
+                Some(Decoded::Close(_)) => out.append(&mut deferred),
                 Some(Decoded::Refused(answer)) => {
-                    self.edge.render(&answer, if in_turn { &mut *out } else { &mut late });
-                    self.defer(&late);
+                    self.edge.render(&answer, if in_order { &mut *out } else { &mut deferred });
+                    self.defer(&deferred);
                     continue;
                 }
-                _ => self.defer(&late),
+                _ => self.defer(&deferred),
             }
             return decoded;
         }
     }
 
-    /// Keeps bytes until all earlier requests are answered.
+    /// Buffers `bytes` until all earlier requests are answered.
     fn defer(&mut self, bytes: &[u8]) {
         let Some(turns) = self.turns.as_mut().filter(|_| !bytes.is_empty()) else { return };
-        if !turns.early.contains_key(&turns.given) {
-            turns.given += 1;
+        if !turns.buffered.contains_key(&turns.last_issued) {
+            turns.last_issued += 1;
         }
-        turns.keep(turns.given, bytes);
-        turns.note_full();
+        turns.buffer(turns.last_issued, bytes);
+        turns.update_full();
     }
 }
 
-impl Turns {
+impl AnswerOrder {
     fn postpone(&mut self, turn: Turn, out: &mut Vec<u8>) {
-        if turn == Turn::ANY || turn.number() == self.over + 1 {
-            self.pass(turn, out);
+        if turn == Turn::ANY || turn.number() == self.completed + 1 {
+            self.complete(turn, out);
         } else {
-            self.keep(turn.number(), &[]);
+            self.buffer(turn.number(), &[]);
         }
     }
 
-    fn keep(&mut self, turn: u64, bytes: &[u8]) {
-        self.early.entry(turn).or_default().extend_from_slice(bytes);
-        self.early_bytes += bytes.len();
+    fn buffer(&mut self, turn: u64, bytes: &[u8]) {
+        self.buffered.entry(turn).or_default().extend_from_slice(bytes);
+        self.buffered_bytes += bytes.len();
     }
 
-    /// Ends the current turn, and writes the answers that waited for this.
+    /// Marks the next turn as completed, and flushes the buffered answers that directly follow it.
     #[inline]
-    fn pass(&mut self, turn: Turn, out: &mut Vec<u8>) {
+    fn complete(&mut self, turn: Turn, out: &mut Vec<u8>) {
         if turn == Turn::ANY {
             return;
         }
-        self.over += 1;
-        while !self.early.is_empty()
-            && let Some(bytes) = self.early.remove(&(self.over + 1))
+        self.completed += 1;
+        while !self.buffered.is_empty()
+            && let Some(bytes) = self.buffered.remove(&(self.completed + 1))
         {
-            self.over += 1;
-            self.early_bytes -= bytes.len();
+            self.completed += 1;
+            self.buffered_bytes -= bytes.len();
             out.extend_from_slice(&bytes);
         }
     }
 
-    fn note_full(&mut self) {
+    fn update_full(&mut self) {
         let shift = u32::from(self.full);
-        self.full = self.waiting > MAX_WAITING >> shift || self.early_bytes > MAX_EARLY_BYTES >> shift;
+        self.full = self.waiting > MAX_WAITING >> shift || self.buffered_bytes > MAX_BUFFERED_BYTES >> shift;
     }
 }
 
@@ -295,17 +299,17 @@ mod tests {
     const LOAD: &str = "{\"TASK\":\"LOAD\"}\n";
     const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"ME\"}\n";
 
-    struct Link {
+    struct SessionHarness {
         session: Session,
         out: Vec<u8>,
     }
 
-    impl Link {
-        fn new() -> Link {
-            Link { session: Session::accepted(), out: Vec::new() }
+    impl SessionHarness {
+        fn new() -> SessionHarness {
+            SessionHarness { session: Session::accepted(), out: Vec::new() }
         }
 
-        /// The turns of the messages in `input`, in their order. Heartbeats are answered at once, as a node does.
+        /// Feeds `input`, and returns the turns of its requests. Heartbeats are answered immediately, as a node would.
         fn feed(&mut self, input: &str) -> Vec<Turn> {
             let mut input = input.as_bytes();
             let mut turns = Vec::new();
@@ -323,22 +327,22 @@ mod tests {
             turns
         }
 
-        /// What is written after this answer, as the `SEQ` of each line.
+        /// Completes a turn, and returns the `SEQ` of each line written as a result.
         fn answer(&mut self, turn: Turn, seq: Option<u64>) -> String {
             let message = seq.map(|seq| Message::plain(Body::EventsAnswer { seq }));
             self.session.answer(turn, message.as_ref(), &mut self.out);
-            self.said()
+            self.take_output()
         }
 
-        fn said(&mut self) -> String {
-            let said = String::from_utf8(std::mem::take(&mut self.out)).unwrap();
-            said.replace("{\"TASK\":\"EVENTS\",\"RESPONSE\":\"OK\",\"SEQ\":", "").replace("}\n", " ")
+        fn take_output(&mut self) -> String {
+            let output = String::from_utf8(std::mem::take(&mut self.out)).unwrap();
+            output.replace("{\"TASK\":\"EVENTS\",\"RESPONSE\":\"OK\",\"SEQ\":", "").replace("}\n", " ")
         }
     }
 
     #[test]
     fn answers_keep_the_order_of_their_requests() {
-        let mut link = Link::new();
+        let mut link = SessionHarness::new();
         let turns = link.feed(&LOAD.repeat(4));
         assert_eq!(link.answer(turns[2], Some(2)), "");
         assert_eq!(link.answer(turns[1], None), "", "a request without an answer has its turn, too");
@@ -348,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn requests_with_an_id_and_postponed_answers_hold_nobody_up() {
-        let mut link = Link::new();
+    fn requests_with_an_id_and_postponed_answers_block_no_others() {
+        let mut link = SessionHarness::new();
         let turns = link.feed(&format!("{LOAD}{{\"TASK\":\"LOAD\",\"ID\":\"x\"}}\n{LOAD}"));
         link.session.postpone(turns[0], &mut link.out);
         assert_eq!(link.answer(turns[2], Some(1)), "1 ");
@@ -360,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_no_core_waits_for_its_turn_in_the_form_of_its_request() {
+    fn codec_answers_wait_for_their_turn_and_keep_the_form_of_their_request() {
         let asked = format!(
             "{LOAD}{BARE}x\n{{\"TASK\":\"NOPE\",\"ID\":\"7\"}}\n{{\"SERVER_UUID\":\"U\",\"TASK\":\"HEARTBEAT\"}}\n\
              {{\"task\":\"heartbeat\"}}\n{LOAD}{BARE}"
         );
-        let mut link = Link::new();
+        let mut link = SessionHarness::new();
         let turns = link.feed(&asked);
-        assert_eq!((turns.len(), link.said().as_str()), (2, ""));
+        assert_eq!((turns.len(), link.take_output().as_str()), (2, ""));
         let text = link.answer(turns[0], Some(1));
         let parts = ["1 ", "ALIVE", "BAD_JSON", "UNKNOWN_TASK", "\"SERVER_UUID\":\"ME\"", "\"server_uuid\":\"ME\""];
         let places: Vec<_> =
@@ -375,12 +379,12 @@ mod tests {
         assert!(places.is_sorted(), "{text}");
         assert_eq!(link.answer(turns[1], None), ALIVE.replace("}\n", " "));
         let turns = link.session.turns.unwrap();
-        assert_eq!((turns.early_bytes, turns.given), (0, turns.over));
+        assert_eq!((turns.buffered_bytes, turns.last_issued), (0, turns.completed));
     }
 
     #[test]
     fn a_connection_is_full_until_half_of_its_requests_are_answered() {
-        let mut link = Link::new();
+        let mut link = SessionHarness::new();
         let mut turns = link.feed(&LOAD.repeat(MAX_WAITING as usize));
         assert!(!link.session.is_full());
         turns.extend(link.feed(LOAD));
@@ -394,25 +398,25 @@ mod tests {
 
     #[test]
     fn answers_that_wait_are_limited_in_size() {
-        let mut link = Link::new();
+        let mut link = SessionHarness::new();
         let first = link.feed(LOAD)[0];
         while !link.session.is_full() {
-            assert!(link.session.heap_bytes() < 2 * MAX_EARLY_BYTES);
+            assert!(link.session.heap_bytes() < 2 * MAX_BUFFERED_BYTES);
             link.feed(&BARE.repeat(1000));
         }
-        assert!(link.answer(first, None).len() > MAX_EARLY_BYTES);
+        assert!(link.answer(first, None).len() > MAX_BUFFERED_BYTES);
         assert!(!link.session.is_full());
     }
 
     #[test]
     fn an_error_that_ends_the_connection_is_written_at_once() {
-        let mut link = Link::new();
+        let mut link = SessionHarness::new();
         link.feed(LOAD);
         let mut input = &vec![b'x'; crate::MAX_LINE_BYTES + 2][..];
         let prepared = Prepared::new(&ServerId::new("ME").unwrap());
         let decoded = link.session.poll(&prepared, &mut input, Time::ZERO, &mut link.out);
         assert!(matches!(decoded, Some(Decoded::Close(_))));
-        assert!(link.said().contains("LINE_TOO_LONG"));
+        assert!(link.take_output().contains("LINE_TOO_LONG"));
     }
 
     #[test]

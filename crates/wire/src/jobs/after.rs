@@ -1,52 +1,53 @@
-//! `AFTER`: the jobs and batches that must have ended OK before a job starts, its *predecessors*.
+//! `AFTER`: a job's dependencies, the jobs and batches that must succeed before it starts.
 
 use crate::ServiceName;
-use crate::declaration::declare::{Value, codec, maybe};
+use crate::batch_names::BatchAlias;
+use crate::declaration::declare::{FieldValue, codec, maybe};
 use crate::declaration::schema::{Schema, field};
-use crate::people::Alias;
 
-/// The most names in `AFTER`. More jobs are named by their batch.
+/// The maximum number of names in `AFTER`. To depend on more jobs, name their batch.
 #[doc(hidden)]
 pub const MAX_AFTER: usize = 32;
 
-/// While a shared value `mutirao.open:NAME` or `mutirao.open:NAME:RUN` exists, the batch is not complete.
+/// The key prefix of the shared values (`mutirao.open:NAME` or `mutirao.open:NAME:RUN`) that mark a batch as
+/// incomplete.
 #[doc(hidden)]
 pub const OPEN_PREFIX: &str = "mutirao.open:";
 
-/// The beginning of the reason of a job whose predecessors have not all ended yet.
+/// The prefix of the reason text of a job whose dependencies have not all finished.
 #[doc(hidden)]
 pub const WAITS_FOR_OTHERS: &str = "waits for other jobs: ";
 
-/// The beginning of the reason of a job that stays held until somebody runs a failed predecessor again.
+/// The prefix of the reason text of a job that is held until a user retries a failed dependency.
 #[doc(hidden)]
 pub const WAITS_FOR_RETRY: &str = "waits for a retry: ";
 
-/// What a job waits for.
+/// The dependencies of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct After {
-    /// `AFTER`: 1 to 32 ids of jobs and names of batches.
+    /// `AFTER`: 1 to 32 job ids and batch names.
     pub names: Vec<ServiceName>,
-    /// `AFTER_JOBS`: how many jobs the names stood for when the master accepted the job. A master with a copy of the
-    /// job sees by this whether it has all of them. The value of a client is ignored.
+    /// `AFTER_JOBS`: the number of jobs that the names covered when the master accepted the job. A master with a
+    /// replica of the job uses it to check that it has all of them. A client's value is ignored.
     #[doc(hidden)]
     pub jobs: u64,
     /// `AFTER_METHODS`: the patterns of the methods whose results the submitter may read; `None` for all. A protected
     /// master takes them from the token.
     #[doc(hidden)]
     pub methods: Option<Vec<String>>,
-    /// `TAKE`: at most 32 patterns. If there are any, the job gets only the files of its predecessors that they match.
+    /// `TAKE`: at most 32 patterns. If there are any, the job gets only the files of its dependencies that they match.
     #[doc(hidden)]
     pub take: Vec<String>,
-    /// `AFTER_ANY`: those of the names whose jobs may end in any way.
+    /// `AFTER_ANY`: the subset of `names` whose jobs only need to finish, not succeed.
     #[doc(hidden)]
     pub any: Vec<ServiceName>,
-    /// `AFTER_SEEN`: a digest of the outputs with which the job has started. The value of a client is ignored.
+    /// `AFTER_SEEN`: a digest of the dependency outputs that the job started with. A client's value is ignored.
     #[doc(hidden)]
     pub seen: Option<ServiceName>,
-    /// `AFTER_AS`: how the submitter has named batches that are stored under other names. The master of a lab adds it.
+    /// `AFTER_AS`: the submitter's names for batches that are stored under different names. A lab's master adds it.
     #[doc(hidden)]
-    pub aliases: Vec<Alias>,
+    pub aliases: Vec<BatchAlias>,
 }
 
 impl After {
@@ -56,8 +57,8 @@ impl After {
         After::with_any(names, [])
     }
 
-    /// Like [`After::of`], and the job also waits until the jobs and batches of `any` have ended in any way. It finds
-    /// those that have failed in `after/NAME.failed`.
+    /// Like [`After::of`], but the job also waits for the jobs and batches in `any` to finish with any outcome. The
+    /// failed ones are listed for it in `after/NAME.failed`.
     pub fn with_any(
         names: impl IntoIterator<Item = ServiceName>,
         any: impl IntoIterator<Item = ServiceName>,
@@ -71,7 +72,7 @@ impl After {
         })
     }
 
-    /// The name that the submitter has used for this one of the `names`, if it is recorded.
+    /// The submitter's name for `batch`, if an alias is recorded.
     #[doc(hidden)]
     pub fn alias_of(&self, batch: &ServiceName) -> Option<&ServiceName> {
         self.aliases.iter().find(|alias| alias.batch == *batch).map(|alias| &alias.name)
@@ -84,11 +85,11 @@ impl After {
         names.filter(|names| names.len() <= MAX_AFTER)
     }
 
-    /// What `AFTER` must be, for error messages.
+    /// The expected format of `AFTER`, for error messages.
     #[doc(hidden)]
     pub const FORM: &str = "the id of a job or the name of a batch, or a list of at most 32 of them";
 
-    /// An upper estimate of the bytes that it takes in a line.
+    /// An upper bound on the encoded size, in bytes.
     #[doc(hidden)]
     pub fn size(&self) -> usize {
         let texts = self
@@ -106,7 +107,7 @@ impl After {
 
 codec! {
     /// `AFTER`, and the fields that the master adds to it.
-    Predecessors for Option<Box<After>> {
+    DependencyFields for Option<Box<After>> {
         schema(Schema::Flat(&[field(
             "AFTER",
             Schema::Optional(&Schema::Either(&[ServiceName::SCHEMA, Vec::<ServiceName>::SCHEMA])),
@@ -134,16 +135,17 @@ codec! {
             Ok(Some(after))
         }
         write(after, key, object) {
-            use crate::declaration::declare::{Codec, Plain, Sparse};
+            use crate::declaration::declare::{Codec, PlainCodec, Sparse};
             let Some(after) = after else { return object };
-            // `AFTER` has all names, so an earlier release that finds the job on its disk waits for them too.
+            // `AFTER` also lists the names in `AFTER_ANY`, so that an earlier release that loads the stored job still
+            // waits for them.
             let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
             let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.any, "AFTER_ANY", object);
             let object = object.maybe("AFTER_SEEN", after.seen.as_ref().map(ServiceName::as_str));
-            let object = <Sparse as Codec<Vec<Alias>>>::write(&after.aliases, "AFTER_AS", object);
+            let object = <Sparse as Codec<Vec<BatchAlias>>>::write(&after.aliases, "AFTER_AS", object);
             let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
             let object = <Sparse as Codec<Vec<String>>>::write(&after.take, "TAKE", object);
-            <Plain as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)
+            <PlainCodec as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)
         }
     }
 }
@@ -153,7 +155,7 @@ mod tests {
     use crate::{Body, decode};
 
     #[test]
-    fn after_is_read_also_as_the_only_option_and_a_wrong_one_is_refused() {
+    fn after_works_as_the_only_option_and_is_validated() {
         let names = |after: &str| {
             let line = format!(r#"{{"TASK":"SUBMIT","SERVICE":"s","AFTER":{after}}}"#);
             let Body::SubmitWith(with) = decode(line.as_bytes()).ok()?.body else { return Some(0) };

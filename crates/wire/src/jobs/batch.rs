@@ -1,75 +1,77 @@
-//! A batch as a whole: what it lacks, and the task BATCH, which lists and changes its jobs.
+//! Batch-level messages: the record of a batch's missing jobs, and the BATCH task, which lists and edits its jobs.
 
 use uuid::Uuid;
 
-use super::job_options::Label;
-use crate::declaration::codecs::Id;
-use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, codec, declare};
+use super::job_options::NameField;
+use crate::declaration::codecs::IdString;
+use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, codec, declare};
 use crate::declaration::schema::Schema;
 use crate::{BatchName, JobId, JobOptions, JobStatus, Json, OPEN_PREFIX, ServiceName, SetName, quote};
 
-/// The field in the answer to `HELLO` with which a master says that it knows BATCH, `IDENTITY` and `AFTER_ANY`.
-pub const MARK: &str = "BATCH_RECORDS";
+/// The flag in the answer to `HELLO` with which a master announces support for BATCH, `IDENTITY` and `AFTER_ANY`.
+pub const HELLO_FLAG: &str = "BATCH_RECORDS";
 
-/// The [`JobOptions::newer_option`] for what needs such a master.
+/// The [`JobOptions::newer_option`] text for jobs that need a master with `HELLO_FLAG`.
 pub const OPTIONS: &str = "--update or --after-any";
 
-/// The shared value `mutirao.part:BATCH:MASTER` is a [`Part`].
+/// The key prefix of the shared values `mutirao.part:BATCH:MASTER`, each of which holds a [`Part`].
 pub const PART_PREFIX: &str = "mutirao.part:";
 
-/// The most submitters, and the most parts, that [`Gaps`] names.
+/// The maximum number of submitters, and of other masters, that [`Gaps`] lists.
 pub const MAX_MARKS: usize = 32;
 
 declare! {
-    /// What a master knows to be missing from its jobs of a batch.
+    /// The jobs and results that a master knows to be missing from its part of a batch.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Gaps {
-        /// `EXPIRED`: how many of its jobs have ended and are no longer kept.
+        /// `EXPIRED`: the number of jobs that have finished and are no longer kept.
         pub expired: u64 = "EXPIRED" as Sparse,
-        /// `EXPIRED_OK`: how many of these were OK.
+        /// `EXPIRED_OK`: the number of expired jobs that were OK.
         pub expired_ok: u64 = "EXPIRED_OK" as Sparse,
-        /// `CUT`: how many jobs are OK, but have lost printed output or left files behind.
+        /// `CUT`: the number of jobs that are OK, but whose printed output was truncated or whose files were not all
+        /// delivered.
         pub cut: u64 = "CUT" as Sparse,
-        /// `LOST`: how many jobs are OK, but their outputs are no longer in the store of files.
+        /// `LOST`: the number of successful jobs whose outputs are no longer in the file store.
         pub lost: u64 = "LOST" as Sparse,
-        /// `MIXED`: it has results from two versions of its predecessors.
+        /// `MIXED`: the batch has results computed from two versions of its dependencies.
         pub is_mixed: bool = "MIXED" as Sparse,
         /// `OPEN`: the clients that have not submitted all their jobs.
         pub open: Vec<OpenMark> = "OPEN" as Sparse,
-        /// `ELSEWHERE`: the other masters that have accepted jobs of it.
+        /// `ELSEWHERE`: the other masters that have accepted jobs of the batch.
         pub elsewhere: Vec<Part> = "ELSEWHERE" as Sparse,
     }
 
-    /// A client that has not submitted all its jobs. It is the shared value `mutirao.open:BATCH:RUN`.
+    /// Marks a batch as incomplete because a client has not submitted all its jobs. Stored as the shared value
+    /// `mutirao.open:BATCH:RUN`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct OpenMark {
-        /// `RUN`: the end of the key. The master fills it in.
+        /// `RUN`: the last part of the shared value's key. The master fills it in.
         pub run: String = "RUN" as Sparse,
-        /// `JOBS`: how many it has meant to submit, if it knows that.
+        /// `JOBS`: the number of jobs that the client intended to submit, if known.
         pub jobs: Option<u64> = "JOBS",
-        /// `STOPPED`: it has ended, so waiting does not help.
+        /// `STOPPED`: the client has exited, so waiting will not help.
         pub is_stopped: bool = "STOPPED" as Sparse,
         /// `OWNER` of the batch. The master of a lab fills it in.
-        pub owner: Option<String> = "OWNER" as Id,
+        pub owner: Option<String> = "OWNER" as IdString,
     }
 
-    /// A master that has accepted jobs of a batch.
+    /// The part of a batch that one master has accepted.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Part {
-        /// `MASTER`: the first eight characters of its id.
-        pub master: String = "MASTER" as Id,
-        /// `COPIED`: all these jobs have two copies, and none has expired.
+        /// `MASTER`: the first eight characters of the master's id.
+        pub master: String = "MASTER" as IdString,
+        /// `COPIED`: all of this master's jobs are replicated, and none has expired.
         pub is_copied: bool = "COPIED" as Sparse,
-        /// `EMPTY`: all of them have expired.
+        /// `EMPTY`: all of this master's jobs have expired.
         pub is_empty: bool = "EMPTY" as Sparse,
-        /// `OWNERS` of the batch, according to these jobs.
+        /// `OWNERS` of the batch, according to this master's jobs.
         pub owners: Vec<String> = "OWNERS" as Sparse,
     }
 
-    /// `BATCH` without `ACTION`.
+    /// `BATCH` without `ACTION`: lists the jobs of a batch.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct BatchQuery {
         /// `NAME` of the batch.
@@ -77,55 +79,58 @@ declare! {
         /// `AFTER`: the last `JOB_ID` of the previous page.
         pub after: Option<JobId> = "AFTER",
         /// `KEY_PREFIX`: only jobs whose `KEY` begins with this.
-        pub key_prefix: Option<String> = "KEY_PREFIX" as Id,
-        /// `SIZE`: give `BYTES` instead of the jobs.
+        pub key_prefix: Option<String> = "KEY_PREFIX" as IdString,
+        /// `SIZE`: return the batch's size in `BYTES` instead of listing its jobs.
         pub wants_size: bool = "SIZE" as Sparse,
-        /// `CHECK`: look for lost outputs, and give `LOST` instead of the jobs.
+        /// `CHECK`: check for lost outputs, and return `LOST` instead of listing the jobs.
         pub wants_check: bool = "CHECK" as Sparse,
-        /// `DISPLACED`: also list the results that updates have displaced.
+        /// `DISPLACED`: also list the results that updates have removed from the batch but kept.
         pub with_displaced: bool = "DISPLACED" as Sparse,
     }
 
-    /// What a client must know of a job to decide whether it stays in its batch.
+    /// The information that a client needs to decide whether an update keeps a job in its batch.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct BatchJob {
         /// `JOB_ID`.
         pub job_id: JobId = "JOB_ID",
         /// `STATUS`.
         pub status: JobStatus = "STATUS",
-        /// `IDENTITY`, as it was submitted.
-        pub identity: Option<ServiceName> = "IDENTITY" as Label,
-        /// `N` of its `ROW`.
-        pub place: Option<u64> = "N",
-        /// `OUTDATED`: it has started, and its predecessors are not known to have the outputs that it got.
+        /// `IDENTITY` that the job was submitted with.
+        pub identity: Option<ServiceName> = "IDENTITY" as NameField,
+        /// `N`: the job's position among the batch's inputs, from its `ROW`.
+        pub position: Option<u64> = "N",
+        /// `OUTDATED`: the job has started, and the outputs that it received may differ from its dependencies' current
+        /// ones.
         pub is_outdated: bool = "OUTDATED" as Sparse,
-        /// `UNDECIDED`: `OUTDATED` may change when its predecessors have ended.
+        /// `UNDECIDED`: `OUTDATED` may change once the job's dependencies have finished.
         pub is_undecided: bool = "UNDECIDED" as Sparse,
-        /// `CHANGED`: a file of its predecessors that has made it `OUTDATED`. Only a few jobs of a page have it.
-        pub changed: Option<String> = "CHANGED" as Sentence<200>,
-        /// `LOST`: it is `OUTDATED` because its own outputs are no longer stored.
+        /// `CHANGED`: a file of the dependencies that made the job `OUTDATED`. Only a few jobs per page have this
+        /// field.
+        pub changed: Option<String> = "CHANGED" as MessageText<200>,
+        /// `LOST`: the job is `OUTDATED` because its own outputs are no longer stored.
         pub is_lost: bool = "LOST" as Sparse,
-        /// `SCHEDULE`, if that can be changed.
-        pub schedule: Option<super::schedule::Scheduled> = "SCHEDULE",
-        /// `DISPLACED`: an update has taken it out of the batch, and another may restore it.
+        /// `SCHEDULE`: the job's scheduling options, if they can be changed.
+        pub schedule: Option<super::schedule::SchedulingInfo> = "SCHEDULE",
+        /// `DISPLACED`: an update removed the job from the batch, and a later update may restore it.
         pub is_displaced: bool = "DISPLACED" as Sparse,
     }
 
-    /// The new place of a job among the inputs.
+    /// A job's new position among the inputs of its batch.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct NewPlace {
+    pub struct NewPosition {
         /// `JOB_ID`.
         pub job_id: JobId = "JOB_ID",
-        /// `N` of its `ROW`.
-        pub place: u64 = "N",
+        /// `N`: the new position, for the job's `ROW`.
+        pub position: u64 = "N",
     }
 
     /// The fields of `EDIT` that make an update reversible.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Undo {
-        /// `DISPLACE`: the jobs in `REMOVE` whose outputs are stored stay available as displaced results.
+    pub struct UndoOptions {
+        /// `DISPLACE`: keep the jobs in `REMOVE` as displaced results, which can be restored, if their outputs are
+        /// stored.
         pub displaces: bool = "DISPLACE" as Sparse,
-        /// `RESTORE`: these displaced results return to the batch.
+        /// `RESTORE`: the displaced results to put back into the batch.
         pub restore: Vec<JobId> = "RESTORE" as Sparse,
         /// `DISCARD`: all displaced results of the batch are deleted.
         pub discards: bool = "DISCARD" as Sparse,
@@ -134,45 +139,45 @@ declare! {
     /// The answer to `BATCH`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct BatchAnswer {
-        /// `BYTES`: the size of its jobs, results and files. Only for `SIZE`.
+        /// `BYTES`: the size of the batch's jobs, results and files. Only for `SIZE`.
         pub bytes: Option<u64> = "BYTES",
-        /// `LOST`: how many jobs of this master, in any batch or none, have lost their outputs. Only for `CHECK`.
+        /// `LOST`: the number of jobs on this master, in a batch or not, whose outputs are lost. Only for `CHECK`.
         pub lost: Option<u64> = "LOST",
         /// `REMOVED`: how many jobs the request has removed.
         pub removed: u64 = "REMOVED" as Sparse,
-        /// `NOT_RAISED`: how many running jobs cannot get their higher limits now.
+        /// `NOT_RAISED`: the number of running jobs whose limits could not be raised.
         pub not_raised: u64 = "NOT_RAISED" as Sparse,
         /// `DISPLACED`: the query has asked for displaced results, and this master supports them.
         pub with_displaced: bool = "DISPLACED" as Sparse,
-        /// The sets of files that the event loop must first add to `BYTES`, or else delete.
-        pub sets: Vec<SetName> = "" as Unsent,
-        /// `JOBS`, in the order of their acceptance.
-        pub jobs: Vec<BatchJob> = "JOBS" as Page,
+        /// The file sets whose size the event loop must add to `BYTES` before answering, or else must delete.
+        pub sets: Vec<SetName> = "" as LocalOnly,
+        /// `JOBS`, in the order in which they were accepted.
+        pub jobs: Vec<BatchJob> = "JOBS" as PagedList,
         /// `MORE`: another page follows, or `REMOVE` must be sent again.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
 declare! {
-    /// `BATCH` with `ACTION`. Each can be repeated without harm.
+    /// `BATCH` with `ACTION`: changes a batch. Every action is idempotent.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum BatchChange by "ACTION" of "EDIT, CLOSE or REMOVE" {
-        /// Takes jobs out of the batch, and moves others.
+        /// Removes, reorders or reschedules jobs of the batch.
         Edit {
             /// `NAME` of the batch.
             name: BatchName = "NAME",
-            /// `REMOVE`: these jobs are stopped and forgotten.
+            /// `REMOVE`: the jobs to stop and delete.
             remove: Vec<JobId> = "REMOVE" as Sparse,
-            /// `MOVE`: these jobs get another place.
-            moves: Vec<NewPlace> = "MOVE" as Sparse,
+            /// `MOVE`: these jobs get a new position.
+            moves: Vec<NewPosition> = "MOVE" as Sparse,
             /// `FORGET_EXPIRED`: the jobs that have expired no longer count as missing.
             forgets_expired: bool = "FORGET_EXPIRED" as Sparse,
-            /// What happens to displaced results. Earlier releases ignore it.
-            undo: Undo = "" as Flat,
-            /// `RESCHEDULE`: these jobs get other scheduling options.
+            /// How to handle displaced results. Earlier releases ignore these fields.
+            undo: UndoOptions = "" as Flat,
+            /// `RESCHEDULE`: new scheduling options for some jobs.
             reschedule: Option<super::schedule::Reschedule> = "RESCHEDULE",
         } = "EDIT",
-        /// Declares the batch complete with the jobs that it has.
+        /// Marks the batch as complete with its current jobs.
         Close {
             /// `NAME` of the batch.
             name: BatchName = "NAME",
@@ -186,8 +191,8 @@ declare! {
 }
 
 codec! {
-    /// A field that never leaves its node.
-    Unsent for Vec<SetName> {
+    /// A codec for a field that is used only inside the node and never sent.
+    LocalOnly for Vec<SetName> {
         schema(Schema::Flat(&[]))
         read(_, _) { Ok(Vec::new()) }
         write(_, _, object) { object }
@@ -195,8 +200,8 @@ codec! {
 }
 
 impl BatchQuery {
-    /// Asks for the first page of all jobs.
-    pub fn of(name: &BatchName) -> BatchQuery {
+    /// A query for the first page of the batch's jobs, without filters.
+    pub fn first_page(name: &BatchName) -> BatchQuery {
         BatchQuery {
             name: name.clone(),
             after: None,
@@ -209,7 +214,7 @@ impl BatchQuery {
 }
 
 impl BatchChange {
-    /// The batch that changes.
+    /// The name of the affected batch.
     pub fn name(&self) -> &BatchName {
         let (BatchChange::Edit { name, .. } | BatchChange::Close { name } | BatchChange::Remove { name }) = self;
         name
@@ -217,7 +222,8 @@ impl BatchChange {
 }
 
 impl Gaps {
-    /// Adds the shared value with this key, of which [`marked_batch`] has named the batch.
+    /// Adds the open mark or part stored in a shared value. The key must belong to this batch according to
+    /// [`marked_batch`].
     #[doc(hidden)]
     pub fn add_mark(&mut self, key: &str, value: &[u8]) {
         let json = str::from_utf8(value).unwrap_or_default();
@@ -229,19 +235,19 @@ impl Gaps {
         }
     }
 
-    /// Whether a client may still add jobs without anybody's help.
+    /// Whether a running client may still add jobs.
     #[doc(hidden)]
     pub fn is_growing(&self) -> bool {
         self.open.iter().any(|mark| !mark.is_stopped)
     }
 
-    /// Whether results have expired, are lost or are mixed. Waiting does not mend that.
+    /// Whether results have expired, are lost or are mixed. Only an update can fix that.
     #[doc(hidden)]
     pub fn needs_update(&self) -> bool {
         self.expired > 0 || self.lost > 0 || self.is_mixed
     }
 
-    /// A sentence for each kind of jobs that the batch lacks, with what the user can do. `cut` is not among them.
+    /// One message for each kind of missing jobs, with advice for the user. `cut` is not covered.
     #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
         let or_close = format!("or declare it complete with `node batch close {batch}`");
@@ -271,7 +277,7 @@ impl Gaps {
                 self.lost
             ));
         }
-        // An update has old and new results until its end.
+        // While an update is running, a mix of old and new results is expected.
         if self.is_mixed && !self.is_growing() {
             lines.push(format!(
                 "batch `{batch}` mixes results from two versions of its predecessors; run its command with --update, \
@@ -289,7 +295,8 @@ impl Gaps {
 }
 
 impl crate::BatchView {
-    /// A warning if its results fit together, but not to what its predecessors have now.
+    /// A warning if the batch's results are consistent with each other, but not with the current outputs of its
+    /// dependencies.
     #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
         (self.is_outdated == Some(true) && !self.gaps.is_mixed && !self.gaps.is_growing()).then(|| {
@@ -303,7 +310,7 @@ impl crate::BatchView {
 }
 
 impl OpenMark {
-    /// The content of its shared value.
+    /// Encodes the mark as the content of its shared value.
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
         json_of(self)
@@ -311,26 +318,26 @@ impl OpenMark {
 }
 
 impl Part {
-    /// The content of its shared value.
+    /// Encodes the part as the content of its shared value.
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
         json_of(self)
     }
 }
 
-fn json_of(value: &impl Value) -> Vec<u8> {
+fn json_of(value: &impl FieldValue) -> Vec<u8> {
     let mut json = Vec::new();
     value.write_json(&mut json);
     json
 }
 
-/// The batch of a shared value that is an [`OpenMark`] or a [`Part`].
+/// Extracts the batch name from the shared-value key of an [`OpenMark`] or a [`Part`].
 pub fn marked_batch(key: &str) -> Option<BatchName> {
     let rest = key.strip_prefix(OPEN_PREFIX).or_else(|| key.strip_prefix(PART_PREFIX))?;
     BatchName::new(rest.split(':').next()?)
 }
 
-/// A number that depends on these texts and their order. It detects changes, and is no defence against forgery.
+/// An order-sensitive hash of these texts. It detects changes, but does not protect against forgery.
 pub fn digest<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> u64 {
     let all = texts.into_iter().fold(Uuid::NAMESPACE_URL, |before, text| Uuid::new_v5(&before, text.as_ref()));
     let (high, low) = all.as_u64_pair();
@@ -338,24 +345,24 @@ pub fn digest<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> u64 {
 }
 
 impl JobOptions {
-    /// The `N` of `ROW`.
+    /// The job's position among the inputs of its batch: the `N` of `ROW`.
     #[doc(hidden)]
-    pub fn place(&self) -> Option<u64> {
+    pub fn position(&self) -> Option<u64> {
         self.row.as_ref()?.member("N")?.as_str().parse().ok()
     }
 
     /// Sets the `N` of `ROW`, and keeps its `INPUTS`.
     #[doc(hidden)]
-    pub fn set_place(&mut self, place: u64) {
+    pub fn set_position(&mut self, position: u64) {
         let inputs = self.row.as_ref().and_then(|row| row.member("INPUTS"));
         let inputs = inputs.map(|inputs| format!(",\"INPUTS\":{inputs}")).unwrap_or_default();
-        self.row = Some(Json::trusted(format!("{{\"N\":{place}{inputs}}}")));
+        self.row = Some(Json::trusted(format!("{{\"N\":{position}{inputs}}}")));
     }
 }
 
-/// Sorts jobs by their places. If these do not tell all of them apart, the order stays.
-pub fn sort_by_place<T>(jobs: &mut [T], place: impl Fn(&T) -> Option<u64>) {
-    if std::collections::BTreeSet::from_iter(jobs.iter().filter_map(&place)).len() == jobs.len() {
-        jobs.sort_by_cached_key(place);
+/// Sorts jobs by position. The order is left unchanged unless every job has a distinct position.
+pub fn sort_by_position<T>(jobs: &mut [T], position: impl Fn(&T) -> Option<u64>) {
+    if std::collections::BTreeSet::from_iter(jobs.iter().filter_map(&position)).len() == jobs.len() {
+        jobs.sort_by_cached_key(position);
     }
 }

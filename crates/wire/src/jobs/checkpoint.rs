@@ -1,7 +1,8 @@
-//! `CHECKPOINT` and `STOP_WITHIN_MS`: what a command keeps for its next attempt, and its time after SIGTERM.
+//! The job options `CHECKPOINT` (the state that a command saves for its next attempt) and `STOP_WITHIN_MS` (its grace
+//! period after SIGTERM).
 //!
-//! A master adds [`NEED`] to the needs of such a job. Workers say that they meet it in a field of its own, which earlier
-//! releases ignore. So a master, a lender or a backup of such a release finds no worker for the job.
+//! A master adds [`NEED`] to the needs of a job with either option. Workers announce support in a separate field, which
+//! earlier releases ignore. So a master, lender or backup running an earlier release finds no worker for the job.
 
 use std::time::Duration;
 
@@ -11,38 +12,39 @@ use crate::declaration::declare::codec;
 use crate::declaration::schema::Schema;
 use crate::{JobId, JobOptions};
 
-/// The name among the needs of a job with one of these options.
+/// The need that is added to a job with `CHECKPOINT` or `STOP_WITHIN_MS`.
 pub const NEED: &str = "mutirao-checkpoints";
 
-/// The name that a job needs if its checkpoint has several paths.
+/// The need that is added to a job whose checkpoint has several paths.
 pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
 
-/// The file in a saved checkpoint with what the next worker must know about it. It is no file of the job.
+/// The metadata file in a saved checkpoint, for the next worker. It is not one of the job's own files.
 pub const NOTES_FILE: &str = ".mutirao-checkpoint";
 
-/// The series of the checkpoint that a job has from the one that it replaces. Such a job has a set of its own.
+/// The series (folder prefix) of a checkpoint that a job inherits from the job that it replaces. Such a job has its own
+/// file set.
 pub const INHERITED: &str = "inherited_checkpoint-";
 
-/// The member of a result with the [`Unkept`] work of earlier attempts.
+/// The key in a result that holds the [`UnsavedOutput`] of earlier attempts.
 pub const INCOMPLETE: &str = "INCOMPLETE";
 
-/// The member of a result with the paths of the checkpoint that have not appeared.
+/// The key in a result that lists the checkpoint paths that the command never created.
 pub const NEVER_SEEN: &str = "CHECKPOINTS_NOT_SEEN";
 
-/// What attempts have written outside their checkpoint, so that the next one does not have it.
+/// Output that earlier attempts wrote outside their checkpoint, and that the next attempt therefore lacks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Unkept {
+pub struct UnsavedOutput {
     pub stdout: bool,
     pub stderr: bool,
-    /// Paths in the directory of the job.
+    /// Paths relative to the job's directory.
     pub files: Vec<String>,
-    /// Whether there are more files than these.
+    /// Whether `files` was truncated.
     pub has_more: bool,
 }
 
-impl Unkept {
-    /// Adds a path, as long as all of them leave enough room in a result.
+impl UnsavedOutput {
+    /// Adds a path, or sets `has_more` if the list would take too much space in a result.
     pub fn add(&mut self, path: String) {
         if self.files.contains(&path) {
             return;
@@ -55,27 +57,27 @@ impl Unkept {
     }
 }
 
-/// The field in the answer to `HELLO` with which a master says that it obeys them.
-pub const MARK: &str = "CHECKPOINTS";
+/// The flag in the answer to `HELLO` with which a master announces support for `CHECKPOINT` and `STOP_WITHIN_MS`.
+pub const HELLO_FLAG: &str = "CHECKPOINTS";
 
-/// Their [`JobOptions::newer_option`].
+/// The [`JobOptions::newer_option`] text for jobs with `CHECKPOINT` or `STOP_WITHIN_MS`.
 pub const OPTIONS: &str = "--checkpoint or --stop-within";
 
-/// The time after SIGTERM of a command that has a checkpoint and names none.
+/// The default grace period after SIGTERM for a command with a checkpoint.
 const DEFAULT_STOP_WITHIN: Duration = Duration::from_secs(10);
 
 /// The default of `--max-stop-within`.
 pub const DEFAULT_MAX_STOP_WITHIN: Duration = Duration::from_secs(60);
 
-/// What [`parse_path`] accepts, for error messages.
-pub const PATH: &str = "a path inside the directory of the job, of at most 255 bytes and without `..`";
+/// The format that [`parse_path`] accepts, for error messages.
+pub const PATH_FORM: &str = "a path inside the directory of the job, of at most 255 bytes and without `..`";
 
 const INFIX: &str = "_checkpoint-";
 
-/// The path of a checkpoint without `.` and needless slashes. `None` if it is not [`PATH`].
+/// Normalises a checkpoint path by removing `.` and redundant slashes. `None` if it does not match [`PATH_FORM`].
 pub fn parse_path(text: &str) -> Option<String> {
     let parts = Vec::from_iter(text.split('/').filter(|part| !matches!(*part, "" | ".")));
-    let is_plain = text.len() <= 255 && !text.contains(|letter: char| letter.is_control() || letter == '\\');
+    let is_plain = text.len() <= 255 && !text.contains(|ch: char| ch.is_control() || ch == '\\');
     (is_plain && !text.starts_with('/') && !parts.is_empty() && !parts.contains(&"..")).then(|| parts.join("/"))
 }
 
@@ -84,12 +86,13 @@ pub fn series_of(job: &JobId) -> String {
     format!("{job}{INFIX}")
 }
 
-/// The folder of a checkpoint. Each attempt counts its own.
+/// The folder name of a checkpoint. Checkpoints are numbered per attempt.
 pub fn folder_of(job: &JobId, attempt: u32, number: u32) -> String {
     format!("{job}{INFIX}{attempt}-{number}")
 }
 
-/// The series of a folder from [`folder_of`], and its rank in it. The newest has the highest.
+/// Splits a name from [`folder_of`] into its series and its rank (attempt and number). The newest checkpoint has the
+/// highest rank.
 pub fn rank_of(folder: &str) -> Option<(&str, (u32, u32))> {
     let (series, rank) = folder.split_at(folder.rfind(INFIX)? + INFIX.len());
     let (attempt, number) = rank.split_once('-')?;
@@ -97,24 +100,25 @@ pub fn rank_of(folder: &str) -> Option<(&str, (u32, u32))> {
 }
 
 impl JobOptions {
-    /// The time between SIGTERM and SIGKILL that the job asks for. `None` if it has neither option.
+    /// The job's grace period between SIGTERM and SIGKILL. `None` if it has neither `CHECKPOINT` nor `STOP_WITHIN_MS`.
     #[doc(hidden)]
     #[inline]
-    pub fn time_after_term(&self) -> Option<Duration> {
+    pub fn stop_grace_period(&self) -> Option<Duration> {
         self.stop_within.or(self.checkpoint.as_ref().map(|_| DEFAULT_STOP_WITHIN))
     }
 }
 
-/// The longest time that a stop takes. With a checkpoint, SIGTERM may first wait as long for a write to end.
-pub fn time_to_stop(after_term: Duration, has_checkpoint: bool) -> Duration {
-    after_term.saturating_mul(if has_checkpoint { 2 } else { 1 })
+/// The maximum time needed to stop a job. With a checkpoint, SIGTERM may be delayed by up to one more grace period so
+/// that a write can finish.
+pub fn max_stop_time(grace_period: Duration, has_checkpoint: bool) -> Duration {
+    grace_period.saturating_mul(if has_checkpoint { 2 } else { 1 })
 }
 
 codec! {
     /// The path of a checkpoint.
-    Inside for Option<String> {
+    CheckpointPath for Option<String> {
         schema(Schema::Optional(&Schema::Text("^[^/].{0,254}$", "state.pt")))
-        read(parts, key) { parts.maybe(key, PATH, |text| parse_path(&text)) }
+        read(parts, key) { parts.maybe_text(key, PATH_FORM, |text| parse_path(&text)) }
         write(path, key, object) { object.maybe(key, path.as_deref()) }
     }
 }

@@ -1,23 +1,23 @@
-//! A command may run in a conda environment that travels with it, as a *bundle* of archives with their installer.
-//! `docs/protocol/setup.md` describes the bundle, and its member in the `PARAMS` of `shell.run`.
+//! Conda environments for commands. An environment is sent with the job as a *bundle* of package archives and their
+//! installer. `docs/protocol/setup.md` describes the bundle, and its member in the `PARAMS` of `shell.run`.
 
 use serde::{Deserialize, Serialize};
 
-/// The name that such a job needs. A worker that has it also understands setups and datasets.
+/// The need of a job with a conda environment. A worker that meets it also supports setups and datasets.
 pub const NEED: &str = "mutirao-conda";
 
-/// Begins the name for a version of the C library, such as `glibc-2-28`.
+/// The prefix of the resource name for a glibc version, such as `glibc-2-28`.
 pub const GLIBC: &str = "glibc-2-";
 
-/// The member that lists the files of the bundle, in the answer about the inputs of a job.
+/// The key under which the answer about a job's inputs lists the bundle's files.
 pub const MEMBER: &str = "conda";
 
 /// The path of the bundle among the datasets of a job.
 pub const BUNDLE: &str = ".mutirao-conda";
 
-/// The environment of a command.
+/// The conda environment of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub struct Conda {
+pub struct CondaEnvironment {
     /// A digest of the bundle.
     pub id: String,
 }

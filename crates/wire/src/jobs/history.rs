@@ -1,10 +1,10 @@
-//! The task HISTORY: a search for ended jobs and past events on all masters.
+//! The HISTORY task, which searches all masters for finished jobs and past events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::declaration::codecs::{AtMost, Id, Within};
-use crate::declaration::declare::{Sparse, Value, codec, declare, words};
+use crate::declaration::codecs::{AtMost, IdString, InRange};
+use crate::declaration::declare::{FieldValue, Sparse, codec, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
@@ -14,8 +14,8 @@ use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 /// The largest `LIMIT` of `HISTORY`.
 pub const HISTORY_PAGE: u32 = 1000;
 
-/// An `ABOUT` of `owner:NAME` finds the jobs of this owner, and `owner:NAME:ABOUT` some of them. An older master finds
-/// none.
+/// The `ABOUT` prefix for filtering by owner: `owner:NAME` finds that user's jobs, and `owner:NAME:ABOUT` narrows them
+/// further. An older master finds none.
 #[doc(hidden)]
 pub const ABOUT_OWNER: &str = "owner:";
 
@@ -23,9 +23,9 @@ words! {
     /// The kinds of entries in a history.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum HistoryKind of "job, loan, election, failure or event" {
-        /// A job has ended, in whatever way.
+        /// A job finished, with any outcome.
         Job = "job",
-        /// A step of a loan.
+        /// An event in the life of a loan.
         Loan = "loan",
         /// The group has a new leader.
         Election = "election",
@@ -42,22 +42,22 @@ declare! {
     pub struct HistoryQuery {
         /// `KIND` of the entries.
         pub kind: Option<HistoryKind> = "KIND",
-        /// `ABOUT`: the id of a job, loan, worker or node, its beginning, or the name of a worker or node.
-        pub about: Option<String> = "ABOUT" as Id,
+        /// `ABOUT`: the id or id prefix of a job, loan, worker or node, or the name of a worker or node.
+        pub about: Option<String> = "ABOUT" as IdString,
         /// `SERVICE` of the jobs, or the service that the events are about.
         pub service: Option<ServiceName> = "SERVICE",
         /// `WORKER`: the id or name of a worker.
-        pub worker: Option<String> = "WORKER" as Id,
+        pub worker: Option<String> = "WORKER" as IdString,
         /// `STATE`: the status of a job, or the kind of an event.
-        pub state: Option<&'static str> = "STATE" as State,
-        /// `LIMIT`: the most entries in the answer, 1 to 1000. Default 100, or 1000 with `SINCE`.
-        pub limit: Option<u32> = "LIMIT" as Within<1, { HISTORY_PAGE as u64 }>,
+        pub state: Option<&'static str> = "STATE" as StateFilter,
+        /// `LIMIT`: the maximum number of entries in the answer, 1 to 1000. Default 100, or 1000 with `SINCE`.
+        pub limit: Option<u32> = "LIMIT" as InRange<1, { HISTORY_PAGE as u64 }>,
         /// `BEFORE`: the `NEXT` of the previous page.
         pub before: Option<HistoryCursor> = "BEFORE",
         /// `LOCAL`: search only the history of the receiver. Default false.
         pub local: bool = "LOCAL" as Sparse,
-        /// `SINCE`: only entries of the receiver that are not jobs, are at most an hour old, and have a larger `SEQ`.
-        /// If not all fit, the answer has the oldest.
+        /// `SINCE`: return only the receiver's own non-job entries from the last hour with a `SEQ` above this. If they
+        /// do not all fit, the oldest are returned.
         pub since: Option<u64> = "SINCE",
     }
 
@@ -72,20 +72,20 @@ declare! {
         pub entries: Vec<HistoryEntry> = "ENTRIES" as AtMost<{ usize::MAX }>,
     }
 
-    /// An ended job or an event.
+    /// A finished job or an event.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct HistoryEntry {
         /// `KIND`.
         pub kind: HistoryKind = "KIND",
         /// `STATE`: the status of the job, or the kind of the event.
         pub state: String = "STATE",
-        /// `AGE_MS`: how long ago it happened.
+        /// `AGE_MS`: the time since the job ended or the event happened.
         pub age: Duration = "AGE_MS",
-        /// `SEQ`: grows with each entry of one master, also across restarts.
+        /// `SEQ`: increases with each entry on the same master, even across restarts.
         pub seq: u64 = "SEQ",
-        /// `MASTER`: the id of the master that recorded it.
+        /// `MASTER`: the id of the master that recorded the entry.
         pub master: ServerId = "MASTER",
-        /// `MASTER_NAME`.
+        /// `MASTER_NAME`: the name of the master that recorded the entry.
         pub master_name: String = "MASTER_NAME",
         /// `ABOUT`: the id of the job, or of the peer or worker that the event is about.
         pub about: Option<String> = "ABOUT",
@@ -99,30 +99,30 @@ declare! {
         pub worker: Option<ServerId> = "WORKER_UUID",
         /// `WORKER_NAME`.
         pub worker_name: Option<String> = "WORKER_NAME",
-        /// `DETAIL`: one sentence on what happened.
+        /// `DETAIL`: a one-sentence description.
         pub detail: String = "DETAIL",
     }
 
     /// A master whose history could not be searched.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Unreached {
-        /// `NAME`, or its id or address if the name is not known.
+        /// `NAME` of the master, or its id or address if the name is unknown.
         pub name: String = "NAME",
         /// `ADDRESS`.
         pub address: Address = "ADDRESS",
-        /// `REASON`, in one sentence.
+        /// `REASON` why the master could not be searched.
         pub reason: String = "REASON",
     }
 }
 
 impl HistoryQuery {
-    /// The possible values of `STATE`, as an error names them.
+    /// The expected values of `STATE`, for error messages.
     #[doc(hidden)]
     pub const STATES: &str = "the status of a job, such as NOK, or the kind of an event, such as PEER_TIMEOUT";
 
-    /// The value for `STATE` from a word in any letter case.
+    /// Parses a `STATE` value case-insensitively, and returns its canonical spelling.
     #[doc(hidden)]
-    pub fn state_of(text: &str) -> Option<&'static str> {
+    pub fn parse_state(text: &str) -> Option<&'static str> {
         STATES.iter().map(|(word, _)| *word).find(|word| word.eq_ignore_ascii_case(text))
     }
 }
@@ -143,20 +143,20 @@ const STATES: &[(&str, &str)] = &{
 
 codec! {
     /// One of [`STATES`].
-    State for Option<&'static str> {
+    StateFilter for Option<&'static str> {
         schema(Schema::Optional(&Schema::Words(STATES)))
-        read(parts, key) { parts.maybe(key, HistoryQuery::STATES, |text| HistoryQuery::state_of(&text)) }
+        read(parts, key) { parts.maybe_text(key, HistoryQuery::STATES, |text| HistoryQuery::parse_state(&text)) }
         write(word, key, object) { object.maybe(key, *word) }
     }
 }
 
-/// Where a search continues. It has a position for each master, because their clocks differ.
+/// The pagination cursor of a history search. It holds one position per master, because their clocks differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 // The keys are checksums of ids, which keeps the text short enough for a URL.
 pub struct HistoryCursor(BTreeMap<u32, u64>);
 
 impl HistoryCursor {
-    /// The entries of this master that are still to come have a smaller `SEQ` than this.
+    /// The exclusive upper bound on the `SEQ` of this master's remaining entries.
     #[doc(hidden)]
     pub fn get(&self, master: &ServerId) -> Option<u64> {
         self.0.get(&crc32fast::hash(master.as_str().as_bytes())).copied()
@@ -168,7 +168,7 @@ impl HistoryCursor {
     }
 }
 
-impl Value for HistoryCursor {
+impl FieldValue for HistoryCursor {
     const FORM: &'static str = "the NEXT of the previous page";
     const SCHEMA: Schema = Schema::Text("^([0-9a-f]{1,8}-[0-9a-f]{1,16}_){0,512}$", "3fa9c1d2-2a_");
 
@@ -189,7 +189,7 @@ impl Value for HistoryCursor {
 macro_rules! sized {
     ($($type:ty),+) => {$(
         impl $type {
-            /// Its bytes in a line, with a comma.
+            /// The encoded size in a JSON list, including the comma.
             #[doc(hidden)]
             pub fn size(&self) -> usize {
                 let mut json = Vec::with_capacity(512);

@@ -5,16 +5,18 @@ use std::time::Duration;
 use smol_str::SmolStr;
 
 use crate::declaration::codecs::{
-    Id, Ignored, Listed, Method, Opaque, OrElse, Passed, Printed, Said, Service, UpTo, WaitTime, Watching, Within, ms,
+    IdString, IgnoredFields, InRange, InRangeOr, ListFlag, MethodField, OpaqueJson, OutputData, ReadOnly, ServiceField,
+    UnboundedJson, UpTo, WaitTime, WatchFlags, ms,
 };
 use crate::declaration::declare::{
-    Codec, Declared, Flat, More, OrDefault, Page, Plain, Sentence, Sparse, Value, declare, maybe, words,
+    Codec, Declared, FieldValue, Flat, MessageText, MoreFlag, OrDefault, PagedList, PlainCodec, Sparse, declare, maybe,
+    words,
 };
-use crate::declaration::parts::{Fault, Parts};
+use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::scan::all_bytes;
-use crate::declaration::schema::{Field, Schema, field};
-use crate::encode::Object;
-use crate::names::small;
+use crate::declaration::schema::{FieldSchema, Schema, field};
+use crate::encode::ObjectWriter;
+use crate::names::inline_str;
 use crate::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
     ServerId, ServiceName,
@@ -27,13 +29,12 @@ use crate::{
 pub struct JobId(SmolStr);
 
 impl JobId {
-    /// Makes an id. `None` if `text` is empty, longer than 128 bytes, or has anything but printable ASCII characters
-    /// without blanks.
+    /// Returns `None` unless `text` is 1 to 128 printable ASCII characters without spaces.
     #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<JobId> {
         let text = text.as_ref();
         let fits = !text.is_empty() && text.len() <= MAX_ID_BYTES && all_bytes(text, |byte| byte.is_ascii_graphic());
-        fits.then(|| JobId(small(text)))
+        fits.then(|| JobId(inline_str(text)))
     }
 
     /// The whole id.
@@ -47,40 +48,39 @@ declare! {
     /// `SUBMIT`: a new job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Submit {
-        /// `SERVICE` that does the job. Without `METHOD` it may be `service.method`.
-        pub service: ServiceName = "SERVICE" as Service,
+        /// `SERVICE` that runs the job. If `METHOD` is omitted, it may be written as `service.method`.
+        pub service: ServiceName = "SERVICE" as ServiceField,
         /// `METHOD` of the service. Default `run`.
-        pub method: ServiceName = "METHOD" as Method,
+        pub method: ServiceName = "METHOD" as MethodField,
         /// `PARAMS`: any JSON value. Default `null`.
-        pub params: Json = "PARAMS" as Opaque,
-        /// `PRIORITY`: 0 to 9, higher first. Default 4. One step counts as much as ten seconds of waiting, so every job
-        /// gets its turn.
-        pub priority: u8 = "PRIORITY" as OrElse<0, { MAX_PRIORITY as u64 }, { DEFAULT_PRIORITY as u64 }>,
+        pub params: Json = "PARAMS" as OpaqueJson,
+        /// `PRIORITY`: 0 to 9, higher first. Default 4. Each level is worth ten seconds of waiting, so no job starves.
+        pub priority: u8 = "PRIORITY" as InRangeOr<0, { MAX_PRIORITY as u64 }, { DEFAULT_PRIORITY as u64 }>,
         /// `DELAY_MS`: the job waits at least this long before it starts. Default 0, at most 30 days.
         pub delay: Duration = "DELAY_MS" as UpTo<{ ms(MAX_DELAY) }>,
         /// `TIMEOUT_MS`: how long one attempt may take, at most 365 days. `None` means the master's default.
-        pub timeout: Option<Duration> = "TIMEOUT_MS" as Within<1, { ms(MAX_JOB_TIME) }>,
-        /// `ATTEMPTS`: how often the master tries the job at most, 1 to 100. `None` means the master's default.
-        pub attempts: Option<u32> = "ATTEMPTS" as Within<1, { MAX_ATTEMPTS as u64 }>,
-        /// `KEY`: prevents duplicates. A second SUBMIT with the same key gets the existing job. 1 to 128 bytes without
-        /// control characters.
-        pub key: Option<String> = "KEY" as Id,
+        pub timeout: Option<Duration> = "TIMEOUT_MS" as InRange<1, { ms(MAX_JOB_TIME) }>,
+        /// `ATTEMPTS`: the maximum number of attempts, 1 to 100. `None` means the master's default.
+        pub attempts: Option<u32> = "ATTEMPTS" as InRange<1, { MAX_ATTEMPTS as u64 }>,
+        /// `KEY`: an idempotency key. A second SUBMIT with the same key returns the existing job. 1 to 128 bytes
+        /// without control characters.
+        pub key: Option<String> = "KEY" as IdString,
         /// `WAIT_MS`: answer when the job has ended, or after this time, whichever comes first. At most 24 h. `None`
         /// means that the master answers when it has accepted the job.
         pub wait: Option<Duration> = "WAIT_MS" | "WAIT" as WaitTime,
-        /// `OUTPUT` and `BASE64`: with `WAIT_MS`, the output of the job comes as lines before the answer.
-        pub output: Watch = "OUTPUT" | "BASE64" as Watching,
-        /// `FOLLOW`: whether the asker follows a redirect to a less busy master.
+        /// `OUTPUT` and `BASE64`: with `WAIT_MS`, stream the job's output before the answer.
+        pub output: Watch = "OUTPUT" | "BASE64" as WatchFlags,
+        /// `FOLLOW`: whether the requester follows a redirect to a less busy master.
         pub follow: bool = "FOLLOW" as Sparse,
-        /// `HOPS`: redirects that the asker has already followed.
+        /// `HOPS`: redirects that the requester has already followed.
         pub hops: u32 = "HOPS" as UpTo<{ u32::MAX as u64 }>,
-        /// One sentence for the answer that names unknown fields of the request. Never sent in a request.
-        pub ignored: Option<String> = "" as Ignored<Submit, crate::JobOptions>,
+        /// A warning about unknown fields in the request, to include in the answer. It is never serialised.
+        pub ignored: Option<String> = "" as IgnoredFields<Submit, crate::JobOptions>,
     }
 }
 
 impl Submit {
-    /// Makes a job with defaults for all optional fields.
+    /// Creates a job with defaults for all optional fields.
     pub fn new(service: ServiceName, method: ServiceName, params: Json) -> Submit {
         Submit {
             service,
@@ -100,7 +100,7 @@ impl Submit {
     }
 }
 
-/// How a request names a job.
+/// A reference to a job, by id or by key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum JobRef {
     /// `JOB_ID`.
@@ -111,7 +111,7 @@ pub enum JobRef {
 
 impl Declared for JobRef {
     const KEYS: &'static [&'static str] = &["JOB_ID", "KEY"];
-    const FIELDS: &'static [Field] = &[field(
+    const FIELDS: &'static [FieldSchema] = &[field(
         "",
         Schema::Variants(&[
             field("JOB_ID", JobId::SCHEMA, "The id of the job."),
@@ -120,17 +120,17 @@ impl Declared for JobRef {
         "",
     )];
 
-    fn read(parts: &Parts<'_>) -> Result<JobRef, Fault> {
+    fn read(parts: &JsonParts<'_>) -> Result<JobRef, FieldError> {
         if let Some(id) = maybe(parts, "JOB_ID")? {
             return Ok(JobRef::Id(id));
         }
         let expected = || format!("{}, or `KEY`, with which the job was submitted", JobId::FORM);
-        <Id as Codec<Option<String>>>::read(parts, "KEY")?
+        <IdString as Codec<Option<String>>>::read(parts, "KEY")?
             .map(JobRef::Key)
             .ok_or_else(|| parts.missing("JOB_ID", &expected()))
     }
 
-    fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         match self {
             JobRef::Id(id) => object.text("JOB_ID", id.as_str()),
             JobRef::Key(key) => object.text("KEY", key),
@@ -142,12 +142,12 @@ declare! {
     /// `RESULT`: asks for the state and result of a job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ResultQuery {
-        /// Which job.
+        /// The job, by id or key.
         pub job: JobRef = "" as Flat,
         /// `WAIT_MS`: answer when the job has ended, or after this time. `None` means that the master answers at once.
         pub wait: Option<Duration> = "WAIT_MS" | "WAIT" as WaitTime,
-        /// `OUTPUT` and `BASE64`: with `WAIT_MS`, the output of the job from now on comes as lines before the answer.
-        pub output: Watch = "OUTPUT" | "BASE64" as Watching,
+        /// `OUTPUT` and `BASE64`: with `WAIT_MS`, stream the job's further output before the answer.
+        pub output: Watch = "OUTPUT" | "BASE64" as WatchFlags,
     }
 }
 
@@ -155,15 +155,15 @@ words! {
     /// The requests about a single job. All of them are answered by [`JobAnswer`].
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum JobTask of "SUBMIT, RESULT, CANCEL, BURY or KICK" {
-        /// `SUBMIT`.
+        /// `SUBMIT`: submit a new job.
         Submit = "SUBMIT",
-        /// `RESULT`.
+        /// `RESULT`: get a job's state and result.
         Result = "RESULT",
-        /// `CANCEL`.
+        /// `CANCEL`: cancel a job.
         Cancel = "CANCEL",
-        /// `BURY`.
+        /// `BURY`: set a waiting job aside until it is retried.
         Bury = "BURY",
-        /// `KICK`.
+        /// `KICK`: requeue a buried or failed job.
         Kick = "KICK",
     }
 }
@@ -173,32 +173,32 @@ words! {
     ///
     /// ```text
     ///   SUBMIT ─> DELAYED ─> QUEUED ─> RUNNING ─> OK, NOK
-    ///                ^                   │ failed or lost: again, after a pause
+    ///                ^                   │ failed or lost: retried after a backoff
     ///                └───────────────────┤
     ///                  KICK  <─ BURIED <─┘ after the last attempt         CANCEL from anywhere before the end: CANCELLED
     /// ```
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum JobStatus of "one of DELAYED, QUEUED, RUNNING, OK, NOK, CANCELLED, BURIED" {
-        /// The job waits for its start time, which is set by `DELAY_MS` or by the pause after a failed attempt.
+        /// The job is waiting for its start time, which is set by `DELAY_MS` or by the backoff after a failed attempt.
         Delayed = "DELAYED",
-        /// The job waits for a worker.
+        /// The job is waiting for a worker.
         Queued = "QUEUED",
-        /// A worker has the job.
+        /// The job is assigned to a worker.
         Running = "RUNNING",
         /// The job is done and has a result.
         Ok = "OK",
-        /// The service answered that it cannot do the job and that another attempt would not help.
+        /// The service reported a failure that a retry would not fix.
         Nok = "NOK",
-        /// Somebody cancelled the job.
+        /// The job was cancelled.
         Cancelled = "CANCELLED",
-        /// All attempts are used up, or somebody buried the job. The master keeps it until somebody kicks or cancels
-        /// it, or until it is too old.
+        /// The job ran out of attempts, or a user buried it. The master keeps it until it is kicked or cancelled, or
+        /// expires.
         Buried = "BURIED",
     }
 }
 
 impl JobStatus {
-    /// Whether the job keeps this status unless somebody acts.
+    /// Whether this is a terminal status, which changes only if a user intervenes.
     pub const fn is_ended(self) -> bool {
         matches!(self, JobStatus::Ok | JobStatus::Nok | JobStatus::Cancelled | JobStatus::Buried)
     }
@@ -212,21 +212,21 @@ declare! {
         pub job_id: JobId = "JOB_ID",
         /// `STATUS`.
         pub status: JobStatus = "STATUS",
-        /// `SERVICE`. Left out if the answer is about one job that the asker has just named.
+        /// `SERVICE`. Left out if the answer is about one job that the requester has just named.
         pub service: Option<ServiceName> = "SERVICE",
-        /// `METHOD`. Left out if `SERVICE` is.
+        /// `METHOD` of the service. Omitted whenever `SERVICE` is.
         pub method: Option<ServiceName> = "METHOD",
         /// `ATTEMPT`: number of attempts that have started; 0 before the first.
         pub attempt: u32 = "ATTEMPT" as OrDefault,
         /// `AGE_MS`: milliseconds since the master accepted the job. Only in listings.
         pub age: Option<Duration> = "AGE_MS",
-        /// `WORKER_UUID` of the worker that runs the job or finished it.
+        /// `WORKER_UUID` of the worker that is running the job, or that finished it.
         pub worker: Option<ServerId> = "WORKER_UUID",
         /// `RESULT` of a job that is OK, or of one that is NOK if the service gave a result.
-        pub result: Option<Json> = "RESULT" as Passed,
-        /// `REASON`: one sentence on why the job has this status, such as why it waits or failed. Left out for OK. In
-        /// the answer to SUBMIT it also names fields that the master ignored.
-        pub reason: Option<String> = "REASON" as Sentence,
+        pub result: Option<Json> = "RESULT" as UnboundedJson,
+        /// `REASON`: why the job has this status, such as why it is waiting or failed. Omitted for OK. In the answer to
+        /// SUBMIT it also lists any fields that the master ignored.
+        pub reason: Option<String> = "REASON" as MessageText,
     }
 }
 
@@ -235,7 +235,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct JobAnswer {
         /// `TASK` of the request.
-        pub task: JobTask = "TASK" as Said<Plain>,
+        pub task: JobTask = "TASK" as ReadOnly<PlainCodec>,
         /// `DUPLICATE`, only for SUBMIT: the `KEY` was already in use, and the answer shows the job that has it. Left
         /// out if false.
         pub duplicate: bool = "DUPLICATE" as Sparse,
@@ -244,21 +244,21 @@ declare! {
     }
 }
 
-/// Whether somebody wants to see the output of a job, and in which form.
+/// Whether and how a job's output is streamed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub enum Watch {
-    /// Nobody wants the output.
+    /// The output is not streamed.
     #[default]
     No,
     /// `OUTPUT`: as text. Bytes that are not UTF-8 are replaced.
     Text,
-    /// `OUTPUT` and `BASE64`: unchanged. Output that is not UTF-8 comes as `DATA_BASE64`. In an order to a worker it
-    /// also means that the master confirms received output with [`OutputTaken`].
+    /// `OUTPUT` and `BASE64`: as raw bytes. Output that is not UTF-8 is sent as `DATA_BASE64`. In an assignment, it
+    /// also means that the master acknowledges output with [`OutputTaken`].
     Bytes,
 }
 
 impl Watch {
-    /// The value for the fields `OUTPUT` and `BASE64`.
+    /// Converts from the flags `OUTPUT` and `BASE64`.
     pub const fn of(output: bool, base64: bool) -> Watch {
         match (output, base64) {
             (false, _) => Watch::No,
@@ -267,7 +267,7 @@ impl Watch {
         }
     }
 
-    /// Whether somebody wants the output.
+    /// Whether the output is streamed.
     pub const fn is_wanted(self) -> bool {
         !matches!(self, Watch::No)
     }
@@ -285,8 +285,8 @@ words! {
 }
 
 declare! {
-    /// `{"TASK":"RESULT","EVENT":"OUTPUT",...}`: output of a running job. A worker sends it to its master, which passes
-    /// it on to clients that wait with `OUTPUT`. From time to time the master confirms it to the worker with
+    /// `{"TASK":"RESULT","EVENT":"OUTPUT",...}`: a chunk of a running job's output. A worker sends it to its master,
+    /// which forwards it to clients waiting with `OUTPUT`. The master periodically acknowledges it with
     /// [`OutputTaken`].
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct JobOutput {
@@ -298,23 +298,23 @@ declare! {
         /// means that output was lost. If a message begins before the end of the last one, it repeats output. `None` if
         /// the worker has version 0.1, which does not send `AT`.
         pub at: Option<u64> = "AT",
-        /// `STREAM`.
+        /// `STREAM`: standard output or standard error.
         pub stream: Stream = "STREAM",
-        /// `ALTERED`: whether bytes that are not UTF-8 were replaced, because the reader takes only text.
+        /// `ALTERED`: whether invalid UTF-8 was replaced, because the reader only accepts text.
         pub altered: bool = "ALTERED" as Sparse,
         /// `DATA` if the output is UTF-8, else `DATA_BASE64`. At most [`crate::MAX_OUTPUT_BYTES`]. A character is never
         /// split between two messages.
-        pub data: Vec<u8> = "DATA" | "DATA_BASE64" as Printed,
+        pub data: Vec<u8> = "DATA" | "DATA_BASE64" as OutputData,
     }
 }
 
 impl JobOutput {
-    /// `AT` of the next message. `None` if this one has no `AT`.
+    /// The offset just past this chunk, or `None` if it has no `AT`.
     pub fn end(&self) -> Option<u64> {
         self.at.map(|at| at.saturating_add(self.data.len() as u64))
     }
 
-    /// This output for a reader that takes only text: bytes that are not UTF-8 are replaced.
+    /// Returns a copy with invalid UTF-8 replaced, for a reader that only accepts text.
     #[must_use]
     pub fn as_text(&self) -> JobOutput {
         match String::from_utf8_lossy(&self.data) {
@@ -327,10 +327,10 @@ impl JobOutput {
 declare! {
     /// `{"TASK":"RESULT","EVENT":"TAKEN",...}`: a master tells its worker how much output the clients that watch the
     /// job have received. The worker lets the job print that much more. It keeps output that is not confirmed, and
-    /// sends it again after a lost connection. Nobody answers.
+    /// sends it again after a lost connection. It gets no reply.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct OutputTaken {
-        /// `JOB_ID` and `ATTEMPT`.
+        /// The attempt whose output is acknowledged.
         pub attempt: Attempt = "" as Flat,
         /// `THROUGH`: clients have received all bytes before this position, which is counted like `AT`.
         pub through: u64 = "THROUGH",
@@ -339,12 +339,12 @@ declare! {
 
 declare! {
     /// `{"TASK":"RESULT","EVENT":"PROGRESS",...}`: a worker tells its master what the command of a job has printed so
-    /// far. This becomes the result if the job is cancelled or buried. Nobody answers, and older masters ignore it.
+    /// far. This becomes the result if the job is cancelled or buried. It gets no reply, and older masters ignore it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Progress {
-        /// `JOB_ID` and `ATTEMPT`.
+    pub struct AttemptProgress {
+        /// The attempt that the progress is about.
         pub attempt: Attempt = "" as Flat,
-        /// `RESULT`: as that of `shell.run`, without `EXIT` and `SIGNAL`.
+        /// `RESULT`: like the result of `shell.run`, without `EXIT` and `SIGNAL`.
         pub result: Json = "RESULT",
     }
 }
@@ -354,7 +354,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct JobsQuery {
         /// `LIST`: also list the jobs themselves. Each of the other fields implies it.
-        pub list: bool = "LIST" as Listed,
+        pub list: bool = "LIST" as ListFlag,
         /// `STATUS`: list only jobs with this status.
         pub status: Option<JobStatus> = "STATUS",
         /// `SERVICE`: list only jobs of this service.
@@ -368,11 +368,11 @@ declare! {
     /// The number of jobs of each status.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
     pub struct JobCounts {
-        /// `DELAYED`.
+        /// `DELAYED`: jobs waiting for their start time.
         pub delayed: u64 = "DELAYED" as OrDefault,
-        /// `QUEUED`.
+        /// `QUEUED`: jobs waiting for a worker.
         pub queued: u64 = "QUEUED" as OrDefault,
-        /// `RUNNING`.
+        /// `RUNNING`: jobs assigned to a worker.
         pub running: u64 = "RUNNING" as OrDefault,
         /// `OK`: finished jobs that the master still keeps.
         pub ok: u64 = "OK" as OrDefault,
@@ -391,53 +391,53 @@ declare! {
     pub struct JobsAnswer {
         /// The number of jobs of each status.
         pub counts: JobCounts = "" as Flat,
-        /// `BYTES` that all stored jobs and results take.
+        /// `BYTES`: the total size of all stored jobs and results.
         pub bytes: u64 = "BYTES",
         /// `OLDEST_MS`: age of the oldest QUEUED job. Left out if there is none.
         pub oldest: Option<Duration> = "OLDEST_MS",
         /// `MAX_JOBS`: how many jobs may wait or run at a time.
         pub max_jobs: u64 = "MAX_JOBS",
-        /// `MAX_BYTES`: how many bytes all jobs and results may take.
+        /// `MAX_BYTES`: the size limit for all jobs and results together.
         pub max_bytes: u64 = "MAX_BYTES",
         /// `DURABILITY`: `fsync`, `os` or `memory`.
         pub durability: Durability = "DURABILITY",
-        /// `DISK`: one sentence on what is wrong with the disk. Left out if it works.
+        /// `DISK`: a description of the current disk problem, if there is one.
         pub disk: Option<String> = "DISK",
         /// `JOBS`: a page of jobs, in the order in which the master accepted them. `None` if the request did not ask
         /// for a list.
-        pub jobs: Option<Vec<JobView>> = "JOBS" as Page,
+        pub jobs: Option<Vec<JobView>> = "JOBS" as PagedList,
         /// `MORE`: whether more jobs follow. To get them, ask again with the last `JOB_ID` as `AFTER`. Left out if
         /// `JOBS` is.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
 words! {
-    /// When a master counts a job as accepted. The option `--durability`.
+    /// How durably a master stores a job before acknowledging it (`--durability`).
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
     pub enum Durability of "fsync, os or memory" {
-        /// When the disk has stored the job, which then survives a power failure. `fsync`.
+        /// `fsync`: the job is synced to disk, so it survives a power failure.
         #[default]
         Fsync = "fsync",
-        /// When the operating system has the job, which then survives a crash of the process. `os`.
+        /// `os`: the job is handed to the operating system, so it survives a process crash.
         Os = "os",
-        /// At once. The job does not survive the end of the process. `memory`.
+        /// `memory`: the job is kept only in memory, and is lost when the process exits.
         Memory = "memory",
     }
 }
 
 declare! {
-    /// `RESPONSE` `REDIRECT`: tells the asker to ask another node instead. The asker follows and increases `HOPS`.
-    /// Nobody answers.
+    /// `RESPONSE` `REDIRECT`: tells the requester to ask another node instead. The requester follows and increases
+    /// `HOPS`. It gets no reply.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Redirect {
         /// `TASK` of the request: `CALL`, `SUBMIT` or `REDIRECT`.
-        pub task: String = "TASK" as Said<Plain>,
+        pub task: String = "TASK" as ReadOnly<PlainCodec>,
         /// `TARGET`: address of the other node.
         pub target: Address = "TARGET",
         /// `HOPS` to send with the next request.
         pub hops: u32 = "HOPS" as OrDefault,
-        /// `REASON`: one sentence on why the node redirects.
-        pub reason: String = "REASON" as Sentence,
+        /// `REASON` for the redirect.
+        pub reason: String = "REASON" as MessageText,
     }
 }

@@ -1,61 +1,64 @@
-//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, where it may
-//! run, and its owner.
+//! The less common fields of `SUBMIT`: batch, queue, command retries, replication, files, placement and owner.
 //!
-//! A line that has none of them is a [`Body::Submit`], and any other a [`Body::SubmitWith`].
+//! A SUBMIT with none of these fields is a [`Body::Submit`]; otherwise it is a [`Body::SubmitWith`].
 
 use std::time::Duration;
 
-use super::after::{After, Predecessors};
-use crate::declaration::codecs::{Id, Passed, Within};
-use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
+use super::after::{After, DependencyFields};
+use crate::declaration::codecs::{IdString, InRange, UnboundedJson};
+use crate::declaration::declare::{FieldValue, Flat, Sparse, codec, declare};
 use crate::declaration::schema::Schema;
 use crate::{Address, BatchName, Body, JobId, Json, MAX_JSON_BYTES, QueueName, ServerId, ServiceName, Submit};
 
-/// The queue of jobs that name neither a queue nor a batch.
+/// The queue for jobs that specify neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
 
 declare! {
-    /// How a job is grouped, repeated and stored.
+    /// The options that control how a job is grouped, retried and stored.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct JobOptions {
-        /// `BATCH`: the name of a set of jobs that are followed, retried and collected together.
-        pub batch: Option<BatchName> = "BATCH" as Label,
-        /// `BATCH_OWNER`: whose batch that is, if not the submitter's. The master of a lab sets it.
+        /// `BATCH`: the name of a set of jobs that are monitored, retried and collected together.
+        pub batch: Option<BatchName> = "BATCH" as NameField,
+        /// `BATCH_OWNER`: the owner of the batch, if not the submitter. A lab's master sets it.
         #[doc(hidden)]
-        pub batch_owner: Option<String> = "BATCH_OWNER" as Id,
-        /// `QUEUE` that shares the workers with other queues. Default: the `BATCH`, or else `default`.
-        pub queue: Option<QueueName> = "QUEUE" as Label,
-        /// `RETRY_ON_EXIT`: a failure that would end the job as NOK, such as an exit code, uses its attempts first.
+        pub batch_owner: Option<String> = "BATCH_OWNER" as IdString,
+        /// `QUEUE`: the job's fair-share queue. Default: the `BATCH`, or else `default`.
+        pub queue: Option<QueueName> = "QUEUE" as NameField,
+        /// `RETRY_ON_EXIT`: also retry failures that would otherwise end the job as NOK, such as an exit code, until
+        /// its attempts are used up.
         pub retry_on_exit: bool = "RETRY_ON_EXIT" as Sparse,
         /// `COPIES`: how many masters store the job, 1 or 2. `None` means the master's default.
-        pub copies: Option<u32> = "COPIES" as Within<1, 2>,
-        /// `FILES`: the id of the job's set of files.
-        pub files: Option<ServiceName> = "FILES" as Label,
-        /// `TREE`: the set of `FILES` has directories or executable files, so the job needs a worker that unpacks them.
+        pub copies: Option<u32> = "COPIES" as InRange<1, 2>,
+        /// `FILES`: the id of the job's file set.
+        pub files: Option<ServiceName> = "FILES" as NameField,
+        /// `TREE`: the file set contains directories or executables, so the job needs a worker that can unpack them.
         pub tree: bool = "TREE" as Sparse,
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
-        /// `SLOTS`, `MEMORY` and `NEEDS`: what the job needs of its worker.
-        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Stated,
-        /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results,
-        /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
-        pub row: Option<Json> = "ROW" as Passed,
-        /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_AS" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
-        /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
-        pub owner: Option<String> = "OWNER" as Id,
+        /// `SLOTS`, `MEMORY` and `NEEDS`: the job's resource requirements.
+        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::SubmittedNeeds,
+        /// `ROW`: the job's position among the inputs of its batch and its named input values, for the results table,
+        /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if `ROW` and `PARAMS` together exceed 60 KiB.
+        pub row: Option<Json> = "ROW" as UnboundedJson,
+        /// `AFTER`: the job's dependencies. These jobs and batches must succeed first, and the job receives their
+        /// outputs.
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_AS" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as DependencyFields,
+        /// `OWNER`: the user who submitted the job. For a caller with a token, the master sets it to the token's
+        /// subject.
+        pub owner: Option<String> = "OWNER" as IdString,
         /// `CHECKPOINT`: a file or directory in the directory of a command, which is saved for its next attempt.
-        pub checkpoint: Option<String> = "CHECKPOINT" as super::checkpoint::Inside,
+        pub checkpoint: Option<String> = "CHECKPOINT" as super::checkpoint::CheckpointPath,
         /// `STOP_WITHIN_MS`: the time between SIGTERM and SIGKILL, as far as the worker allows it. Default 2 s, and
         /// 10 s with `CHECKPOINT`.
-        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
-        /// `IDENTITY`: a name for all that decides the result of the job. The master only stores and lists it, so that
-        /// a client can tell which jobs of a batch need not run again.
-        pub identity: Option<ServiceName> = "IDENTITY" as Label,
-        /// `VARIABLES`: the set that stores the inherited environment variables of a command. It is never listed.
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as InRange<100, 3_600_000>,
+        /// `IDENTITY`: a fingerprint of everything that determines the job's result. The master only stores and lists
+        /// it, so that a client can tell which jobs of a batch need not run again.
+        pub identity: Option<ServiceName> = "IDENTITY" as NameField,
+        /// `VARIABLES`: the file set that stores a command's inherited environment variables. It never appears in
+        /// listings.
         #[doc(hidden)]
-        pub variables: Option<ServiceName> = "VARIABLES" as Label,
+        pub variables: Option<ServiceName> = "VARIABLES" as NameField,
     }
 
     /// `SUBMIT` with options.
@@ -63,59 +66,59 @@ declare! {
     pub struct SubmitWith {
         /// The job.
         pub submit: Submit = "" as Flat,
-        /// Its options.
+        /// The job's options.
         pub options: JobOptions = "" as Flat,
     }
 
-    /// What a master stores about a job beyond the fields of its log format.
+    /// The data that a master stores about a job in addition to the fields of its log format.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct StoredOptions {
-        /// The options with which it was submitted.
+        /// The options with which the job was submitted.
         pub options: JobOptions = "" as Flat,
-        /// `ORIGINAL`, if the job is a copy.
+        /// `ORIGINAL`: the source, if the job is a replica.
         pub original: Option<Original> = "ORIGINAL",
-        /// `FIRST_ATTEMPT` after its last `RETRY`. 0 if it has had none.
+        /// `FIRST_ATTEMPT`: the first attempt after the job's last `RETRY`, or 0 if there was none.
         pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,
-        /// `CUT_SHORT`, if workers have ended while it ran.
+        /// `CUT_SHORT`: set if workers reached their time limits while running the job.
         #[doc(hidden)]
-        pub cut_short: Option<super::time_left::CutShort> = "CUT_SHORT",
-        /// `LIMIT_STATED`: its user has stated its time limit, although that equals the default of the master.
+        pub cut_short: Option<super::time_left::TimeLimitLosses> = "CUT_SHORT",
+        /// `LIMIT_STATED`: the user set the time limit explicitly, although it equals the master's default.
         #[doc(hidden)]
         pub is_limit_stated: bool = "LIMIT_STATED" as Sparse,
-        /// `STARTED_WITH`: the original limits of an attempt during which they were raised.
+        /// `STARTED_WITH`: the original limits of an attempt whose limits were raised while it ran.
         #[doc(hidden)]
-        pub started_with: Option<Box<super::schedule::Limits>> = "STARTED_WITH",
-        /// `SUBMITTED`: the schedule that its `IDENTITY` stands for, if `RETRY` has changed it since.
+        pub started_with: Option<Box<super::schedule::AttemptLimits>> = "STARTED_WITH",
+        /// `SUBMITTED`: the scheduling options that the job's `IDENTITY` covers, if `RETRY` has changed them since.
         #[doc(hidden)]
-        pub submitted: Option<Box<super::schedule::Schedule>> = "SUBMITTED",
-        /// `DISPLACED_FROM`: the batch that an update has taken it out of. It then has no `BATCH`.
+        pub submitted: Option<Box<super::schedule::SchedulingOptions>> = "SUBMITTED",
+        /// `DISPLACED_FROM`: the batch from which an update removed the job. The job then has no `BATCH`.
         #[doc(hidden)]
-        pub displaced_from: Option<BatchName> = "DISPLACED_FROM" as Label,
-        /// `FETCHED`: a client has received its outputs.
+        pub displaced_from: Option<BatchName> = "DISPLACED_FROM" as NameField,
+        /// `FETCHED`: a client has received the job's outputs.
         #[doc(hidden)]
         pub is_fetched: bool = "FETCHED" as Sparse,
     }
 
-    /// The job of which another one is a copy.
+    /// The source of a replicated job.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Original {
-        /// `MASTER` that has sent it.
+        /// `MASTER` that sent the replica.
         pub master: ServerId = "MASTER",
-        /// `ADDRESS` of that master at the time.
+        /// `ADDRESS` of the sending master at the time of replication.
         pub address: Address = "ADDRESS",
-        /// `JOB_ID`, which the copy keeps.
+        /// `JOB_ID`, which the replica keeps.
         pub job_id: JobId = "JOB_ID",
-        /// `AGE_MS` of the job when it was copied.
+        /// `AGE_MS` of the job when it was replicated.
         pub age: Duration = "AGE_MS",
     }
 }
 
 codec! {
-    /// A name with the characters of a service name.
-    Label for Option<ServiceName> {
+    /// A codec for names with the same syntax as service names.
+    NameField for Option<ServiceName> {
         schema(Schema::Optional(&Schema::Text("^[A-Za-z0-9_-]{1,64}$", "photos")))
-        read(parts, key) { parts.maybe(key, "a name of 1 to 64 letters, digits, `_` and `-`", ServiceName::new) }
+        read(parts, key) { parts.maybe_text(key, "a name of 1 to 64 letters, digits, `_` and `-`", ServiceName::new) }
         write(name, key, object) { object.maybe(key, name.as_ref().map(ServiceName::as_str)) }
     }
 }
@@ -126,7 +129,7 @@ impl JobOptions {
         self.queue.as_ref().or(self.batch.as_ref()).filter(|name| name.as_str() != DEFAULT_QUEUE)
     }
 
-    /// Reduces `ROW` to its `N` if it would not fit into every line that carries these parameters.
+    /// Strips `ROW` down to its `N` if it is too large to fit in a line together with `params`.
     #[doc(hidden)]
     pub fn fit_row(&mut self, params: &Json) {
         if let Some(row) = self.row.take_if(|row| row.as_str().len() + params.as_str().len() > MAX_JSON_BYTES) {
@@ -137,7 +140,8 @@ impl JobOptions {
 }
 
 impl StoredOptions {
-    /// The stored key of a job: the client's key, which has no control characters, a line break, and these as JSON.
+    /// Builds a job's stored key: the client's key (which has no control characters), a line break, and these options
+    /// as JSON.
     #[doc(hidden)]
     pub fn join(&self, key: Option<&str>) -> Box<str> {
         let mut json = Vec::new();
@@ -145,7 +149,7 @@ impl StoredOptions {
         format!("{}\n{}", key.unwrap_or_default(), String::from_utf8_lossy(&json)).into()
     }
 
-    /// The inverse of [`StoredOptions::join`]. A plain key stays as it is.
+    /// The inverse of [`StoredOptions::join`]. A key without options is returned unchanged.
     #[doc(hidden)]
     pub fn split(stored: Option<&str>) -> (Option<&str>, Option<StoredOptions>) {
         let parts = stored.and_then(|text| text.rsplit_once('\n'));
@@ -192,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_gives_way_to_long_parameters() {
+    fn the_row_is_stripped_if_the_parameters_are_long() {
         let row = Json::new(r#"{"N":7,"INPUTS":{"1":"a"}}"#);
         let mut options = JobOptions { row: row.clone(), ..JobOptions::default() };
         options.fit_row(&Json::null());
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_stored_behind_any_key() {
+    fn stored_options_round_trip_with_any_key() {
         let options = JobOptions { batch: BatchName::new("b"), retry_on_exit: true, ..JobOptions::default() };
         let stored = StoredOptions { options, ..StoredOptions::default() };
         assert_eq!(&*stored.join(Some("k")), "k\n{\"BATCH\":\"b\",\"RETRY_ON_EXIT\":true}");

@@ -1,21 +1,21 @@
-//! Messages about jobs: how they are submitted, listed, copied and searched, and their files.
+//! Messages for submitting, listing, replicating and searching jobs, and for their files.
 
 pub(crate) mod after;
 pub mod batch;
+pub mod batch_names;
 pub mod checkpoint;
 pub mod command;
 pub mod conda;
-pub(crate) mod copies;
 pub mod datasets;
 pub mod files;
 pub(crate) mod history;
 pub(crate) mod job;
 pub(crate) mod job_options;
 pub mod needs;
-mod newer;
-pub mod people;
-pub mod reader;
+mod newer_options;
+pub mod output_cursor;
 pub(crate) mod records;
+pub(crate) mod replication;
 pub(crate) mod retry;
 pub mod schedule;
 pub mod setup;

@@ -1,42 +1,44 @@
-//! What a job needs and what a worker has: slots, memory, and named amounts such as `gpu=2`.
+//! Resource requirements of jobs and resources of workers: slots, memory, and named resources such as `gpu=2`.
 //!
-//! A name may stand without a count. A worker then has it as a property, which any number of jobs can ask for. A job
-//! then takes one if the worker counts the name, and nothing if it does not.
+//! A name may have no count. On a worker it is then a tag, which any number of jobs can require. A job that gives no
+//! count takes one unit if the worker counts that resource, and nothing otherwise.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::checkpoint;
-use crate::declaration::codecs::{Offers, Within};
-use crate::declaration::declare::{Codec, Declared, Flat, Name, Plain, Sparse, Value, codec, declare};
-use crate::declaration::parts::{Fault, Parts};
+use crate::declaration::codecs::{InRange, ServiceList};
+use crate::declaration::declare::{Codec, Declared, FieldValue, Flat, NodeName, PlainCodec, Sparse, codec, declare};
+use crate::declaration::parts::{FieldError, JsonParts};
 use crate::declaration::schema::Schema;
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{
     Attempt, JobOptions, MAX_QUOTE, MAX_SLOTS, MAX_TERM, NativeWorker, ServiceName, ServiceOffer, Submit, quote,
 };
 
-/// Most names that one job needs.
+/// The maximum number of named resources that one job can require.
 pub const MAX_NEEDED: usize = 8;
-/// Most names that one worker has.
-pub const MAX_STOCKED: usize = 32;
-/// The highest count of a name. A job is told each one that it got.
+/// The maximum number of named resources on one worker.
+pub const MAX_WORKER_RESOURCES: usize = 32;
+/// The maximum count of a named resource. A job is told the index of each unit that it gets.
 pub const MAX_COUNT: u32 = 1024;
-/// The most bytes of memory that a job needs or a worker has. Other programs read numbers exactly only up to here.
+/// The maximum memory of a job or worker, in bytes. Other programs cannot read larger numbers exactly.
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
-/// Begins the names that keep a job from workers of earlier releases. No user has typed them, so they are not shown.
-pub const INTERNAL: &str = "mutirao-";
+/// The prefix of internal needs, which keep a job away from workers of earlier releases. Users did not type them, so
+/// they are not displayed.
+pub const INTERNAL_PREFIX: &str = "mutirao-";
 
-/// At most `MOST` names in lower case, sorted, each with or without a count. On the wire it is `["gpu=2","linux"]`.
+/// A sorted list of at most `MOST` lower-case resource names, each with an optional count. Encoded as
+/// `["gpu=2","linux"]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Amounts<const MOST: usize>(Vec<(ServiceName, Option<u32>)>);
+pub struct NamedAmounts<const MOST: usize>(Vec<(ServiceName, Option<u32>)>);
 
-impl<const MOST: usize> Amounts<MOST> {
+impl<const MOST: usize> NamedAmounts<MOST> {
     /// Adds `NAME` or `NAME=COUNT`.
     ///
     /// # Errors
-    /// If the text has another form, the name is there already, or there are too many. Nothing is added then.
+    /// Fails without adding anything if `text` is malformed, the name is a duplicate, or the list is full.
     pub fn add(&mut self, text: &str) -> Result<(), String> {
         let wrong = |what: &str| format!("`{}` {what}", quote(text, MAX_QUOTE));
         let (name, count) = text.split_once('=').map_or((text, None), |(name, count)| (name, Some(count)));
@@ -62,10 +64,10 @@ impl<const MOST: usize> Amounts<MOST> {
         &self.0
     }
 
-    /// The same names with these counts, in order, and without those of which none is left.
-    pub fn reduced_to(&self, counts: &[u32]) -> Amounts<MOST> {
+    /// A copy with the counts replaced by `counts`, in order. Names whose count is zero are dropped.
+    pub fn reduced_to(&self, counts: &[u32]) -> NamedAmounts<MOST> {
         let left = self.0.iter().zip(counts).filter(|(_, left)| **left > 0);
-        Amounts(left.map(|((name, count), left)| (name.clone(), count.and(Some(*left)))).collect())
+        NamedAmounts(left.map(|((name, count), left)| (name.clone(), count.and(Some(*left)))).collect())
     }
 
     fn texts(&self) -> impl Iterator<Item = String> {
@@ -73,23 +75,23 @@ impl<const MOST: usize> Amounts<MOST> {
     }
 }
 
-/// The codec of [`Amounts`]. The field is left out if there are none.
-struct Listed;
+/// The codec of [`NamedAmounts`]. The field is left out if there are none.
+struct AmountList;
 
-impl<const MOST: usize> Codec<Amounts<MOST>> for Listed {
+impl<const MOST: usize> Codec<NamedAmounts<MOST>> for AmountList {
     const SCHEMA: Schema = Schema::Optional(&Schema::List(&Schema::Text(
         "^[A-Za-z0-9_-]{1,64}(=0*([1-9][0-9]{0,2}|10[01][0-9]|102[0-4]))?$",
         "gpu=1",
     )));
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Amounts<MOST>, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<NamedAmounts<MOST>, FieldError> {
         let texts = parts.read_value(key, "a list such as [\"gpu=1\",\"linux\"]", Vec::<String>::read_json)?;
-        let mut amounts = Amounts::default();
-        texts.iter().flatten().try_for_each(|text| amounts.add(text)).map_err(|why| Fault::bad(key, why))?;
+        let mut amounts = NamedAmounts::default();
+        texts.iter().flatten().try_for_each(|text| amounts.add(text)).map_err(|why| FieldError::bad(key, why))?;
         Ok(amounts)
     }
 
-    fn write<'o>(amounts: &Amounts<MOST>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(amounts: &NamedAmounts<MOST>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         <Sparse as Codec<Vec<String>>>::write(&amounts.texts().collect(), key, object)
     }
 }
@@ -99,132 +101,143 @@ declare! {
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub struct NeedsFields {
         /// `SLOTS`: how many slots of one worker the job takes. Default 1.
-        pub slots: Option<u32> = "SLOTS" as Within<1, { MAX_SLOTS as u64 }>,
-        /// `MEMORY`: how many bytes are set aside for the job. A command that uses more is stopped.
-        pub memory: Option<u64> = "MEMORY" as Within<1, MAX_MEMORY>,
-        /// `NEEDS`: at most 8 names that its worker must have, each as `NAME` or `NAME=COUNT`.
-        pub named: Amounts<MAX_NEEDED> = "NEEDS" as Listed,
+        pub slots: Option<u32> = "SLOTS" as InRange<1, { MAX_SLOTS as u64 }>,
+        /// `MEMORY`: the bytes reserved for the job. A command that uses more is stopped.
+        pub memory: Option<u64> = "MEMORY" as InRange<1, MAX_MEMORY>,
+        /// `NEEDS`: at most 8 named resources that the worker must have, each as `NAME` or `NAME=COUNT`.
+        pub named: NamedAmounts<MAX_NEEDED> = "NEEDS" as AmountList,
     }
 
-    /// What a worker has beside its slots. A worker that reports it understands the newer options of jobs.
+    /// A worker's resources other than slots, and its lending policy. A worker that reports them supports the newer job
+    /// options.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Stock {
+    pub struct WorkerResources {
         /// `MEMORY` in bytes.
         pub memory: u64 = "MEMORY",
-        /// `NAMED`: what else it has.
-        pub named: Amounts<MAX_STOCKED> = "NAMED" as Listed,
-        /// `TERMS`: its owner can set terms, so it wants to be told which jobs are guests.
+        /// `NAMED`: the worker's named resources.
+        pub named: NamedAmounts<MAX_WORKER_RESOURCES> = "NAMED" as AmountList,
+        /// `TERMS`: the worker's owner can set a lending policy, so the worker must be told which jobs are guests.
         pub terms: bool = "TERMS" as Sparse,
-        /// `NOT_LENT`: why it takes no guests now.
+        /// `NOT_LENT`: why the worker is not accepting guests at the moment.
         pub not_lent: Option<String> = "NOT_LENT",
-        /// `LEND_SLOTS`: the most slots that all masters outside its lab may use together. Left out: all.
+        /// `LEND_SLOTS`: the maximum number of slots that all masters outside the worker's lab may use together.
+        /// Default: all slots.
         pub lend_slots: Option<u32> = "LEND_SLOTS",
-        /// `ONLY_LIMITED`: `NOT_LENT` is only meant for masters that would ignore `LEND_SLOTS`.
+        /// `ONLY_LIMITED`: `NOT_LENT` is set only for the sake of masters that do not support `LEND_SLOTS`.
         pub is_only_limited: bool = "ONLY_LIMITED" as Sparse,
-        /// `TRUSTED_CIRCLES`: the circles whose members get what its owner has granted to invited neighbours.
+        /// `TRUSTED_CIRCLES`: the circles whose members get the access that the worker's owner has granted to invited
+        /// neighbours.
         pub trusted_circles: Vec<String> = "TRUSTED_CIRCLES" as Sparse,
-        /// `OWNERS`: it is a desktop, whose terms cover the jobs of everybody but these people.
+        /// `OWNERS`: set if the worker is a desktop. Its lending policy then applies to the jobs of everyone except
+        /// these users.
         pub owners: Option<Vec<String>> = "OWNERS",
-        /// `OWNER_SLOTS`: the slots of a desktop that is not lent. Its `SLOTS` is then 0, for older masters.
-        pub owner_slots: Option<u32> = "OWNER_SLOTS" as Within<0, { MAX_SLOTS as u64 }>,
-        /// `FREE_CORES`: how many cores the owner's programs leave to confined guests. Left out if they leave all.
+        /// `OWNER_SLOTS`: the real slot count of a desktop that is not currently lent. It then reports 0 `SLOTS`, for
+        /// the sake of older masters.
+        pub owner_slots: Option<u32> = "OWNER_SLOTS" as InRange<0, { MAX_SLOTS as u64 }>,
+        /// `FREE_CORES`: the number of cores that the owner's programs leave free for sandboxed guests. Omitted if all
+        /// are free.
         pub free_cores: Option<u32> = "FREE_CORES",
-        /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
+        /// `CHECKPOINTS`: the worker supports `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
-        /// `RAISE`: it can raise the limits of a running attempt.
+        /// `RAISE`: the worker can raise the limits of a running attempt.
         pub raises: bool = "RAISE" as Sparse,
-        /// `TIME`: how long it still runs jobs, if it has an end.
+        /// `TIME`: the worker's remaining time for jobs, if it has a time limit.
         pub time: Option<super::time_left::TimeLeft> = "TIME",
-        /// `TAG`: a text for people, 1 to 64 bytes.
-        pub tag: Option<String> = "TAG" as Name,
+        /// `TAG`: a display label, 1 to 64 bytes.
+        pub tag: Option<String> = "TAG" as NodeName,
     }
 
-    /// `{"TASK":"NEEDS",...}`: what the `JOB` that follows on this link takes of the worker. Nobody answers.
+    /// `{"TASK":"NEEDS",...}`: the resources that the next `JOB` on this link takes on the worker. There is no answer.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct JobNeeds {
-        /// `JOB_ID` and `ATTEMPT`.
+    pub struct AttemptNeeds {
+        /// The attempt that the needs apply to.
         pub attempt: Attempt = "" as Flat,
-        /// `GUEST`: it is a job of another master.
+        /// `GUEST`: the job belongs to another master.
         pub is_guest: bool = "GUEST" as Sparse,
-        /// `CIRCLE`: the circle through which that master is a neighbour.
+        /// `CIRCLE`: the circle through which the guest's master is a neighbour.
         pub circle: Option<String> = "CIRCLE",
-        /// `USER`: whose job it is. This may also follow the `JOB`.
+        /// `USER`: the job's owner. This may also be sent after the `JOB`.
         pub user: Option<String> = "USER",
-        /// `TIMEOUT_MS`: the attempt is already running, and its limits are raised to this and to `MEMORY`.
+        /// `TIMEOUT_MS`: if present, the attempt is already running, and its limits are raised to this timeout and to
+        /// `MEMORY`.
         pub timeout: Option<std::time::Duration> = "TIMEOUT_MS",
-        /// What it takes.
-        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as Spread,
+        /// The resources that the job takes.
+        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as PlacementNeeds,
     }
 }
 
-/// What a job needs of its worker. The default is one slot of any worker. It is cheap to clone.
+/// A job's resource requirements. The default is one slot on any worker. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Needs(Option<Arc<NeedsFields>>);
 
 impl Needs {
-    fn of(fields: NeedsFields) -> Needs {
+    fn from_fields(fields: NeedsFields) -> Needs {
         Needs((fields != NeedsFields::default()).then(|| Arc::new(fields)))
     }
 
-    /// Whether it says that it takes one slot. That only limits the threads of a command.
+    /// Whether one slot was requested explicitly. That only limits the number of threads of a command.
     #[doc(hidden)]
     #[inline]
-    pub fn states_one_slot(&self) -> bool {
+    pub fn has_explicit_single_slot(&self) -> bool {
         self.0.as_ref().is_some_and(|fields| fields.slots == Some(1))
     }
 
-    /// The same for choosing a worker, where it does not matter whether one slot was stated.
-    fn for_placing(&self) -> Needs {
-        if self.states_one_slot() { Needs::of(NeedsFields { slots: None, ..self.fields() }) } else { self.clone() }
+    /// These needs normalised for placement, where an explicit single slot is the same as the default.
+    fn for_placement(&self) -> Needs {
+        if self.has_explicit_single_slot() {
+            Needs::from_fields(NeedsFields { slots: None, ..self.fields() })
+        } else {
+            self.clone()
+        }
     }
 
     fn fields(&self) -> NeedsFields {
         self.0.as_deref().cloned().unwrap_or_default()
     }
 
-    /// The same with this many slots of one worker. A master accepts 1 to 1024.
+    /// Sets the number of slots, all on one worker. A master accepts 1 to 1024.
     #[must_use]
     pub fn with_slots(self, slots: u32) -> Needs {
-        Needs::of(NeedsFields { slots: Some(slots), ..self.fields() })
+        Needs::from_fields(NeedsFields { slots: Some(slots), ..self.fields() })
     }
 
-    /// The same with this many bytes of memory. A master accepts 1 to 2^53 - 1.
+    /// Sets the memory in bytes. A master accepts 1 to 2^53 - 1.
     #[must_use]
     pub fn with_memory(self, bytes: u64) -> Needs {
-        Needs::of(NeedsFields { memory: Some(bytes), ..self.fields() })
+        Needs::from_fields(NeedsFields { memory: Some(bytes), ..self.fields() })
     }
 
-    /// The same with this many bytes of memory, or without any.
+    /// Returns a copy with the memory requirement set, in bytes, or cleared.
     #[doc(hidden)]
     #[must_use]
     pub fn with_memory_or_none(&self, memory: Option<u64>) -> Needs {
-        Needs::of(NeedsFields { memory, ..self.fields() })
+        Needs::from_fields(NeedsFields { memory, ..self.fields() })
     }
 
-    /// The same with these names in place of the former ones. Each is `NAME` or `NAME=COUNT`.
+    /// Replaces the named resources. Each is `NAME` or `NAME=COUNT`.
     ///
     /// # Errors
-    /// If a text has another form, a count is not 1 to 1024, a name is repeated, or there are more than 8.
+    /// Fails if an entry is malformed, a count is not 1 to 1024, a name is repeated, or there are more than 8.
     pub fn with_named(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Needs, String> {
-        let mut named = Amounts::default();
+        let mut named = NamedAmounts::default();
         texts.into_iter().try_for_each(|text| named.add(text.as_ref()))?;
-        Ok(Needs::of(NeedsFields { named, ..self.fields() }))
+        Ok(Needs::from_fields(NeedsFields { named, ..self.fields() }))
     }
 
-    /// The same with [`checkpoint::NEED`]. `None` if it has too many names for that.
+    /// Returns a copy that also requires [`checkpoint::NEED`]. `None` if that would be too many names.
     #[doc(hidden)]
     pub fn with_checkpoints(&self) -> Option<Needs> {
         self.with_name(checkpoint::NEED)
     }
 
-    /// The same with this name too. `None` if it has too many names for that.
+    /// Returns a copy that also requires `name`. `None` if that would be too many names.
     #[doc(hidden)]
     pub fn with_name(&self, name: &str) -> Option<Needs> {
         let mut fields = self.fields();
-        (self.has_name(name) || fields.named.add(name).is_ok()).then(|| Needs::of(fields))
+        (self.has_name(name) || fields.named.add(name).is_ok()).then(|| Needs::from_fields(fields))
     }
 
-    /// Whether it needs this name.
+    /// Whether the job requires this named resource.
     #[doc(hidden)]
     pub fn has_name(&self, name: &str) -> bool {
         self.named().iter().any(|(own, _)| own.as_str() == name)
@@ -240,24 +253,24 @@ impl Needs {
         self.0.as_ref().and_then(|fields| fields.slots).unwrap_or(1)
     }
 
-    /// How many bytes of memory are set aside for it, if any.
+    /// The memory reserved for the job, in bytes, if any.
     pub fn memory(&self) -> Option<u64> {
         self.0.as_ref()?.memory
     }
 
-    /// The names that it needs, in lower case, each with its count if it has one.
+    /// The required named resources in lower case, each with its optional count.
     pub fn named(&self) -> &[(ServiceName, Option<u32>)] {
         self.0.as_ref().map_or(&[], |fields| fields.named.all())
     }
 
-    /// Whether any worker will do, also an older or a foreign one.
+    /// Whether any worker can run the job, including older and third-party ones.
     #[doc(hidden)]
     #[inline]
     pub fn is_plain(&self) -> bool {
         self.0.is_none()
     }
 
-    /// Whether it asks for more than one slot of a worker that is new enough.
+    /// Whether the job requires more than a single slot on a recent worker: several slots, memory or named resources.
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
@@ -266,17 +279,17 @@ impl Needs {
         })
     }
 
-    /// All that a job needs. One with any newer option needs a worker that reports a [`Stock`].
+    /// The effective needs of a job. A job with any newer option needs a worker that reports its [`WorkerResources`].
     #[doc(hidden)]
     #[inline]
-    pub fn of_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
+    pub fn for_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
         let is_newer = match options {
-            // An earlier release has stored the copy of this job without its options, so it must not run here.
-            Some(options) if options.needs.has_checkpoints() && options.time_after_term().is_none() => {
+            // An earlier release stored this job's replica without its options, so the job must not run here.
+            Some(options) if options.needs.has_checkpoints() && options.stop_grace_period().is_none() => {
                 return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
             }
             Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
-                return options.needs.for_placing();
+                return options.needs.for_placement();
             }
             Some(options) => options.newer_option(submit).is_some(),
             None => JobOptions::default().newer_option(submit).is_some(),
@@ -285,34 +298,34 @@ impl Needs {
     }
 }
 
-/// Such as `4 slots, 8 GiB of memory, gpu=1`.
+/// Formats the needs, for example as `4 slots, 8 GiB of memory, gpu=1`.
 impl fmt::Display for Needs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let NeedsFields { slots, memory, named } = self.fields();
         let slots = slots.filter(|slots| *slots > 1).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
-        let (internal, stated): (Vec<_>, Vec<_>) = named.texts().partition(|text| text.starts_with(INTERNAL));
+        let (internal, stated): (Vec<_>, Vec<_>) = named.texts().partition(|text| text.starts_with(INTERNAL_PREFIX));
         let parts: Vec<String> = slots.into_iter().chain(memory).chain(stated).collect();
         if parts.is_empty() && !internal.is_empty() {
-            let features = Vec::from_iter(internal.iter().map(|text| text.trim_start_matches(INTERNAL)));
+            let features = Vec::from_iter(internal.iter().map(|text| text.trim_start_matches(INTERNAL_PREFIX)));
             return write!(f, "a worker that supports {}", features.join(" and "));
         }
         f.write_str(&if parts.is_empty() { "1 slot".to_owned() } else { parts.join(", ") })
     }
 }
 
-/// Such as `memory=16G gpu=2`, as `--has` takes it.
-impl fmt::Display for Stock {
+/// Formats the resources in the syntax of `--has`, for example `memory=16G gpu=2`.
+impl fmt::Display for WorkerResources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        let shown = self.named.texts().filter(|text| !text.starts_with(INTERNAL));
-        // The C library is of the least interest, and would come before `gpu`.
+        let shown = self.named.texts().filter(|text| !text.starts_with(INTERNAL_PREFIX));
+        // List glibc last: it is the least interesting, but would sort before `gpu`.
         let (library, others): (Vec<_>, Vec<_>) = shown.partition(|text| text.starts_with(super::conda::GLIBC));
         others.iter().chain(&library).try_for_each(|text| write!(f, " {text}"))
     }
 }
 
-/// Bytes as options take them, rounded down to a tenth of the unit: `512M`, `15.5G`.
+/// Formats a size in option syntax, rounded down to a tenth of the unit: `512M`, `15.5G`.
 fn size_text(bytes: u64) -> String {
     let units = [(40, "T"), (30, "G"), (20, "M"), (10, "K")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((0, "B"));
@@ -324,17 +337,17 @@ fn size_text(bytes: u64) -> String {
 }
 
 codec! {
-    /// The fields of [`Needs`] as fields of the message itself.
-    Spread for Needs {
+    /// The fields of [`Needs`], flattened into the message and normalised for placement.
+    PlacementNeeds for Needs {
         schema(Schema::Flat(NeedsFields::FIELDS))
-        read(parts, _) { NeedsFields::read(parts).map(|fields| Needs::of(fields).for_placing()) }
-        write(needs, key, object) { Stated::write(&needs.for_placing(), key, object) }
+        read(parts, _) { NeedsFields::read(parts).map(|fields| Needs::from_fields(fields).for_placement()) }
+        write(needs, key, object) { SubmittedNeeds::write(&needs.for_placement(), key, object) }
     }
 
-    /// The same for a job, which remembers `"SLOTS":1`.
-    Stated for Needs {
+    /// The flattened needs of a job as submitted, which preserve an explicit `"SLOTS":1`.
+    SubmittedNeeds for Needs {
         schema(Schema::Flat(NeedsFields::FIELDS))
-        read(parts, _) { NeedsFields::read(parts).map(Needs::of) }
+        read(parts, _) { NeedsFields::read(parts).map(Needs::from_fields) }
         write(needs, _, object) {
             match &needs.0 {
                 Some(fields) => fields.write(object),
@@ -343,44 +356,46 @@ codec! {
         }
     }
 
-    /// [`Needs`] as an object, which is left out if any worker will do. An empty one asks for a worker with a
-    /// [`Stock`].
-    Nested for Needs {
-        read(parts, key) { Ok(Needs(<Plain as Codec<Option<NeedsFields>>>::read(parts, key)?.map(Arc::new))) }
+    /// [`Needs`] as a nested object, omitted if any worker will do. An empty object requires a worker that reports its
+    /// [`WorkerResources`].
+    NestedNeeds for Needs {
+        read(parts, key) { Ok(Needs(<PlainCodec as Codec<Option<NeedsFields>>>::read(parts, key)?.map(Arc::new))) }
         write(needs, key, object) {
-            <Plain as Codec<Option<NeedsFields>>>::write(&needs.0.as_deref().cloned(), key, object)
+            <PlainCodec as Codec<Option<NeedsFields>>>::write(&needs.0.as_deref().cloned(), key, object)
         }
     }
 
-    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is published and cannot grow, so in memory the [`Stock`] is
-    /// the last of its offers. The name of that offer is the stock as JSON, which no service can be called.
-    Stocked for Vec<ServiceOffer> {
-        schema(<Offers as Codec<Vec<ServiceOffer>>>::SCHEMA)
+    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is published and cannot gain fields, so in memory the
+    /// [`WorkerResources`] are carried as its last service offer. That offer's name is their JSON, which is never a
+    /// valid service name.
+    ServicesAndResources for Vec<ServiceOffer> {
+        schema(<ServiceList as Codec<Vec<ServiceOffer>>>::SCHEMA)
         read(parts, key) {
-            let mut offers = Offers::read(parts, key)?;
-            offers.extend(parts.value("HAS")?.and_then(Stock::read_json).map(|stock| stock.as_offer()));
+            let mut offers = ServiceList::read(parts, key)?;
+            offers.extend(parts.value("HAS")?.and_then(WorkerResources::read_json).map(|resources| resources.as_offer()));
             Ok(offers)
         }
         write(offers, key, object) {
-            let Some(stock) = offers.last().and_then(Stock::of_offer) else { return Offers::write(offers, key, object) };
-            let object = <Plain as Codec<Stock>>::write(&stock, "HAS", object);
-            Offers::write(&offers[..offers.len() - 1].to_vec(), key, object)
+            let Some(resources) = offers.last().and_then(WorkerResources::from_offer) else { return ServiceList::write(offers, key, object) };
+            let object = <PlainCodec as Codec<WorkerResources>>::write(&resources, "HAS", object);
+            ServiceList::write(&offers[..offers.len() - 1].to_vec(), key, object)
         }
     }
 }
 
-impl Stock {
-    /// Whether the owner's grants extend to the members of this circle.
+impl WorkerResources {
+    /// Whether members of this circle get the access that the worker's owner has granted to invited neighbours.
     pub fn trusts(&self, circle: &str) -> bool {
         self.trusted_circles.iter().any(|trusted| trusted == circle)
     }
 
-    /// Whether this is a desktop whose terms cover the jobs of this person.
-    pub fn covers(&self, person: &str) -> bool {
-        self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != person))
+    /// Whether the worker is a desktop whose lending policy applies to this user's jobs.
+    pub fn covers(&self, user: &str) -> bool {
+        self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != user))
     }
 
-    /// What a worker puts last among the services of its [`NativeWorker`], to send this as `HAS`.
+    /// Encodes the resources as the pseudo-offer that a worker appends to the services of its [`NativeWorker`], to be
+    /// sent as `HAS`.
     pub fn as_offer(&self) -> ServiceOffer {
         let mut json = Vec::new();
         self.write_json(&mut json);
@@ -388,43 +403,43 @@ impl Stock {
         ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() }
     }
 
-    fn of_offer(offer: &ServiceOffer) -> Option<Stock> {
-        Some(offer.name.as_str()).filter(|name| name.starts_with('{')).and_then(Stock::read_json)
+    fn from_offer(offer: &ServiceOffer) -> Option<WorkerResources> {
+        Some(offer.name.as_str()).filter(|name| name.starts_with('{')).and_then(WorkerResources::read_json)
     }
 }
 
 impl NativeWorker {
-    /// Takes `HAS` out of the services. `None` for an older worker.
+    /// Removes and returns the resources (`HAS`) carried in the service list. `None` for an older worker.
     #[doc(hidden)]
-    pub fn take_stock(&mut self) -> Option<Stock> {
-        let stock = Stock::of_offer(self.services.last()?)?;
+    pub fn take_resources(&mut self) -> Option<WorkerResources> {
+        let resources = WorkerResources::from_offer(self.services.last()?)?;
         self.services.pop();
-        Some(stock)
+        Some(resources)
     }
 
-    /// The names of its services, without `HAS`.
+    /// The names of the worker's services, without the pseudo-offer for `HAS`.
     #[doc(hidden)]
     pub fn service_names(&self) -> impl Iterator<Item = &ServiceName> + Clone {
         self.services.iter().map(|offer| &offer.name).filter(|name| !name.as_str().starts_with('{'))
     }
 }
 
-/// What a run has got of its worker.
+/// The resources that a worker has granted to a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Allotment {
-    /// What its job needs.
+pub struct ResourceGrant {
+    /// The job's resource requirements.
     pub needs: Needs,
-    /// Which ones it has got of each counted name, numbered from 0.
+    /// The indexes, from 0, of the granted units of each counted resource.
     pub units: Vec<(ServiceName, Vec<u32>)>,
-    /// Whether its command runs at the lowest priority.
-    pub yields: bool,
+    /// Whether the command runs at the lowest priority.
+    pub is_low_priority: bool,
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{Body, decode, encode};
 
-    fn again(line: &str) -> (Body, String) {
+    fn round_trip(line: &str) -> (Body, String) {
         let message = decode(line.as_bytes()).unwrap();
         let mut written = Vec::new();
         encode(&message, &mut written);
@@ -433,8 +448,8 @@ mod tests {
     }
 
     #[test]
-    fn each_field_of_a_submit_is_read_and_one_slot_is_nothing_new() {
-        let submit = |fields: &str| again(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"a",{fields}}}"#)).0;
+    fn each_field_of_a_submit_is_read_and_one_slot_is_no_newer_option() {
+        let submit = |fields: &str| round_trip(&format!(r#"{{"TASK":"SUBMIT","SERVICE":"a",{fields}}}"#)).0;
         for (fields, text) in [
             (r#""SLOTS":4"#, "4 slots"),
             (r#""MEMORY":1610612736"#, "1.5G of memory"),
@@ -447,7 +462,8 @@ mod tests {
         assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
         let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };
         assert!(
-            one.options.needs.states_one_slot() && super::Needs::of_job(&one.submit, Some(&one.options)).is_plain()
+            one.options.needs.has_explicit_single_slot()
+                && super::Needs::for_job(&one.submit, Some(&one.options)).is_plain()
         );
     }
 
@@ -467,14 +483,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_worker_has_is_a_field_of_its_own() {
+    fn worker_resources_are_sent_in_a_separate_field() {
         let fields = r#""HAS":{"MEMORY":1024,"NAMED":["gpu=2"]},"SERVICES":["a"]"#;
-        let (body, line) = again(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":2,{fields}}}"#));
+        let (body, line) = round_trip(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":2,{fields}}}"#));
         assert!(line.contains(fields), "{line}");
         let Body::WorkerAlive(alive) = body else { panic!("{body:?}") };
         let mut native = alive.native.unwrap();
         assert_eq!(native.service_names().count(), 1);
-        assert_eq!(native.take_stock().unwrap().to_string(), "memory=1K gpu=2");
-        assert_eq!((native.take_stock(), native.services.len()), (None, 1));
+        assert_eq!(native.take_resources().unwrap().to_string(), "memory=1K gpu=2");
+        assert_eq!((native.take_resources(), native.services.len()), (None, 1));
     }
 }

@@ -1,11 +1,11 @@
-//! The tasks RECORDS, BATCHES and QUEUES: what jobs have run, and how they are grouped.
+//! The tasks RECORDS, BATCHES and QUEUES, which list detailed job records, batches and queues.
 
 use std::time::Duration;
 
-use super::job_options::Label;
-use crate::cause::{Cause, Facts};
-use crate::declaration::codecs::{Id, OrElse, Passed, Within};
-use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare};
+use super::job_options::NameField;
+use crate::cause::{Cause, CauseCodes};
+use crate::declaration::codecs::{IdString, InRange, InRangeOr, UnboundedJson};
+use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare};
 use crate::{
     BatchName, JOBS_PAGE, JobCounts, JobId, JobOptions, JobStatus, JobView, Json, MAX_LINE_BYTES, QueueName,
     ServiceName, quote,
@@ -15,7 +15,7 @@ use crate::{
 pub const SHARE_PREFIX: &str = "mutirao.queue:";
 
 declare! {
-    /// `RECORDS`. A job must match all filters that are given.
+    /// A `RECORDS` request, which lists the jobs that match all given filters.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct RecordsQuery {
@@ -24,13 +24,13 @@ declare! {
         /// `SERVICE` of the jobs.
         pub service: Option<ServiceName> = "SERVICE",
         /// `BATCH` of the jobs.
-        pub batch: Option<BatchName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as NameField,
         /// `QUEUE` of the jobs.
-        pub queue: Option<QueueName> = "QUEUE" as Label,
+        pub queue: Option<QueueName> = "QUEUE" as NameField,
         /// `OWNER` of the jobs.
-        pub owner: Option<String> = "OWNER" as Id,
-        /// `WORKER` that runs or has finished the jobs: its id, the beginning of its id, or its name.
-        pub worker: Option<String> = "WORKER" as Id,
+        pub owner: Option<String> = "OWNER" as IdString,
+        /// `WORKER` that is running or has finished the jobs, given by id, id prefix or name.
+        pub worker: Option<String> = "WORKER" as IdString,
         /// `MAX_AGE_MS`: only jobs that were accepted at most this long ago.
         pub max_age: Option<Duration> = "MAX_AGE_MS",
         /// `MIN_AGE_MS`: only jobs that were accepted at least this long ago.
@@ -40,8 +40,8 @@ declare! {
         /// `JOB_ID`: only this job.
         pub job_id: Option<JobId> = "JOB_ID",
         /// `NEWEST`: at most this many jobs, 1 to 100, newest first, and without results of more than 2 KiB.
-        pub newest: Option<u32> = "NEWEST" as Within<1, { JOBS_PAGE as u64 }>,
-        /// `OUTPUT`: the `RESULT` of a running command is the end of what its attempt has printed so far.
+        pub newest: Option<u32> = "NEWEST" as InRange<1, { JOBS_PAGE as u64 }>,
+        /// `OUTPUT`: for running commands, return the tail of the output so far as `RESULT`.
         pub output: bool = "OUTPUT" as Sparse,
     }
 
@@ -51,60 +51,61 @@ declare! {
     pub struct JobRecord {
         /// The job as `JOBS` lists it.
         pub view: JobView = "" as Flat,
-        /// `RESULT_OMITTED`: the result does not fit beside the parameters, or is too long for `NEWEST`. The task
-        /// `RESULT` gives it.
+        /// `RESULT_OMITTED`: the result did not fit alongside the parameters, or is too long for `NEWEST`. Fetch it
+        /// with the `RESULT` task.
         pub result_omitted: bool = "RESULT_OMITTED" as Sparse,
-        /// `PARAMS`. Above 4 KiB they are not kept once the job is OK, unless it is a command with a private directory.
-        pub params: Option<Json> = "PARAMS" as Passed,
-        /// `KEY`.
+        /// `PARAMS` of the job. Parameters over 4 KiB are dropped once the job succeeds, unless it is a command with a
+        /// private directory.
+        pub params: Option<Json> = "PARAMS" as UnboundedJson,
+        /// `KEY` with which the job was submitted.
         pub key: Option<String> = "KEY",
         /// `PRIORITY`.
         pub priority: u32 = "PRIORITY",
         /// `TIMEOUT_MS`: the time limit of one attempt. Older masters leave it out.
         pub timeout: Option<Duration> = "TIMEOUT_MS",
-        /// Its options.
+        /// The job's options.
         pub options: JobOptions = "" as Flat,
         /// `WORKER_NAME`, if it is known.
         pub worker_name: Option<String> = "WORKER_NAME",
         /// `STARTED_MS`: how long ago the last attempt began.
         pub started: Option<Duration> = "STARTED_MS",
-        /// `DURATION_MS`: how long that attempt took, or has taken so far.
+        /// `DURATION_MS`: how long the last attempt took, or has taken so far.
         pub duration: Option<Duration> = "DURATION_MS",
         /// `EXIT`: the exit code of a command.
         pub exit: Option<u32> = "EXIT",
-        /// `CPU_MS`: the CPU time of a command's processes in the attempt that has ended the job.
+        /// `CPU_MS`: the CPU time of the command's processes in the job's final attempt.
         pub cpu: Option<Duration> = "CPU_MS",
-        /// `PEAK_MEMORY`: the most memory that they were seen to have at one time, in bytes. It is a lower bound.
+        /// `PEAK_MEMORY`: the peak memory observed for the command's processes, in bytes. It is a lower bound.
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
-        pub past: Option<String> = "PAST" as Sentence<600>,
-        /// The codes for its `REASON`.
+        pub past: Option<String> = "PAST" as MessageText<600>,
+        /// The cause codes for the job's `REASON`, as the master sent them.
         #[doc(hidden)]
-        pub sent_facts: Facts = "" as Flat,
-        /// Its current transfers.
+        pub sent_codes: CauseCodes = "" as Flat,
+        /// The job's current file transfers.
         #[doc(hidden)]
-        pub traffic: crate::traffic::Traffic = "" as Flat,
+        pub traffic: crate::traffic::TransferProgress = "" as Flat,
     }
 
     /// The answer to `RECORDS`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct RecordsAnswer {
-        /// `JOBS`, in the order of their acceptance, or the reverse with `NEWEST`.
-        pub jobs: Vec<JobRecord> = "JOBS" as Page,
-        /// `MORE`: whether more may follow.
-        pub more: bool = "MORE" as More,
+        /// `JOBS`, oldest first, or newest first with `NEWEST`.
+        pub jobs: Vec<JobRecord> = "JOBS" as PagedList,
+        /// `MORE`: whether another page may follow.
+        pub more: bool = "MORE" as MoreFlag,
     }
 
-    /// `BATCHES` or `QUEUES`.
+    /// The filters of a `BATCHES` or `QUEUES` request.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct NamesQuery {
-        /// `NAME`: only the one with this name.
-        pub name: Option<ServiceName> = "NAME" as Label,
+        /// `NAME`: list only the batch or queue with this name.
+        pub name: Option<ServiceName> = "NAME" as NameField,
         /// `AFTER`: the last `NAME` of the previous page.
-        pub after: Option<ServiceName> = "AFTER" as Label,
+        pub after: Option<ServiceName> = "AFTER" as NameField,
     }
 
-    /// The kept jobs of a batch.
+    /// A summary of the jobs that a master keeps for a batch.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct BatchView {
@@ -112,64 +113,66 @@ declare! {
         pub name: ServiceName = "NAME",
         /// The number of jobs of each status.
         pub counts: JobCounts = "" as Flat,
-        /// `AGE_MS`: how long ago its first job was accepted.
+        /// `AGE_MS`: the time since the batch's first job was accepted.
         pub age: Duration = "AGE_MS",
-        /// `WORK_MS`: the sum of the durations of its ended jobs.
+        /// `WORK_MS`: the total duration of the batch's finished jobs.
         pub work: Duration = "WORK_MS",
-        /// `REMAINING_MS`: an estimate from these durations and the number of running jobs.
+        /// `REMAINING_MS`: the remaining time, estimated from the finished jobs' durations and the number of running
+        /// jobs.
         pub remaining: Option<Duration> = "REMAINING_MS",
-        /// `HELD`: why jobs of it wait for their predecessors. Only in the answer for one `NAME`.
-        pub held: Option<String> = "HELD" as Sentence<600>,
+        /// `HELD`: why jobs of the batch are waiting for their dependencies. Only in the answer for a single `NAME`.
+        pub held: Option<String> = "HELD" as MessageText<600>,
         /// `CAUSE`: the code for `HELD`. Earlier releases leave it out.
         #[doc(hidden)]
         pub sent_cause: Option<Cause> = "CAUSE",
-        /// `COMPLETE`: this master has all its jobs and their outputs, and all have ended. Older masters leave it out.
+        /// `COMPLETE`: this master has all jobs of the batch and their outputs, and all have finished. Older masters
+        /// omit it.
         pub is_complete: Option<bool> = "COMPLETE",
-        /// `OUTDATED`: an earlier step of its pipeline has changed since its jobs ran. Older masters leave it out.
+        /// `OUTDATED`: an earlier step of the pipeline has changed since the batch's jobs ran. Older masters omit it.
         pub is_outdated: Option<bool> = "OUTDATED",
-        /// `OWNERS`: at most 16 people whose batch it is. Earlier releases leave it out.
+        /// `OWNERS`: at most 16 users who own the batch. Earlier releases omit it.
         pub owners: Vec<String> = "OWNERS" as Sparse,
-        /// `CONTRIBUTORS`: at most 16 others who have put jobs into it on purpose.
+        /// `CONTRIBUTORS`: at most 16 other users who have deliberately added jobs to the batch.
         #[doc(hidden)]
         pub contributors: Vec<String> = "CONTRIBUTORS" as Sparse,
         /// `OWN`: whether the caller is among the owners. Only in a lab.
         #[doc(hidden)]
         pub is_own: Option<bool> = "OWN",
-        /// `NAMESAKES`: the full names of other people's batches of this name. Only in a lab, for one `NAME`.
+        /// `NAMESAKES`: the full names of other users' batches with this name. Only in a lab, for a single `NAME`.
         #[doc(hidden)]
         pub namesakes: Vec<BatchName> = "NAMESAKES" as Sparse,
-        /// What it lacks.
+        /// The batch's missing jobs and results.
         pub gaps: crate::batch::Gaps = "" as Flat,
-        /// Its current transfers.
+        /// The batch's current file transfers.
         #[doc(hidden)]
-        pub traffic: crate::traffic::Traffic = "" as Flat,
+        pub traffic: crate::traffic::TransferProgress = "" as Flat,
     }
 
     /// The answer to `BATCHES`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct BatchesAnswer {
-        /// `BATCHES`, by name.
-        pub batches: Vec<BatchView> = "BATCHES" as Page,
-        /// `MORE`: whether more follow.
-        pub more: bool = "MORE" as More,
+        /// `BATCHES`, sorted by name.
+        pub batches: Vec<BatchView> = "BATCHES" as PagedList,
+        /// `MORE`: whether another page follows.
+        pub more: bool = "MORE" as MoreFlag,
     }
 
-    /// What a queue gets of the workers of a master.
+    /// A queue's fair share of a master's workers.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub struct Share {
         /// `WEIGHT`: 1 to 100. Default 1.
-        pub weight: u8 = "WEIGHT" as OrElse<1, 100, 1>,
-        /// `LIMIT`: the most jobs that run at a time. 0 pauses the queue.
+        pub weight: u8 = "WEIGHT" as InRangeOr<1, 100, 1>,
+        /// `LIMIT`: the maximum number of jobs that run at a time. 0 pauses the queue.
         pub limit: Option<u64> = "LIMIT",
     }
 
-    /// A queue that has jobs or a share.
+    /// A queue that has jobs or a configured share.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct QueueView {
         /// `NAME`.
         pub name: ServiceName = "NAME",
-        /// Its weight and limit.
+        /// The queue's weight and limit.
         pub share: Share = "" as Flat,
         /// The number of jobs of each status.
         pub counts: JobCounts = "" as Flat,
@@ -178,10 +181,10 @@ declare! {
     /// The answer to `QUEUES`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct QueuesAnswer {
-        /// `QUEUES`, by name.
-        pub queues: Vec<QueueView> = "QUEUES" as Page,
-        /// `MORE`: whether more follow.
-        pub more: bool = "MORE" as More,
+        /// `QUEUES`, sorted by name.
+        pub queues: Vec<QueueView> = "QUEUES" as PagedList,
+        /// `MORE`: whether another page follows.
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
@@ -192,7 +195,7 @@ impl Default for Share {
 }
 
 impl Share {
-    /// Reads a shared value. `None` if it is no valid share.
+    /// Reads a shared value. `None` if it is not a valid share.
     pub fn parse(value: &[u8]) -> Option<Share> {
         Share::read_json(str::from_utf8(value).ok()?)
     }
@@ -201,9 +204,9 @@ impl Share {
 impl JobRecord {
     /// Shortens the record until it fits into a line. Returns an upper estimate of its size in bytes.
     #[doc(hidden)]
-    pub fn fit(&mut self) -> usize {
-        // Room for names, ids and numbers. An escaped character takes up to six bytes.
-        const REST: usize = 3500;
+    pub fn shrink_to_limit(&mut self) -> usize {
+        // Space reserved for names, ids and numbers. An escaped character takes up to six bytes.
+        const RESERVE: usize = 3500;
         let length = |json: &Option<Json>| json.as_ref().map_or(0, |json| json.as_str().len());
         let size = |it: &JobRecord| {
             length(&it.params)
@@ -213,10 +216,10 @@ impl JobRecord {
                 + length(&it.view.result)
                 + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
         };
-        if size(self) + REST > MAX_LINE_BYTES {
+        if size(self) + RESERVE > MAX_LINE_BYTES {
             self.view.reason = self.view.reason.as_deref().map(|reason| quote(reason, 100));
         }
-        if size(self) + REST > MAX_LINE_BYTES {
+        if size(self) + RESERVE > MAX_LINE_BYTES {
             self.result_omitted = self.view.result.take().is_some();
         }
         size(self)

@@ -1,61 +1,62 @@
-//! The task RETRY, which queues an ended job again with other limits or inputs.
+//! The RETRY task, which requeues a finished job with different limits or inputs.
 //!
-//! It is no part of KICK, because earlier releases would ignore its fields there, and run the job as it was.
+//! RETRY is separate from KICK, because earlier releases would ignore its fields in a KICK and run the job unchanged.
 
 use std::time::Duration;
 
-use super::job_options::Label;
-use super::needs::{MAX_MEMORY, Stated};
-use crate::declaration::codecs::{Within, ms};
+use super::job_options::NameField;
+use super::needs::{MAX_MEMORY, SubmittedNeeds};
+use crate::declaration::codecs::{InRange, ms};
 use crate::declaration::declare::{Flat, Sparse, declare};
 use crate::{JobOptions, JobRef, MAX_JOB_TIME, MAX_SLOTS, Needs, ServiceName};
 
 declare! {
-    /// How a job is changed before it runs again. What is not given stays as it is.
+    /// The changes to make to a job before it runs again. Omitted fields keep their values.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct RetryOptions {
-        /// `CANCELLED`: the job may also be a cancelled one.
+        /// `CANCELLED`: retry the job even if it was cancelled.
         pub cancelled: bool = "CANCELLED" as Sparse,
-        /// `SLOTS`: how many slots of one worker it takes, 1 to 1024.
-        pub slots: Option<u32> = "SLOTS" as Within<1, { MAX_SLOTS as u64 }>,
-        /// `MEMORY`: how many bytes are set aside for it, 1 to 2^53 - 1.
-        pub memory: Option<u64> = "MEMORY" as Within<1, MAX_MEMORY>,
+        /// `SLOTS`: the number of slots that the job takes on one worker, 1 to 1024.
+        pub slots: Option<u32> = "SLOTS" as InRange<1, { MAX_SLOTS as u64 }>,
+        /// `MEMORY`: the memory reserved for the job, 1 to 2^53 - 1 bytes.
+        pub memory: Option<u64> = "MEMORY" as InRange<1, MAX_MEMORY>,
         /// `TIMEOUT_MS`: how long one attempt may take, 1 ms to 365 days.
-        pub timeout: Option<Duration> = "TIMEOUT_MS" as Within<1, { ms(MAX_JOB_TIME) }>,
+        pub timeout: Option<Duration> = "TIMEOUT_MS" as InRange<1, { ms(MAX_JOB_TIME) }>,
     }
 
-    /// `RETRY`.
+    /// `RETRY`: requeues a finished job with changes.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Retry {
-        /// Which job.
+    pub struct RetryRequest {
+        /// The job, by id or key.
         pub job: JobRef = "" as Flat,
-        /// Its new limits.
+        /// The job's new limits.
         pub options: RetryOptions = "" as Flat,
-        /// `FILES`: the set that takes the place of its set of files.
-        pub files: Option<ServiceName> = "FILES" as Label,
-        /// `TREE`, with `FILES`: that set has directories or executable files.
+        /// `FILES`: the file set that replaces the job's current one.
+        pub files: Option<ServiceName> = "FILES" as NameField,
+        /// `TREE`: the set in `FILES` has directories or executable files.
         pub tree: bool = "TREE" as Sparse,
     }
 
-    /// All that `RETRY` can change about a job, as it is afterwards. Of two revisions, the greater one counts.
+    /// The values of everything that `RETRY` can change about a job, after the change. Of two revisions, the greater
+    /// one wins.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub struct Revision {
         /// `FIRST_ATTEMPT`: attempts with lower numbers are from before the change.
-        pub first_attempt: u32 = "FIRST_ATTEMPT" as Within<1, { u32::MAX as u64 }>,
+        pub first_attempt: u32 = "FIRST_ATTEMPT" as InRange<1, { u32::MAX as u64 }>,
         /// `TIMEOUT_MS` of an attempt.
         pub timeout: Duration = "TIMEOUT_MS",
-        /// `SLOTS`, `MEMORY` and `NEEDS`.
-        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as Stated,
-        /// `FILES`.
-        pub files: Option<ServiceName> = "FILES" as Label,
-        /// `TREE`.
+        /// The job's resource requirements.
+        pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as SubmittedNeeds,
+        /// `FILES`: the job's file set.
+        pub files: Option<ServiceName> = "FILES" as NameField,
+        /// `TREE`: whether the file set contains directories or executables.
         pub tree: bool = "TREE" as Sparse,
     }
 }
 
-impl Retry {
-    /// The options of the job after this request.
+impl RetryRequest {
+    /// Returns the job's options with this request's changes applied.
     pub fn applied_to(&self, before: Option<&JobOptions>) -> JobOptions {
         let mut options = before.cloned().unwrap_or_default();
         if let Some(slots) = self.options.slots {

@@ -1,68 +1,73 @@
-//! The names that say which software a worker can run, and the words for what it lacks.
+//! The named resources that describe a worker's software, and the messages that explain a mismatch.
 
 use super::command::{CommandSpec, may_be_resident};
 use super::conda::GLIBC;
-use super::needs::{INTERNAL, Stock};
-use super::setup::PYTHON;
-use crate::declaration::declare::{Sparse, Value, declare};
+use super::needs::{INTERNAL_PREFIX, WorkerResources};
+use super::setup::PYTHON_PREFIX;
+use crate::declaration::declare::{FieldValue, Sparse, declare};
 use crate::{Json, Needs, shell};
 
-/// Begins the name for the minor version that a command gets as `python3`, such as `mutirao-runs-python3-11`.
+/// The prefix of the resource for the minor version that `python3` runs on the worker, such as
+/// `mutirao-runs-python3-11`.
 pub const RUNS_PYTHON: &str = "mutirao-runs-python3-";
 
-/// The same for a confined guest, if that gets another version.
+/// Like `RUNS_PYTHON`, for sandboxed guests, if they get a different version.
 pub const GUESTS_PYTHON: &str = "mutirao-guests-python3-";
 
-/// The same for a member of a circle that the worker does not trust, if that gets another version than other guests.
+/// Like `GUESTS_PYTHON`, for guests from a circle that the worker does not trust, if they get a different version from
+/// other guests.
 pub const CIRCLES_PYTHON: &str = "mutirao-circles-python3-";
 
-/// Why a worker or a master cannot run jobs with a feature that it does not know.
+/// The mismatch message for a worker or master whose release lacks a required feature.
 pub const TOO_OLD: &str = "too old a release of mutirao";
 
 declare! {
-    /// Further keys of the answer to `WHY`, for a command in a batch, or a job that depends on its worker's software.
+    /// Extra keys of the answer to `WHY`, for a command in a batch, or a job that depends on its worker's software.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Advice {
-        /// `NOTES`: who cannot help with such jobs, and why. A note keeps its words while it is true.
+    pub struct SoftwareAdvice {
+        /// `NOTES`: who cannot run jobs like this one, and why. A note's text does not change while it remains true.
         pub notes: Vec<String> = "NOTES" as Sparse,
-        /// `INSTALLING`: a sentence, if such jobs wait for an installation. It changes every half minute.
+        /// `INSTALLING`: a status message, if jobs like this one are waiting for an installation. It changes every 30
+        /// seconds.
         pub installing: Option<String> = "INSTALLING",
-        /// `ASK_AGAIN`: always true, because both may change while such jobs run.
+        /// `ASK_AGAIN`: always true, because `NOTES` and `INSTALLING` may change while the jobs run.
         pub ask_again: bool = "ASK_AGAIN" as Sparse,
     }
 }
 
-impl Advice {
-    /// Takes these keys from the line of an answer.
-    pub fn in_line(line: &str) -> Advice {
-        Advice::read_json(line).unwrap_or_default()
+impl SoftwareAdvice {
+    /// Extracts the advice from an answer line.
+    pub fn from_line(line: &str) -> SoftwareAdvice {
+        SoftwareAdvice::read_json(line).unwrap_or_default()
     }
 }
 
-/// Whether a name is such as `linux-x86_64`.
+/// Whether the resource name is a platform, such as `linux-x86_64`.
 pub fn is_platform(name: &str) -> bool {
     ["linux-", "macos-", "windows-"].iter().any(|start| name.starts_with(start))
 }
 
-/// Whether a worker's name is that of a later C library than the `needed` one.
+/// Whether the resource name is a later glibc version than `needed`.
 pub fn is_later_glibc(name: &str, needed: &str) -> bool {
     let minor = |name: &str| name.strip_prefix(GLIBC)?.parse::<u32>().ok();
     minor(name).zip(minor(needed)).is_some_and(|(own, needed)| own > needed)
 }
 
-/// Whether a job needs a name that workers get from their software.
+/// Whether the job requires a named resource that depends on a worker's software.
 pub fn is_needed(needs: &Needs) -> bool {
     let mut names = needs.named().iter().map(|(name, _)| name.as_str());
-    names.any(|name| is_platform(name) || [GLIBC, PYTHON, INTERNAL].iter().any(|start| name.starts_with(start)))
+    names.any(|name| {
+        is_platform(name) || [GLIBC, PYTHON_PREFIX, INTERNAL_PREFIX].iter().any(|start| name.starts_with(start))
+    })
 }
 
-/// What a worker has in place of the software that a job needs, such as `Python 3.11 instead of 3.13`. `None` if it lacks
-/// none.
-pub fn misfit(stock: Option<&Stock>, needs: &Needs) -> Option<String> {
-    let Some(stock) = stock else { return is_needed(needs).then(|| TOO_OLD.to_owned()) };
-    let names = || stock.named.all().iter().map(|(name, _)| name.as_str());
+/// Describes how a worker's software differs from what a job needs, such as `Python 3.11 instead of 3.13`. `None` if
+/// nothing is missing.
+pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<String> {
+    let Some(resources) = resources else { return is_needed(needs).then(|| TOO_OLD.to_owned()) };
+    let names = || resources.named.all().iter().map(|(name, _)| name.as_str());
     let has = |needed: &str| match needed {
-        super::checkpoint::NEED => stock.checkpoints,
+        super::checkpoint::NEED => resources.checkpoints,
         _ => names().any(|name| name == needed || is_later_glibc(name, needed)),
     };
     let lacking = || needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !has(name));
@@ -77,36 +82,36 @@ pub fn misfit(stock: Option<&Stock>, needs: &Needs) -> Option<String> {
     if let Some((own, needed)) = names().find(|name| is_platform(name)).zip(lacking().find(|name| is_platform(name))) {
         return Some(format!("the platform {own} instead of {needed}"));
     }
-    // An earlier release does not tell its C library.
-    if lacking().any(|name| name.starts_with(INTERNAL)) {
+    // Earlier releases do not report their glibc version.
+    if lacking().any(|name| name.starts_with(INTERNAL_PREFIX)) {
         return Some(TOO_OLD.to_owned());
     }
-    other_version(PYTHON, "Python", 3, "").or_else(|| other_version(GLIBC, "glibc", 2, " or later"))
+    other_version(PYTHON_PREFIX, "Python", 3, "").or_else(|| other_version(GLIBC, "glibc", 2, " or later"))
 }
 
-/// The version that a command gets as `python3` on a worker, such as `3.11`. An earlier release does not tell it.
-pub fn usual_python(stock: &Stock, is_confined: bool) -> Option<String> {
-    let minor = |start: &str| stock.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(start));
-    let of_guests = if is_confined { minor(GUESTS_PYTHON) } else { None };
-    Some(format!("3.{}", of_guests.or_else(|| minor(RUNS_PYTHON))?))
+/// The version that `python3` runs on a worker, such as `3.11`. `None` for earlier releases, which do not report it.
+pub fn default_python(resources: &WorkerResources, is_sandboxed: bool) -> Option<String> {
+    let minor = |start: &str| resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(start));
+    let guest_version = if is_sandboxed { minor(GUESTS_PYTHON) } else { None };
+    Some(format!("3.{}", guest_version.or_else(|| minor(RUNS_PYTHON))?))
 }
 
-/// Like [`usual_python`], for a member of a circle that the worker does not trust.
-pub fn python_of_circles(stock: &Stock) -> Option<String> {
-    let minor = stock.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
-    minor.map(|minor| format!("3.{minor}")).or_else(|| usual_python(stock, true))
+/// Like [`default_python`], for a member of a circle that the worker does not trust.
+pub fn default_python_for_circles(resources: &WorkerResources) -> Option<String> {
+    let minor = resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
+    minor.map(|minor| format!("3.{minor}")).or_else(|| default_python(resources, true))
 }
 
-/// Whether a command or its setup names the Python on the worker's `PATH`. Scripts are not read.
-pub fn runs_usual_python(params: &Json) -> bool {
+/// Whether a command or its setup runs the Python on the worker's `PATH`. Script files are not inspected.
+pub fn runs_default_python(params: &Json) -> bool {
     if !params.as_str().contains("py") || may_be_resident(params) {
         return false;
     }
     let spec = CommandSpec::parse(params);
-    let runs_it = |texts: &[String]| shell::runs_python_on_path(texts.iter().map(String::as_str));
-    let of_setup = spec.setup.as_ref().map_or(&[][..], |setup| &setup.command);
-    let has_own = spec.states_conda() || spec.python.is_some();
-    !has_own && [&spec.command, spec.line.as_slice(), of_setup].into_iter().any(runs_it)
+    let runs_python = |texts: &[String]| shell::runs_python_on_path(texts.iter().map(String::as_str));
+    let setup_command = spec.setup.as_ref().map_or(&[][..], |setup| &setup.command);
+    let has_own = spec.specifies_conda() || spec.python.is_some();
+    !has_own && [&spec.command, spec.line.as_slice(), setup_command].into_iter().any(runs_python)
 }
 
 #[cfg(test)]
@@ -127,18 +132,18 @@ mod tests {
             ("python3-14", "python3-14t", Some("Python 3.14 instead of 3.14t")),
             ("python3-14", "python3-14 gpu", None),
         ] {
-            let mut stock = Stock::default();
-            has.split(' ').for_each(|name| stock.named.add(name).unwrap());
+            let mut resources = WorkerResources::default();
+            has.split(' ').for_each(|name| resources.named.add(name).unwrap());
             let needs = Needs::default().with_named(needs.split(' ')).unwrap();
-            assert_eq!(misfit(Some(&stock), &needs).as_deref(), expected, "{has}");
+            assert_eq!(mismatch(Some(&resources), &needs).as_deref(), expected, "{has}");
         }
     }
 
     #[test]
     fn a_command_that_chooses_its_python_does_not_run_the_usual_one() {
-        let runs = |line: &str| runs_usual_python(&Json::of(&json!({"command": ["sh", "-c", line]})));
+        let runs = |line: &str| runs_default_python(&Json::of(&json!({"command": ["sh", "-c", line]})));
         assert_eq!(["python3 a.py", "cd a;python -V", "./fit.py 1"].map(runs), [true; 3]);
         assert_eq!(["env/bin/python ./a.py", "python3.12 a.py", "uv run python a.py", "wc a.py"].map(runs), [false; 4]);
-        assert!(!runs_usual_python(&Json::of(&json!({"line": "python3", "conda": {}}))));
+        assert!(!runs_default_python(&Json::of(&json!({"line": "python3", "conda": {}}))));
     }
 }

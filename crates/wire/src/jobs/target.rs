@@ -1,4 +1,4 @@
-//! The service and method that a job or a call names, as people write them.
+//! Parses the `SERVICE.METHOD` that users write for a job or call.
 
 use std::str::FromStr;
 
@@ -8,10 +8,8 @@ use crate::{Json, ServiceName, Submit};
 
 /// `SERVICE.METHOD`; `SERVICE` alone means its method `run`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
-    /// Who does it.
+pub struct ServiceMethod {
     pub service: ServiceName,
-    /// What it does.
     pub method: ServiceName,
 }
 
@@ -20,7 +18,7 @@ pub struct Target {
 #[error("`{0}` is not a valid name; expected SERVICE.METHOD, each 1 to 64 letters, digits, _ and -")]
 pub struct TargetError(String);
 
-impl Target {
+impl ServiceMethod {
     /// Whether this is `shell.run`.
     pub fn is_shell(&self) -> bool {
         is_shell(&self.service, &self.method)
@@ -32,20 +30,20 @@ pub fn is_shell(service: &ServiceName, method: &ServiceName) -> bool {
     service.as_str() == "shell" && method.as_str() == "run"
 }
 
-impl FromStr for Target {
+impl FromStr for ServiceMethod {
     type Err = TargetError;
 
-    fn from_str(text: &str) -> Result<Target, TargetError> {
+    fn from_str(text: &str) -> Result<ServiceMethod, TargetError> {
         let (service, method) = text.split_once('.').unwrap_or((text, "run"));
         let name = |word: &str| ServiceName::new(word).ok_or_else(|| TargetError(word.to_owned()));
-        Ok(Target { service: name(service)?, method: name(method)? })
+        Ok(ServiceMethod { service: name(service)?, method: name(method)? })
     }
 }
 
 impl Submit {
     /// A job for `SERVICE.METHOD`, with defaults for everything else.
     pub fn to(target: &str, params: &Value) -> Result<Submit, TargetError> {
-        let Target { service, method } = target.parse()?;
+        let ServiceMethod { service, method } = target.parse()?;
         Ok(Submit::new(service, method, Json::of(params)))
     }
 }

@@ -1,7 +1,8 @@
-//! What a job knows about the terminal from which it was submitted. `docs/protocol/terminal.md` has the protocol.
+//! Describes the terminal environment from which a job was submitted. `docs/protocol/terminal.md` has the protocol.
 //!
-//! The client describes that terminal in a [`Terminal`], with names and digests but no values. The worker compares it
-//! with what the command gets, and reports the [`Differences`]. Values travel only with `--inherit-env`, as [`Variables`].
+//! The client sends a [`TerminalSnapshot`], which has names and digests but no values. The worker compares it with the
+//! command's actual environment, and reports the [`TerminalDifferences`]. Values are sent only with `--inherit-env`, as
+//! [`InheritedVariables`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -11,19 +12,19 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 
-/// A job with inherited variables needs this name, because older workers would run it without them.
+/// The need of a job with inherited variables, because older workers would run the job without them.
 pub const NEED: &str = "mutirao-inherit-env";
 
-/// The member of a command's result that has its [`Differences`].
+/// The key in a command's result that holds its [`TerminalDifferences`].
 pub const DIFFERENCES: &str = "DIFFERENCES";
 
-/// The folder of a set, and the file in it, that stores [`Variables`].
+/// The name of the folder in a file set, and of the file in it, that stores [`InheritedVariables`].
 pub const VARIABLES_FILE: &str = "variables";
 
-/// The limit for encoded [`Variables`]. Linux usually allows a process 2 MiB.
+/// The maximum encoded size of [`InheritedVariables`]. Linux usually allows a process 2 MiB.
 pub const MAX_VARIABLES_BYTES: usize = 3 << 20;
 
-/// The limit for the names in each list of a [`Terminal`] that only causes warnings.
+/// The maximum length of each [`TerminalSnapshot`] list that is only used for warnings.
 pub const MAX_NAMES: usize = 12;
 
 /// The variables that name the directory of an active environment, each with its kind.
@@ -32,14 +33,15 @@ pub const ENVIRONMENTS: [(&str, &str); 2] = [("VIRTUAL_ENV", "venv"), ("CONDA_PR
 /// The variable that lists the loaded environment modules.
 pub const MODULES: &str = "LOADEDMODULES";
 
-/// How to run commands in a directory that workers do not share.
+/// Advice on running commands in a directory that the workers do not share.
 pub const SEND_DIRECTORY: &str = "`node each --input . --output .` sends the directory and brings the changes back";
 
-/// The warning for [`Differences::shares_slurm_id`]. Its subject is the worker.
+/// The warning for [`TerminalDifferences::shares_slurm_id`], as a clause whose grammatical subject is the worker.
 pub const SHARED_SLURM_ID: &str = "gives all its jobs the same $SLURM_JOB_ID, because this command needs the real one for \
     Slurm's commands or directories. Files that are named after it collide; name them after $JOB_ID";
 
-/// Variables that describe the machine, the login session or allocated resources, and those of this program.
+/// Variables that `--inherit-env` skips: those that describe the machine, the login session or allocated resources, and
+/// this program's own.
 const NOT_INHERITED: &str = "_ PWD OLDPWD SHLVL HOME USER USERNAME LOGNAME MAIL HOST HOSTNAME HOSTTYPE MACHTYPE OSTYPE \
     TMPDIR TMP TEMP TERM TERM_PROGRAM* TERM_SESSION_ID TERM_FEATURES TERMINFO* TERMCAP COLORTERM COLORFGBG COLUMNS LINES \
     PS1 PS2 PROMPT_COMMAND DISPLAY WAYLAND_DISPLAY XAUTHORITY WINDOWID WINDOWPATH XDG_RUNTIME_DIR XDG_SESSION_* XDG_SEAT* \
@@ -53,7 +55,7 @@ const NOT_INHERITED: &str = "_ PWD OLDPWD SHLVL HOME USER USERNAME LOGNAME MAIL 
     NVIDIA_VISIBLE_DEVICES GPU_DEVICE_ORDINAL JOB_ID JOB_CONFINED MUTIRAO_* P2P_* NODE_TO NODE_TOKEN* NODE_SECRET* \
     NODE_SEAL_* NODE_REDIS_* NODE_MQTT_* NODE_TLS_CA NODE_TLS_CERT NODE_TLS_KEY NODE_CONFIG NODE_DATA_DIR";
 
-/// Whether a list of names with blanks between them has this one. An entry that ends with `*` is a prefix.
+/// Whether `name` is in a space-separated list. An entry ending in `*` matches as a prefix.
 pub fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|entry| entry.strip_suffix('*').map_or(entry == name, |prefix| name.starts_with(prefix)))
 }
@@ -63,26 +65,28 @@ pub fn is_inherited(name: &str) -> bool {
     !is_listed(NOT_INHERITED, name)
 }
 
-/// The function that bash exports in this variable.
-pub fn function_in(variable: &str) -> Option<&str> {
+/// If `variable` is a function exported by bash, returns the function's name.
+pub fn exported_function_name(variable: &str) -> Option<&str> {
     let name = variable.strip_prefix("BASH_FUNC_")?;
     name.strip_suffix("%%").or(name.strip_suffix("()"))
 }
 
-/// Stands for a path or a setting in a [`Terminal`].
+/// The checksum that represents a path or setting in a [`TerminalSnapshot`].
 pub fn checksum(value: impl AsRef<OsStr>) -> u32 {
     crc32fast::hash(value.as_ref().as_encoded_bytes())
 }
 
-/// Stands for the content of a file. It is too short to confirm a guess of that content.
+/// A checksum of a file's content, deliberately too short to confirm a guess of that content.
 pub fn short_checksum(bytes: &[u8]) -> u16 {
     crc32fast::hash(bytes) as u16
 }
 
-/// The entry of [`Terminal::settings`] for a variable. Modules are compared by their effect, because a lab stores only that.
-pub fn setting(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
+/// Computes a variable's entry in [`TerminalSnapshot::settings`]. Environment modules are compared by their effect on
+/// the search paths, because a lab stores only that.
+pub fn setting_checksum(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
     if name == "LANG" {
-        // It is compared for the sort order, which other variables may decide, and which is the same in all C locales.
+        // `LANG` is compared only for the sort order, which other variables may override, and which is the same in all
+        // C locales.
         let locale = ["LC_ALL", "LC_COLLATE", name].into_iter().filter_map(value_of).find(|value| !value.is_empty());
         let locale = locale.unwrap_or_default().to_string_lossy().into_owned();
         return checksum(locale.split('.').next().filter(|it| !matches!(*it, "C" | "POSIX")).unwrap_or_default());
@@ -91,35 +95,37 @@ pub fn setting(name: &str, value_of: &dyn Fn(&str) -> Option<OsString>) -> u32 {
     checksum(OsString::from_iter(names.iter().filter_map(|name| value_of(name))))
 }
 
-/// `terminal` in the `PARAMS` of a command. It is no part of the job's identity.
+/// `terminal` in a command's `PARAMS`: a description of the submitter's environment. It is not part of the job's
+/// identity.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Terminal {
-    /// Exported variables that the command expands. It does not start without them.
+pub struct TerminalSnapshot {
+    /// Exported variables that the command expands. The command does not start if one is missing.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub required: BTreeSet<String>,
-    /// Programs without which it does not start, because a shell might carry on without them.
+    /// Programs that must exist before the command starts, because a shell might carry on without them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub required_programs: BTreeSet<String>,
-    /// Exported variables and functions that it may use.
+    /// Exported variables and functions that the command may use.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub optional: BTreeSet<String>,
-    /// The [`setting`] of variables that influence its programs.
+    /// The [`setting_checksum`] of each variable that affects the command's programs.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, u32>,
-    /// The [`checksum`] of the directory in which the terminal finds each of these programs.
+    /// For each program, the [`checksum`] of the directory in which the user's shell finds it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<String, u32>,
-    /// Tells whether the worker is on the client's machine. Elsewhere, programs are expected to be in other places.
+    /// Identifies the client's running kernel, so that a worker can tell if it is on the same machine. On other
+    /// machines, programs are expected to be in different places.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot: Option<u32>,
     /// The client's working directory, if the command runs there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<DirectoryId>,
-    /// The versions of the files in that directory that the command names.
+    /// Checksums of the files in the working directory that the command mentions.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, u16>,
-    /// Whether a worker that lacks the directory may run the command in its own.
+    /// Whether a worker that lacks the directory may run the command in its own working directory.
     #[serde(skip_serializing_if = "Not::not")]
     pub runs_anywhere: bool,
     /// Whether a worker that has only a copy of the directory must refuse the command.
@@ -127,49 +133,50 @@ pub struct Terminal {
     pub refuses_copy: bool,
 }
 
-/// Tells a directory from a copy at the same path, without writing into it. All numbers are checksums.
+/// Distinguishes a directory from a copy at the same path, without writing to it. All numbers are checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub struct DirectoryId {
-    /// The running kernel.
+    /// Identifies the running kernel.
     pub boot: u32,
     /// The device, whose number may change at a reboot.
     pub device: u32,
     pub inode: u32,
     /// The host name and the time at which the directory was created.
     pub origin: u32,
-    pub mount: Mount,
+    pub mount: MountKind,
 }
 
-/// The kind of file system that has a directory.
+/// The kind of file system that a directory is on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mount {
+pub enum MountKind {
     #[default]
     Local,
     /// A network file system that shows the inode numbers of its server, as NFS does.
     Network,
-    /// One that may make up its own, as sshfs does.
+    /// A file system that may invent its own inode numbers, as sshfs does.
     Opaque,
 }
 
 impl DirectoryId {
-    /// Whether two machines see the same directory. `None` if their file systems do not tell.
+    /// Whether both ids refer to the same directory. `None` if that cannot be determined on their file systems.
     pub fn is_same(self, other: DirectoryId) -> Option<bool> {
         let is_same_inode = self.inode == other.inode;
         match self.mount.max(other.mount) {
             _ if self == other => Some(true),
-            Mount::Opaque => None,
-            Mount::Network => Some(is_same_inode),
-            Mount::Local if self.boot == other.boot => Some(is_same_inode && self.device == other.device),
-            Mount::Local => Some(is_same_inode && self.origin == other.origin),
+            MountKind::Opaque => None,
+            MountKind::Network => Some(is_same_inode),
+            MountKind::Local if self.boot == other.boot => Some(is_same_inode && self.device == other.device),
+            MountKind::Local => Some(is_same_inode && self.origin == other.origin),
         }
     }
 }
 
-/// How the surroundings of a command differed from its [`Terminal`]. Each list has names from the member of that name.
+/// How a command's environment on the worker differed from its [`TerminalSnapshot`]. Each list holds names from the
+/// snapshot's field of the same name.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
-pub struct Differences {
+pub struct TerminalDifferences {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub optional: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -181,7 +188,7 @@ pub struct Differences {
     pub is_copy: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<String>,
-    /// The time zone and the locale that the job should have had, and that the worker has not installed.
+    /// The requested time zone and locales that are not installed on the worker.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub locales: Vec<String>,
     /// Whether the command uses `SLURM_JOB_ID`, and got the same value as the other jobs of its allocation.
@@ -191,24 +198,24 @@ pub struct Differences {
 
 /// The variables of `--inherit-env`. They may hold secrets, so `Debug` does not show them.
 #[derive(Clone, Default, PartialEq)]
-pub struct Variables(pub BTreeMap<String, OsString>);
+pub struct InheritedVariables(pub BTreeMap<String, OsString>);
 
-impl std::fmt::Debug for Variables {
+impl std::fmt::Debug for InheritedVariables {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} variables", self.0.len())
     }
 }
 
-/// On the wire they are one string: the output of `env -0` in Base64.
-impl Serialize for Variables {
+/// The variables are sent as one string: the output of `env -0` in Base64.
+impl Serialize for InheritedVariables {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let entries = self.0.iter().flat_map(|(name, value)| [name.as_bytes(), b"=", value.as_encoded_bytes(), b"\0"]);
         serializer.serialize_str(&BASE64_STANDARD.encode(Vec::from_iter(entries).concat()))
     }
 }
 
-impl<'de> Deserialize<'de> for Variables {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Variables, D::Error> {
+impl<'de> Deserialize<'de> for InheritedVariables {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<InheritedVariables, D::Error> {
         let bytes = BASE64_STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
         let parse = |entry: &[u8]| {
             let (name, value) = entry.split_at(memchr::memchr(b'=', entry)?);
@@ -218,7 +225,7 @@ impl<'de> Deserialize<'de> for Variables {
             let value = String::from_utf8_lossy(&value[1..]).into_owned().into();
             Some((String::from_utf8_lossy(name).into_owned(), value))
         };
-        Ok(Variables(bytes.split(|byte| *byte == 0).filter_map(parse).collect()))
+        Ok(InheritedVariables(bytes.split(|byte| *byte == 0).filter_map(parse).collect()))
     }
 }
 
@@ -230,12 +237,12 @@ mod tests {
     fn a_directory_is_recognised_through_a_mount_and_after_a_reboot_but_not_in_a_clone() {
         let own = DirectoryId::default();
         let clone = DirectoryId { boot: 1, origin: 1, ..own };
-        let mounted = DirectoryId { mount: Mount::Network, device: 1, ..clone };
+        let mounted = DirectoryId { mount: MountKind::Network, device: 1, ..clone };
         let same = [mounted, DirectoryId { boot: 1, device: 1, ..own }, DirectoryId { origin: 1, ..own }];
         assert_eq!(same.map(|other| own.is_same(other)), [Some(true); 3]);
         let copies = [clone, DirectoryId { inode: 1, ..mounted }, DirectoryId { device: 1, ..own }];
         assert_eq!(copies.map(|other| own.is_same(other)), [Some(false); 3]);
-        assert_eq!(own.is_same(DirectoryId { mount: Mount::Opaque, ..clone }), None);
+        assert_eq!(own.is_same(DirectoryId { mount: MountKind::Opaque, ..clone }), None);
     }
 
     #[test]

@@ -1,46 +1,46 @@
-//! The task TIMELINE: when the attempts at the jobs of one master ran, and on which workers.
+//! The TIMELINE task, which reports when and on which workers a master's job attempts ran.
 //!
-//! A viewer fetches many thousands of attempts, so each is a few numbers, and what they share is told once in an
-//! answer.
+//! A viewer fetches many thousands of attempts, so each is encoded as a few numbers, and shared attributes are sent
+//! once per answer.
 
 use std::time::Duration;
 
 use crate::declaration::codecs::AtMost;
-use crate::declaration::declare::{Sparse, Value, declare, words};
+use crate::declaration::declare::{FieldValue, Sparse, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
 use crate::{BatchName, ServiceName};
 
-use super::job_options::Label;
+use super::job_options::NameField;
 
 words! {
-    /// What has become of an attempt.
+    /// The state or outcome of an attempt.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub enum AttemptState of "running, done, failed, recalled, lost or cancelled" {
-        /// It has not ended.
+        /// The attempt is still running.
         Running = "running",
-        /// It has succeeded.
+        /// The attempt succeeded.
         Done = "done",
-        /// It has failed, or has taken too long.
+        /// The attempt failed or timed out.
         Failed = "failed",
-        /// It was stopped because its slot was needed, or its worker has handed it back.
+        /// The attempt was preempted, or its worker handed it back.
         Recalled = "recalled",
-        /// Its worker went down.
+        /// The attempt's worker died.
         Lost = "lost",
-        /// It was stopped because its job was cancelled, or finished by another attempt.
+        /// The attempt was stopped because its job was cancelled, or finished by another attempt.
         Cancelled = "cancelled",
     }
 }
 
 declare! {
-    /// `TIMELINE`.
+    /// A `TIMELINE` request.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct TimelineQuery {
-        /// `RUNNING`: list the attempts that run, instead of those that have ended. Default false.
+        /// `RUNNING`: list running attempts instead of finished ones. Default false.
         pub running: bool = "RUNNING" as Sparse,
         /// `BATCH`: only the jobs of this batch.
-        pub batch: Option<BatchName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as NameField,
         /// `AFTER`: the `NEXT` of the previous answer.
         pub after: Option<TimelineCursor> = "AFTER",
     }
@@ -48,26 +48,26 @@ declare! {
     /// The answer to `TIMELINE`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct TimelineAnswer {
-        /// `CLOCK_MS`: how long the master's steady clock has run. It relates the ages in different answers.
+        /// `CLOCK_MS`: the master's monotonic clock, for relating the ages in different answers.
         pub clock: Duration = "CLOCK_MS",
-        /// `NEXT`: the `AFTER` for the next page, and later for the attempts that have ended meanwhile.
+        /// `NEXT`: the cursor to pass as `AFTER`, to get the next page or to poll for newly finished attempts.
         pub next: TimelineCursor = "NEXT",
-        /// `MORE`: whether the next page may have attempts already.
+        /// `MORE`: whether more attempts may already be available.
         pub more: bool = "MORE",
-        /// `SKIPPED`: attempts since `AFTER` are left out, because too many have ended. Default false.
+        /// `SKIPPED`: some attempts since `AFTER` are missing, because too many have finished. Default false.
         pub skipped: bool = "SKIPPED" as Sparse,
         /// `WORKERS`: the id of each worker, or the first eight characters if it is a uuid.
         pub workers: Vec<String> = "WORKERS",
-        /// `NAMES` of these workers. A name that is not known is empty.
+        /// `NAMES` of the workers in `WORKERS`. An unknown name is empty.
         pub names: Vec<String> = "NAMES",
-        /// `KINDS`: what several attempts have in common.
+        /// `KINDS`: the attributes shared by several attempts.
         pub kinds: Vec<AttemptKind> = "KINDS" as AtMost<{ usize::MAX }>,
-        /// `ATTEMPTS`: six numbers for each: its place in `WORKERS`, its place in `KINDS`, the end of the id of its
-        /// job, the number of the attempt, the milliseconds since it ended, and those that it ran.
+        /// `ATTEMPTS`: six numbers per attempt: its index in `WORKERS`, its index in `KINDS`, the number at the end of
+        /// its job id, the attempt number, the milliseconds since it ended, and its duration in milliseconds.
         pub attempts: Vec<u64> = "ATTEMPTS",
     }
 
-    /// What several attempts have in common.
+    /// The attributes shared by several attempts.
     #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct AttemptKind {
         /// `STATE` of the attempts.
@@ -79,17 +79,17 @@ declare! {
         /// `METHOD` of the job.
         pub method: ServiceName = "METHOD",
         /// `BATCH` of the job, if it has one.
-        pub batch: Option<BatchName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as NameField,
         /// `SLOTS` that an attempt takes.
         pub slots: u32 = "SLOTS",
     }
 }
 
-/// Where a list of attempts continues. Only the master that has made it knows what the numbers mean.
+/// A pagination cursor for the list of attempts. It is opaque to all but the master that issued it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TimelineCursor(pub [u64; 4]);
 
-impl Value for TimelineCursor {
+impl FieldValue for TimelineCursor {
     const FORM: &'static str = "the NEXT of the previous answer";
     const SCHEMA: Schema = Schema::Text("^([0-9a-f]{1,16}_){4}$", "1_0_0_0_");
 

@@ -4,44 +4,44 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::cause::Cause;
-use crate::declaration::codecs::{AtMost, UpTo, Within};
-use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare, words};
+use crate::declaration::codecs::{AtMost, InRange, UpTo};
+use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare, words};
 use crate::declaration::schema::Schema;
-use crate::needs::{MAX_MEMORY, Nested, Stock};
+use crate::needs::{MAX_MEMORY, NestedNeeds, WorkerResources};
 use crate::{Address, AppName, Json, MAX_SLOTS, Needs, ServerId};
 
-/// The most apps of a group.
+/// The maximum number of apps of a group.
 pub const MAX_APPS: usize = 100;
 
-/// The most instances of an app.
+/// The maximum number of instances of an app.
 pub const MAX_INSTANCES: u32 = 100;
 
-/// The longest name of an app. It is part of the names of leases.
+/// The maximum length of an app's name, which becomes part of lease names.
 pub const MAX_APP_NAME: usize = 32;
 
-/// The default `LEASE_MS`. It is long enough for a worker to go to another master, or for a lone master to restart.
+/// The default `LEASE_MS`: long enough for a worker to fail over to another master, or for a single master to restart.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
 
-/// The longest [`Spec`] as JSON. Two of them fit into an entry of the ledger.
+/// The maximum size of a [`Spec`] as JSON, chosen so that two fit in a ledger entry.
 pub const MAX_SPEC_BYTES: usize = 7000;
 
 declare! {
-    /// A change of an app.
+    /// A request to start, change or stop an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub enum AppChange by "ACTION" of "RUN, UPDATE, APPLY, SCALE or STOP" {
-        /// `RUN`: start an app. It is refused if the app runs with other settings.
-        Run(wish: Declaration) = "RUN",
+        /// `RUN`: start an app. Refused if the app is already running with different settings.
+        Run(declaration: Declaration) = "RUN",
         /// `UPDATE`: replace all instances one by one. Settings that are left out stay as they are.
-        Update(wish: Declaration) = "UPDATE",
+        Update(declaration: Declaration) = "UPDATE",
         /// `APPLY`: start the app, or update it if it differs. Settings that are left out get their defaults.
-        Apply(wish: Declaration) = "APPLY",
+        Apply(declaration: Declaration) = "APPLY",
         /// `SCALE`: change the number of instances.
         Scale {
             /// `NAME` of the app.
             name: AppName = "NAME",
-            /// `COPIES`: 0 to 100.
-            copies: u32 = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
+            /// `COPIES`: the number of instances, 0 to 100.
+            copies: u32 = "COPIES" as InRange<0, { MAX_INSTANCES as u64 }>,
         } = "SCALE",
         /// `STOP`: stop all instances, and forget the app.
         Stop {
@@ -52,55 +52,56 @@ declare! {
 }
 
 declare! {
-    /// The settings of an app, as a client gives them.
+    /// An app's settings as specified by a client.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Declaration {
         /// `NAME` of the app, at most 32 characters.
         pub name: AppName = "NAME",
-        /// `COPIES`: 0 to 100. Default 1.
-        pub copies: Option<u32> = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
+        /// `COPIES`: the number of instances, 0 to 100. Default 1.
+        pub copies: Option<u32> = "COPIES" as InRange<0, { MAX_INSTANCES as u64 }>,
         /// `COMMAND`: the program and its arguments.
         pub command: Option<Vec<String>> = "COMMAND",
         /// `DIR`: the working directory. Default: that of the worker.
         pub dir: Option<String> = "DIR",
-        /// `HEALTH`: the path of the health check, such as `/health`. Default, or if empty: no check.
+        /// `HEALTH`: the path of the health check, such as `/health`. If omitted or empty, there is no check.
         pub health: Option<String> = "HEALTH",
         /// `START_WITHIN_MS`: how long an instance may take to pass its first check. Default 30 s.
-        pub start_within: Option<Duration> = "START_WITHIN_MS" as Within<100, 3_600_000>,
-        /// `LEASE_MS`: how long a worker may be silent before its instances move. Default 20 s.
-        pub lease: Option<Duration> = "LEASE_MS" as Within<1000, 3_600_000>,
-        /// `KEEP_RUNNING`: instances go on while their worker reaches no majority of the masters. Default false.
+        pub start_within: Option<Duration> = "START_WITHIN_MS" as InRange<100, 3_600_000>,
+        /// `LEASE_MS`: how long a worker may be unresponsive before its instances are moved. Default 20 s.
+        pub lease: Option<Duration> = "LEASE_MS" as InRange<1000, 3_600_000>,
+        /// `KEEP_RUNNING`: instances keep running while their worker cannot reach a majority of the masters. Default
+        /// false.
         pub keep_running: Option<bool> = "KEEP_RUNNING",
-        /// `PORT` on which the program listens. Default, or if 0: each instance gets a free one.
-        pub port: Option<u32> = "PORT" as Within<0, 65_535>,
+        /// `PORT` on which the program listens. If omitted or 0, each instance gets a free port.
+        pub port: Option<u32> = "PORT" as InRange<0, 65_535>,
         /// `STOP_WITHIN_MS`: the time between TERM and KILL. Default 10 s.
-        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as InRange<100, 3_600_000>,
         /// `SLOTS`: how many slots of its worker an instance takes. Default 0.
-        pub slots: Option<u32> = "SLOTS" as Within<0, { MAX_SLOTS as u64 }>,
-        /// `MEMORY`: how many bytes are set aside for an instance. Default, or if 0: none, and no limit.
-        pub memory: Option<u64> = "MEMORY" as Within<0, MAX_MEMORY>,
-        /// `NEEDS`: at most 8 names that its worker must have, each as `NAME` or `NAME=COUNT`.
+        pub slots: Option<u32> = "SLOTS" as InRange<0, { MAX_SLOTS as u64 }>,
+        /// `MEMORY`: the bytes reserved for each instance. If omitted or 0, there is no reservation and no limit.
+        pub memory: Option<u64> = "MEMORY" as InRange<0, MAX_MEMORY>,
+        /// `NEEDS`: at most 8 named resources that an instance's worker must have, each as `NAME` or `NAME=COUNT`.
         pub needs: Option<Vec<String>> = "NEEDS",
-        /// `INPUT`: the set of files that each instance gets. Default, or if empty: none.
+        /// `INPUT`: the file set that each instance gets. If omitted or empty, there is none.
         pub input: Option<String> = "INPUT",
-        /// `ENV`: variables, each as `NAME=VALUE`.
+        /// `ENV`: environment variables, each as `NAME=VALUE`.
         pub env: Option<Environment> = "ENV",
-        /// `DRY_RUN`: only say what would change.
+        /// `DRY_RUN`: report what would change, without changing it.
         pub dry_run: bool = "DRY_RUN" as Sparse,
-        /// `OPEN`: set by a master that anybody can reach.
+        /// `OPEN`: set by an unauthenticated master, which anyone can reach.
         pub open: bool = "OPEN" as Sparse,
     }
 
-    /// The answer to a change.
+    /// The answer to a request that changes an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppChanged {
-        /// `REVISION` that the app shall run now; 0 if it does not exist.
+        /// `REVISION` that the app should now run; 0 if the app does not exist.
         pub revision: u64 = "REVISION",
         /// `CHANGES`: with `DRY_RUN`, a line for each difference. It names variables, but not their values.
-        pub changes: Vec<String> = "CHANGES" as Page,
-        /// `NEWER`: the request had a setting that older masters ignore, and it has reached the leader.
+        pub changes: Vec<String> = "CHANGES" as PagedList,
+        /// `NEWER`: confirms that the leader received a setting that older masters ignore.
         pub newer: bool = "NEWER" as Sparse,
     }
 
@@ -118,10 +119,10 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppsAnswer {
-        /// `SERVICES`, by name.
-        pub services: Vec<AppView> = "SERVICES" as Page,
+        /// `SERVICES`: the apps, sorted by name.
+        pub services: Vec<AppView> = "SERVICES" as PagedList,
         /// `MORE`: whether there is another page.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 
     /// An app as users see it.
@@ -130,19 +131,19 @@ declare! {
     pub struct AppView {
         /// `NAME`.
         pub name: AppName = "NAME",
-        /// `COPIES`: how many instances shall run.
+        /// `COPIES`: the desired number of instances.
         pub copies: u32 = "COPIES",
-        /// `REVISION` that they shall run.
+        /// `REVISION` that the instances should run.
         pub revision: u64 = "REVISION",
-        /// `UPDATING`: a failure of this revision would be rolled back.
+        /// `UPDATING`: an update is in progress, and is rolled back if this revision fails.
         pub updating: bool = "UPDATING" as Sparse,
-        /// `SETTLED`: exactly the wanted instances exist, and all are ready.
+        /// `SETTLED`: exactly the desired instances exist, and all are ready.
         pub settled: bool = "SETTLED",
         /// `NOTE`: why the last update was rolled back.
         pub note: Option<String> = "NOTE",
-        /// `WARNING`: a risk that is no failure, such as all instances on one machine.
+        /// `WARNING`: a risk that is not a failure, such as all instances being on one machine.
         pub warning: Option<String> = "WARNING",
-        /// `INSTANCES`, by index.
+        /// `INSTANCES`, sorted by index.
         pub instances: Vec<InstanceView> = "INSTANCES",
     }
 
@@ -150,13 +151,13 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct InstanceView {
-        /// `INDEX`, from 0.
+        /// `INDEX` of the instance, starting at 0.
         pub index: u32 = "INDEX",
-        /// `REVISION`.
+        /// `REVISION` that the instance runs.
         pub revision: u64 = "REVISION",
-        /// `ON`: the name of its worker. Left out if it has none.
+        /// `ON`: the name of the instance's worker. Omitted if it has none.
         pub worker: Option<String> = "ON",
-        /// What its worker has reported.
+        /// The state that the instance's worker has reported.
         pub report: InstanceReport = "" as Flat,
     }
 
@@ -164,44 +165,45 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     #[non_exhaustive]
     pub struct InstanceReport {
-        /// `FENCE`: the fencing number of its lease; 0 if it has none.
+        /// `FENCE`: the fencing token of the instance's lease; 0 if it has none.
         pub fence: u64 = "FENCE",
         /// `STATE`.
         pub state: InstanceState = "STATE",
-        /// `AGE_MS`: how long it has been in this state.
+        /// `AGE_MS`: how long the instance has been in this state.
         pub age: Duration = "AGE_MS" as Sparse,
-        /// `ADDRESS` of its process.
+        /// `ADDRESS` of the instance's process.
         pub address: Option<Address> = "ADDRESS",
-        /// `RESTARTS`: how often it has failed on this worker.
+        /// `RESTARTS`: how often the instance has failed on this worker.
         pub restarts: u32 = "RESTARTS" as Sparse,
-        /// `FAILURES`: how many of these failures came in a row.
+        /// `FAILURES`: the number of consecutive failures.
         pub failures: u32 = "FAILURES" as Sparse,
-        /// `TOLD`, only in reports: how many of its restarts a leader has heard of. Older workers leave it out.
+        /// `TOLD`, only in workers' reports: the number of restarts that a leader has already been told of. Older
+        /// workers omit it.
         pub told: Option<u32> = "TOLD",
-        /// `REASON` why it does not run, or why it last failed.
-        pub reason: Option<String> = "REASON" as Sentence<200>,
-        /// `CAUSE`: the code for that failure. Earlier releases leave it out.
+        /// `REASON` why the instance is not running, or why it last failed.
+        pub reason: Option<String> = "REASON" as MessageText<200>,
+        /// `CAUSE`: the code for the last failure. Earlier releases omit it.
         #[doc(hidden)]
         pub cause: Option<Cause> = "CAUSE",
     }
 
-    /// Asks for what the instances of an app have printed.
+    /// Requests the log output of an app's instances.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppLogs {
         /// `LOGS`: the name of the app.
         pub name: AppName = "LOGS",
-        /// `TERM` of the last answer.
+        /// `TERM` from the previous answer, to continue after it.
         pub term: u64 = "TERM" as Sparse,
-        /// `THROUGH` of the last answer.
+        /// `THROUGH` from the previous answer, to continue after it.
         pub through: u64 = "THROUGH" as Sparse,
     }
 
-    /// The next lines of an app.
+    /// The next log lines of an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppLines {
-        /// `TERM` of the leader. A new leader begins with the oldest lines again.
+        /// `TERM` of the leader. After a change of leader, the log restarts from the oldest lines.
         pub term: u64 = "TERM",
         /// `THROUGH`: the position of the last line.
         pub through: u64 = "THROUGH",
@@ -223,16 +225,16 @@ declare! {
         pub index: u32 = "INDEX",
         /// `SESSION` of the worker.
         pub session: u64 = "SESSION",
-        /// `SEQ`: counts the lines of that session.
+        /// `SEQ`: the line's sequence number within the worker's session.
         pub seq: u64 = "SEQ",
-        /// `NTH`: counts the lines of this app and index in that session, from 1. A gap means that lines were dropped.
-        /// Older versions leave it out.
+        /// `NTH`: the line's number within this instance and session, starting at 1. A gap means that lines were
+        /// dropped. Older versions omit it.
         pub nth: u64 = "NTH" as Sparse,
-        /// `TEXT`.
+        /// `TEXT` of the line.
         pub text: String = "TEXT",
     }
 
-    /// A worker reports its instances, and renews their leases.
+    /// A worker's periodic report of its instances, which also renews their leases.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppSync {
@@ -240,35 +242,36 @@ declare! {
         pub session: u64 = "SESSION",
         /// `FROM`: the id of the worker.
         pub worker: ServerId = "FROM",
-        /// `ON`: its name.
-        pub name: String = "ON" as crate::declaration::declare::Name,
-        /// `FOLLOWS`: the sessions of its last starts, which have ended.
+        /// `ON`: the worker's name.
+        pub name: String = "ON" as crate::declaration::declare::NodeName,
+        /// `FOLLOWS`: the sessions of the worker's previous starts, which have ended.
         pub follows: Vec<u64> = "FOLLOWS" as Sparse,
         /// `MACHINE`: a number that the workers of one machine share. Older workers leave it out.
         pub machine: Option<u64> = "MACHINE",
         /// `SLOTS` of the worker.
         pub slots: u32 = "SLOTS" as Sparse,
-        /// `HAS`: its memory and named amounts.
-        pub stock: Option<Stock> = "HAS",
-        /// `DRAINED`: set by its master. Its instances move when another worker can take them.
+        /// `HAS`: the worker's memory and named resources.
+        pub stock: Option<WorkerResources> = "HAS",
+        /// `DRAINED`: set by the worker's master. The worker's instances move once another worker can take them.
         pub drained: bool = "DRAINED" as Sparse,
-        /// `STOPPING`: it is about to end.
+        /// `STOPPING`: the worker is shutting down.
         pub stopping: bool = "STOPPING" as Sparse,
-        /// `OPEN`: anybody can reach its master, or another member of the group.
+        /// `OPEN`: anyone can reach the worker's master, or another member of the group.
         pub open: bool = "OPEN" as Sparse,
-        /// `FOR_ANYBODY`: it runs commands even then.
+        /// `FOR_ANYBODY`: the worker runs commands even if `OPEN` is set.
         pub for_anybody: bool = "FOR_ANYBODY" as Sparse,
-        /// `ANSWERED_MS`: how long ago it last got orders. Left out if it never did.
+        /// `ANSWERED_MS`: the time since the worker last got an answer with `ORDERS`. Omitted if it never has.
         pub answered: Option<Duration> = "ANSWERED_MS",
-        /// `INSTANCES`.
+        /// `INSTANCES`: the state of each instance on the worker.
         pub instances: Vec<InstanceReport> = "INSTANCES" as AtMost<256>,
-        /// `LOGGED` of the last answer.
+        /// `LOGGED`: echoed from the previous answer.
         pub logged: u64 = "LOGGED" as Sparse,
-        /// `LINES` after that one.
+        /// `LINES`: the log lines after `LOGGED`.
         pub lines: Vec<LogLine> = "LINES" as Sparse,
     }
 
-    /// The answer to a report. Without an `ID` it asks the worker to begin with its reports.
+    /// The answer to a worker's report, with its instance assignments. Without an `ID`, it asks the worker to start
+    /// reporting.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     #[non_exhaustive]
     pub struct AppOrders {
@@ -276,13 +279,14 @@ declare! {
         pub next: Duration = "NEXT_MS" as UpTo<60_000>,
         /// `LOGGED`: `SEQ` of the last line that the leader has from this worker.
         pub logged: u64 = "LOGGED" as Sparse,
-        /// `ORDERS`: all leases that the worker holds. It stops any other instance.
+        /// `ORDERS`: all instances assigned to the worker, which stops any others.
         pub orders: Vec<Order> = "ORDERS" as AtMost<256>,
-        /// `ELSEWHERE`, only without an `ID`: the master misses these voters, which may have a majority without it.
+        /// `ELSEWHERE`, only without an `ID`: voters that the master cannot reach, and that may have a majority without
+        /// it.
         pub elsewhere: Vec<Address> = "ELSEWHERE" as Sparse,
     }
 
-    /// A renewed lease for one instance.
+    /// The assignment of one instance to a worker, with its renewed lease.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Order {
@@ -290,17 +294,18 @@ declare! {
         pub name: AppName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
-        /// `REVISION`.
+        /// `REVISION` to run.
         pub revision: u64 = "REVISION",
-        /// `FENCE`: the fencing number.
+        /// `FENCE`: the fencing token.
         pub fence: u64 = "FENCE",
         /// `LEASE_MS`, counted from when the report was sent.
-        pub lease: Duration = "LEASE_MS" as Within<1000, 3_600_000>,
+        pub lease: Duration = "LEASE_MS" as InRange<1000, 3_600_000>,
         /// `STOP`: stop the instance, and report it as STOPPED.
         pub stop: bool = "STOP" as Sparse,
-        /// `SPEC`, if the report did not name the instance.
+        /// `SPEC`: how to run the instance. Sent only if the worker's report did not list it.
         pub spec: Option<Spec> = "SPEC",
-        /// `TICKET`: with a `SPEC` that has `INPUT`, a protected master allows the worker to read these files.
+        /// `TICKET`: sent by a protected master with a `SPEC` that has `INPUT`. It authorises the worker to read those
+        /// files.
         pub ticket: Option<String> = "TICKET",
     }
 
@@ -308,31 +313,32 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Spec {
-        /// `COMMAND`.
+        /// `COMMAND`: the program and its arguments.
         pub command: Vec<String> = "COMMAND",
-        /// `DIR`.
+        /// `DIR`: the working directory.
         pub dir: Option<String> = "DIR",
-        /// `HEALTH`.
+        /// `HEALTH`: the path of the health check.
         pub health: Option<String> = "HEALTH",
-        /// `START_WITHIN_MS`.
+        /// `START_WITHIN_MS`: the time limit for passing the first health check.
         pub start_within: Duration = "START_WITHIN_MS",
-        /// `LEASE_MS`.
+        /// `LEASE_MS`: how long a worker may be unresponsive before its instances are moved.
         pub lease: Duration = "LEASE_MS",
-        /// `KEEP_RUNNING`.
+        /// `KEEP_RUNNING`: instances keep running while their worker cannot reach a majority of the masters.
         pub keep_running: bool = "KEEP_RUNNING" as Sparse,
-        /// `PORT`. Left out if each instance gets a free one.
-        pub port: Option<u32> = "PORT" as Within<1, 65_535>,
-        /// `STOP_WITHIN_MS`. Left out for the default.
+        /// `PORT` on which the program listens. Omitted if each instance gets a free port.
+        pub port: Option<u32> = "PORT" as InRange<1, 65_535>,
+        /// `STOP_WITHIN_MS`: the time between TERM and KILL. Omitted for the default.
         pub stop_within: Option<Duration> = "STOP_WITHIN_MS",
-        /// `SLOTS` of its worker that an instance keeps from jobs.
+        /// `SLOTS` that an instance takes on its worker, which are then unavailable to jobs.
         pub slots: u32 = "SLOTS" as Sparse,
-        /// `WITH`: the memory and the named amounts that an instance takes.
-        pub needs: Needs = "WITH" as Nested,
+        /// `WITH`: the memory and named resources that an instance takes.
+        pub needs: Needs = "WITH" as NestedNeeds,
         /// `INPUT`: the set of files that each instance gets.
         pub input: Option<String> = "INPUT",
-        /// `OPEN`: anybody may have declared it.
+        /// `OPEN`: the app was declared through an unauthenticated master, so anyone may have declared it.
         pub open: bool = "OPEN",
-        /// `ENV`. It comes last, because older masters show readers the beginning of a record.
+        /// `ENV`: the environment variables. They come last, because older masters show the start of a record to
+        /// read-only users.
         pub env: Environment = "ENV",
     }
 
@@ -340,9 +346,9 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Revision {
-        /// `REVISION`, from 1.
+        /// `REVISION`: the revision number, starting at 1.
         pub number: u64 = "REVISION",
-        /// `SPEC`.
+        /// `SPEC`: how this revision's instances are run.
         pub spec: Spec = "SPEC",
     }
 
@@ -350,25 +356,25 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct AppRecord {
-        /// `COPIES`.
-        pub copies: u32 = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
-        /// `STOPPED`: the record is removed when no instance is left.
+        /// `COPIES`: the desired number of instances.
+        pub copies: u32 = "COPIES" as InRange<0, { MAX_INSTANCES as u64 }>,
+        /// `STOPPED`: the app is stopping, and its record is removed once no instance is left.
         pub stopped: bool = "STOPPED",
-        /// `LAST`: the highest number of a revision so far.
+        /// `LAST`: the highest revision number used so far.
         pub last: u64 = "LAST",
         /// `NOTE`: why the last update was rolled back.
         pub note: Option<String> = "NOTE",
-        /// `CURRENT`: what shall run.
+        /// `CURRENT`: the revision that should run.
         pub current: Revision = "CURRENT",
-        /// `FALLBACK`: during an update, what ran before.
+        /// `FALLBACK`: during an update, the previous revision.
         pub fallback: Option<Revision> = "FALLBACK",
     }
 
-    /// An instance that gets requests.
+    /// An app instance that is serving requests.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Endpoint {
-        /// `FENCE`.
+        /// `FENCE`: the fencing token of the instance's lease.
         pub fence: u64 = "FENCE",
         /// `ADDRESS`.
         pub address: Address = "ADDRESS",
@@ -376,24 +382,24 @@ declare! {
 }
 
 words! {
-    /// What an instance is doing.
+    /// The state of an app instance.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
     #[non_exhaustive]
     pub enum InstanceState of "PENDING, STARTING, READY, BACKOFF, STOPPING, STOPPED or UNKNOWN" {
-        /// It has no worker.
+        /// The instance has no worker.
         #[default]
         Pending = "PENDING",
-        /// It has not passed its first check.
+        /// The instance has not passed its first health check.
         Starting = "STARTING",
-        /// It runs, and gets requests.
+        /// The instance is running and receives requests.
         Ready = "READY",
-        /// It has failed, and is restarted after a pause.
+        /// The instance has failed, and will be restarted after a delay.
         Backoff = "BACKOFF",
-        /// It gets no more requests, and ends soon.
+        /// The instance receives no more requests and will exit soon.
         Stopping = "STOPPING",
-        /// It has ended, and its lease may be released.
+        /// The instance has exited, and its lease may be released.
         Stopped = "STOPPED",
-        /// Its worker is silent.
+        /// The instance's worker is not responding.
         Unknown = "UNKNOWN",
     }
 }
@@ -408,7 +414,7 @@ impl Environment {
         self.0.iter().map(|entry| entry.split_once('=').unwrap_or((entry, "")))
     }
 
-    /// Fails if it has a variable that the worker would replace.
+    /// Fails if there is a variable that the worker would overwrite.
     #[doc(hidden)]
     pub fn check_names(&self) -> Result<(), String> {
         let own = ["SERVICE", "INDEX", "REVISION", "FENCE", "HOST", "FILES", "RUN"];
@@ -427,7 +433,7 @@ impl fmt::Debug for Environment {
     }
 }
 
-impl Value for Environment {
+impl FieldValue for Environment {
     const FORM: &'static str = "a list of strings, each as NAME=VALUE";
     const SCHEMA: Schema = Vec::<String>::SCHEMA;
 
@@ -441,9 +447,9 @@ impl Value for Environment {
 }
 
 impl Declaration {
-    /// Whether it has a setting that masters of older versions would ignore.
+    /// Whether the declaration has a setting that older masters would ignore.
     #[doc(hidden)]
-    pub fn is_newer(&self) -> bool {
+    pub fn has_newer_option(&self) -> bool {
         let numbers = [self.port.map(u64::from), self.slots.map(u64::from), self.memory];
         self.keep_running == Some(true)
             || numbers.into_iter().flatten().any(|number| number > 0)
@@ -454,13 +460,13 @@ impl Declaration {
 }
 
 impl Spec {
-    /// All that an instance takes of its worker, if it takes anything. Unlike a job, it may take no slot.
+    /// The resources that an instance takes on its worker, if any. Unlike a job, an instance may take zero slots.
     #[doc(hidden)]
-    pub fn takes(&self) -> Option<Needs> {
+    pub fn instance_needs(&self) -> Option<Needs> {
         (self.slots > 0 || self.needs.is_large()).then(|| self.needs.clone().with_slots(self.slots))
     }
 
-    /// The option of a setting that masters and workers of older versions would ignore, if it has one.
+    /// The command-line option of the first setting that older masters and workers would ignore, if any.
     #[doc(hidden)]
     pub fn newer_option(&self) -> Option<&'static str> {
         let options = [
@@ -468,14 +474,14 @@ impl Spec {
             ("--port", self.port.is_some()),
             ("--input", self.input.is_some()),
             ("--stop-within", self.stop_within.is_some()),
-            ("--slots, --memory or --needs", self.takes().is_some()),
+            ("--slots, --memory or --needs", self.instance_needs().is_some()),
         ];
         options.into_iter().find_map(|(option, is_set)| is_set.then_some(option))
     }
 }
 
 impl AppChange {
-    /// The app that it changes.
+    /// The name of the app to change.
     pub fn name(&self) -> &AppName {
         match self {
             AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => &it.name,
@@ -483,9 +489,9 @@ impl AppChange {
         }
     }
 
-    /// The settings that it gives, if it gives any.
+    /// The app settings in this change, if it has any.
     #[doc(hidden)]
-    pub fn wish(&self) -> Option<&Declaration> {
+    pub fn declaration(&self) -> Option<&Declaration> {
         match self {
             AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => Some(it),
             AppChange::Scale { .. } | AppChange::Stop { .. } => None,
@@ -494,19 +500,19 @@ impl AppChange {
 
     #[doc(hidden)]
     pub fn is_dry_run(&self) -> bool {
-        self.wish().is_some_and(|wish| wish.dry_run)
+        self.declaration().is_some_and(|declaration| declaration.dry_run)
     }
 }
 
-/// What is stored or measured as JSON.
-pub trait Stored: Sized {
+/// A type that is converted to and from JSON, to be stored or measured.
+pub trait JsonRecord: Sized {
     fn to_json(&self) -> Json;
     fn from_json(json: &Json) -> Option<Self>;
 }
 
 macro_rules! stored {
     ($($type:ty),+) => {$(
-        impl Stored for $type {
+        impl JsonRecord for $type {
             fn to_json(&self) -> Json {
                 let mut out = Vec::new();
                 self.write_json(&mut out);
@@ -514,7 +520,7 @@ macro_rules! stored {
             }
 
             fn from_json(json: &Json) -> Option<$type> {
-                Value::read_json(json.as_str())
+                FieldValue::read_json(json.as_str())
             }
         }
     )+};

@@ -1,20 +1,20 @@
-//! The task CONTROL: an operator decides about one worker or master.
+//! The CONTROL task, with which an operator drains, resumes or releases a worker or master.
 
 use serde::{Deserialize, Serialize};
 
-use crate::declaration::declare::{Sentence, Sparse, declare, words};
+use crate::declaration::declare::{MessageText, Sparse, declare, words};
 use crate::{Address, ServerId};
 
 /// The shared value `mutirao.drain:ID` exists while this worker or master is drained. It holds a [`DrainMark`].
 pub const DRAIN_PREFIX: &str = "mutirao.drain:";
 
-/// How the `REASON` of a drained master begins in `NODES`.
+/// The prefix of a drained master's `REASON` in `NODES`.
 pub const DRAINED: &str = "drained by an operator";
 
 /// The longest key of a shared value, in bytes.
 const MAX_KEY_BYTES: usize = 128;
 
-/// The stored fact that a node is drained.
+/// The stored record that a node is drained.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub struct DrainMark {
@@ -23,13 +23,13 @@ pub struct DrainMark {
     /// Whether the node is a master.
     #[serde(default)]
     pub master: bool,
-    /// The only master at which the mark counts. Ids of foreign workers are not unique among masters.
+    /// If set, the mark applies only at this master, because third-party worker ids are not unique across masters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }
 
 impl DrainMark {
-    /// The key of its shared value.
+    /// The key of the shared value that holds this mark.
     pub fn key(&self) -> String {
         let at = self.at.as_ref().map(|at| format!("{at}:")).unwrap_or_default();
         let mut key = format!("{DRAIN_PREFIX}{at}{}", self.id);
@@ -44,22 +44,22 @@ words! {
     /// What to do with a worker or a master.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum ControlAction of "DRAIN, RESUME, RELEASE or CHECK" {
-        /// Let it finish its jobs, and give it no more.
+        /// Let the node finish its jobs, and give it no new ones.
         Drain = "DRAIN",
         /// Undo `DRAIN`.
         Resume = "RESUME",
-        /// End its loan, so that it goes home.
+        /// End the worker's loan, so that it returns to its lender.
         Release = "RELEASE",
-        /// Tell whether a drained node can be switched off. Changes nothing.
+        /// Report whether a drained node can safely be switched off, without changing anything.
         Check = "CHECK",
     }
 }
 
 declare! {
-    /// `CONTROL`.
+    /// `CONTROL`: an operator's command for one node.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Control {
-        /// `ACTION`.
+        /// `ACTION` to perform.
         pub action: ControlAction = "ACTION",
         /// `WORKER_UUID`: the id or name of the worker or master.
         pub worker: ServerId = "WORKER_UUID",
@@ -70,11 +70,11 @@ declare! {
     pub struct ControlAnswer {
         /// `WORKER_UUID`: the id of the worker or master.
         pub worker: ServerId = "WORKER_UUID",
-        /// `DETAIL`: one sentence on what happens now.
-        pub detail: String = "DETAIL" as Sentence,
-        /// `SAFE`: the answer to `CHECK` is that the node can be switched off.
+        /// `DETAIL`: a one-sentence description of the effect.
+        pub detail: String = "DETAIL" as MessageText,
+        /// `SAFE`: in answer to `CHECK`, whether the node can be switched off.
         pub safe: bool = "SAFE" as Sparse,
-        /// `ADDRESS`: the node is another master, and answers `CHECK` there.
+        /// `ADDRESS`: if the node is another master, the address to send `CHECK` to.
         pub address: Option<Address> = "ADDRESS",
     }
 }

@@ -1,32 +1,33 @@
-//! What an owner learns about guests: `LOANS` with `GUESTS`, and what a worker reports about them.
+//! The lender's view of guest jobs: `LOANS` with `GUESTS`, and the workers' reports about them.
 
 use std::time::Duration;
 
 use crate::declaration::codecs::AtMost;
-use crate::declaration::declare::{Flat, Sentence, Sparse, Value, declare};
+use crate::declaration::declare::{FieldValue, Flat, MessageText, Sparse, declare};
 use crate::text::bytes_text;
 use crate::time::age_text;
 use crate::timeline::AttemptState;
-use crate::usage::Usage;
-use crate::{Address, Attempt, JobStatus, Json, Progress, ServerId, ServiceName};
+use crate::usage::ResourceUsage;
+use crate::{Address, Attempt, AttemptProgress, JobStatus, Json, ServerId, ServiceName};
 
-/// In the `REASON` of `WORKERS`, this stands before the reason why a worker takes no guests.
+/// In a worker's `REASON` in `WORKERS`, this text precedes the reason why it takes no guests.
 pub const NOT_LENT: &str = "; not lent: ";
 
-/// In the `REASON` of `WORKERS`, this stands before the host of a worker without a name.
+/// In a worker's `REASON` in `WORKERS`, this text precedes the host of an unnamed worker.
 pub const AT_HOST: &str = "; it is at ";
 
-/// Begins the last clause in the reason of a worker, which lists what it has.
-pub const HAS: &str = "; it has ";
+/// Introduces the last clause of a worker's reason, which lists its resources.
+pub const HAS_PREFIX: &str = "; it has ";
 
 declare! {
-    /// `LOANS` with `GUESTS`. An older master ignores these fields, and lists its loans.
+    /// A `LOANS` request for the neighbours and their guest jobs. An older master ignores these fields, and lists its
+    /// loans.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct GuestsQuery {
         /// `GUESTS`: true asks for the neighbours, and for their jobs on the workers of this master. False asks for the
         /// loans.
         pub guests: bool = "GUESTS",
-        /// `ENDED`: list the jobs that have ended, instead of those that run. Default false.
+        /// `ENDED`: list finished jobs instead of running ones. Default false.
         pub ended: bool = "ENDED" as Sparse,
         /// `FROM`: the `NEXT` of the previous answer.
         pub from: u64 = "FROM" as Sparse,
@@ -35,13 +36,13 @@ declare! {
     /// The answer to `LOANS` with `GUESTS`.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct GuestsAnswer {
-        /// `NEIGHBOURS`: as many masters of other clusters as fit, first those that are not connected.
+        /// `NEIGHBOURS`: as many neighbours as fit, with the disconnected ones first.
         pub neighbours: Vec<NeighbourView> = "NEIGHBOURS" as AtMost<{ usize::MAX }>,
         /// `THRESHOLD`: whether this master follows the threshold rule.
         pub threshold: bool = "THRESHOLD",
-        /// `NEXT`: the `FROM` for the next page, and later for the jobs that have ended meanwhile.
+        /// `NEXT`: the cursor to pass as `FROM`, to get the next page or to poll for newly finished jobs.
         pub next: u64 = "NEXT",
-        /// `MORE`: whether the next page has jobs already.
+        /// `MORE`: whether more jobs are already available.
         pub more: bool = "MORE",
         /// `GUESTS`: a page of the jobs.
         pub guests: Vec<GuestView> = "GUESTS" as AtMost<{ usize::MAX }>,
@@ -50,36 +51,37 @@ declare! {
     /// A master of another cluster.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct NeighbourView {
-        /// `NAME`: the name that this cluster has given it, and its own in brackets if that differs.
-        pub name: String = "NAME" as Sentence<160>,
-        /// `CIRCLE`: the circle through which it is a neighbour.
+        /// `NAME`: this cluster's name for the neighbour, followed by the neighbour's own name in brackets if that
+        /// differs.
+        pub name: String = "NAME" as MessageText<160>,
+        /// `CIRCLE`: the circle through which the master is a neighbour.
         pub circle: Option<String> = "CIRCLE",
-        /// `ADDRESS`, if it is connected or this master calls it.
+        /// `ADDRESS` of the neighbour, if it is connected or this master connects to it.
         pub address: Option<Address> = "ADDRESS",
         /// `CALLED`: this master opens the connections.
-        pub is_called: bool = "CALLED",
-        /// `CONNECTED`.
+        pub is_outbound: bool = "CALLED",
+        /// `CONNECTED`: whether the neighbour is currently connected.
         pub is_connected: bool = "CONNECTED",
-        /// `UNCONFINED`: it may run commands here, with all rights of the workers.
-        pub is_unconfined: bool = "UNCONFINED",
-        /// `RUNNING`: how many of its jobs run here.
+        /// `UNCONFINED`: the neighbour may run commands here without a sandbox, with the workers' full rights.
+        pub is_unsandboxed: bool = "UNCONFINED",
+        /// `RUNNING`: the number of the neighbour's jobs running here.
         pub running: u32 = "RUNNING",
-        /// `BORROWED`: how many jobs of this master run there.
+        /// `BORROWED`: the number of this master's jobs running at the neighbour.
         pub borrowed: u32 = "BORROWED",
-        /// `REASON`: why it is not connected, or what one side refuses. May be empty.
-        pub reason: String = "REASON" as Sentence<400>,
+        /// `REASON`: why the neighbour is not connected, or what one side refuses. May be empty.
+        pub reason: String = "REASON" as MessageText<400>,
     }
 
-    /// An attempt of a neighbour on a worker of this master.
+    /// An attempt of a neighbour's job on one of this master's workers.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct GuestView {
         /// `JOB_ID` and `ATTEMPT`.
         pub attempt: Attempt = "" as Flat,
         /// `STATE`.
         pub state: AttemptState = "STATE",
-        /// `NEIGHBOUR`: its `NAME`.
+        /// `NEIGHBOUR`: the neighbour's `NAME`.
         pub neighbour: String = "NEIGHBOUR",
-        /// `USER` who has submitted it, according to the neighbour.
+        /// `USER` who submitted the job, according to the neighbour.
         pub user: Option<String> = "USER",
         /// `SERVICE`.
         pub service: ServiceName = "SERVICE",
@@ -91,38 +93,38 @@ declare! {
         pub worker: ServerId = "WORKER_UUID",
         /// `WORKER_NAME`.
         pub worker_name: String = "WORKER_NAME",
-        /// `SLOTS` that it takes.
+        /// `SLOTS` that the attempt takes.
         pub slots: u32 = "SLOTS",
-        /// `AGE_MS`: how long ago it ended. 0 while it runs.
+        /// `AGE_MS`: the time since the attempt ended, or 0 while it runs.
         pub age: Duration = "AGE_MS",
-        /// `DURATION_MS`: how long it has run.
+        /// `DURATION_MS`: how long the attempt has run.
         pub duration: Duration = "DURATION_MS",
-        /// `CPU_MS`: the time that a command has used on all cores.
+        /// `CPU_MS`: a command's total CPU time on all cores.
         pub cpu: Option<Duration> = "CPU_MS",
-        /// `PEAK_MEMORY`: the most bytes that a command was seen to have.
+        /// `PEAK_MEMORY`: a command's observed peak memory, in bytes.
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
     }
 }
 
 impl GuestsQuery {
-    /// Asks for the neighbours and the first page of the jobs that run.
+    /// A query for the neighbours and the first page of running guests.
     pub const RUNNING: GuestsQuery = GuestsQuery { guests: true, ended: false, from: 0 };
 }
 
-fn json_of(value: &impl Value) -> String {
+fn json_of(value: &impl FieldValue) -> String {
     let mut out = Vec::new();
     value.write_json(&mut out);
     String::from_utf8_lossy(&out).into_owned()
 }
 
 impl NeighbourView {
-    /// It as JSON.
+    /// Serialises the view as JSON.
     pub fn to_text(&self) -> String {
         json_of(self)
     }
 
-    /// Who it is and how it stands, in one sentence.
-    pub fn sentence(&self) -> String {
+    /// Describes the neighbour and its connection state in one sentence.
+    pub fn describe(&self) -> String {
         let address = self.address.as_ref().map(ToString::to_string).filter(|address| *address != self.name);
         let at = address.map(|address| format!(" at {address}")).unwrap_or_default();
         let state = match (self.is_connected, self.reason.is_empty()) {
@@ -135,7 +137,7 @@ impl NeighbourView {
 }
 
 impl GuestView {
-    /// It as JSON.
+    /// Serialises the view as JSON.
     pub fn to_text(&self) -> String {
         json_of(self)
     }
@@ -145,7 +147,7 @@ impl GuestView {
         GuestView::read_json(text)
     }
 
-    /// The status under which it is listed among jobs.
+    /// The status under which the guest appears in job listings.
     pub fn status(&self) -> JobStatus {
         match self.state {
             AttemptState::Running => JobStatus::Running,
@@ -155,8 +157,9 @@ impl GuestView {
         }
     }
 
-    /// Who has run what, and what that has used. The command comes last, so that it cannot pose as the rest.
-    pub fn sentence(&self) -> String {
+    /// Describes who ran which command, and its resource usage. The command comes last, so that it cannot spoof the
+    /// other parts.
+    pub fn describe(&self) -> String {
         let GuestView { neighbour, worker_name, command, .. } = self;
         let user = self.user.as_ref().map(|user| format!(", user {user},")).unwrap_or_default();
         let cpu = self.cpu.map(|cpu| format!(", CPU {}", age_text(cpu))).unwrap_or_default();
@@ -166,27 +169,27 @@ impl GuestView {
     }
 }
 
-/// The message in which a worker tells its master what a guest has used so far.
-pub fn measurement(attempt: Attempt, usage: Usage) -> Progress {
+/// Builds the message in which a worker reports a guest's resource usage so far.
+pub fn usage_report(attempt: Attempt, usage: ResourceUsage) -> AttemptProgress {
     let mut result = serde_json::json!({"MEASURED": true});
     usage.add_to(&mut result);
-    Progress { attempt, result: Json::of(&result) }
+    AttemptProgress { attempt, result: Json::of(&result) }
 }
 
-/// It begins like a measurement, which lenders of earlier releases do not pass on.
+/// The result in a starvation report. It starts like a usage report, which lenders of earlier releases do not forward.
 const STARVED: &str = r#"{"MEASURED":true,"STARVED":true}"#;
 
-/// The message in which a worker says that a guest wants CPU time and gets almost none.
-pub fn starvation(attempt: Attempt) -> Progress {
-    Progress { attempt, result: Json::trusted(STARVED) }
+/// Builds the message with which a worker reports that a guest is starved of CPU time.
+pub fn starvation_report(attempt: Attempt) -> AttemptProgress {
+    AttemptProgress { attempt, result: Json::trusted(STARVED) }
 }
 
-/// Whether this is a [`starvation`].
-pub fn is_starvation(progress: &Progress) -> bool {
+/// Whether this is a [`starvation_report`].
+pub fn is_starvation_report(progress: &AttemptProgress) -> bool {
     progress.result.as_str() == STARVED
 }
 
-/// Whether this is a [`measurement`], which has no output.
-pub fn is_measurement(progress: &Progress) -> bool {
+/// Whether this is a [`usage_report`], which has no output.
+pub fn is_usage_report(progress: &AttemptProgress) -> bool {
     progress.result.as_str().starts_with(r#"{"MEASURED":"#)
 }

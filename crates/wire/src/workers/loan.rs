@@ -1,7 +1,8 @@
-//! Loans: messages in which masters lend each other workers, and orders that tell a worker which master to go to.
+//! Loans of whole workers: the messages between lender and borrower, and the move commands that tell a worker which
+//! master to go to. The protocol calls a worker's home master, the lender, its *owner*.
 //!
 //! ```text
-//!   borrower A                      owner B                     worker w
+//!   borrower A                      lender B                    worker w
 //!      │ request_help                  │                           │
 //!      │ ────────────────────────────> │                           │
 //!      │ <── response_accepted ─────── │ command_redirect          │
@@ -24,15 +25,18 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use crate::declaration::codecs::{AtMost, Count, Direction, END_ROOM, LEASE_MS, LoanIds, Order, Within};
-use crate::declaration::declare::{
-    Codec, Declared, More, OrDefault, Page, Plain, SENTENCE, Sentence, Value, declare, words,
+use crate::declaration::codecs::{
+    AtMost, BoundedEpoch, END_RESERVE, InRange, LoanDirection, LoanIds, MAX_LEASE_MS, RaftNumber,
 };
-use crate::declaration::parts::{Fault, Parts};
-use crate::encode::Object;
+use crate::declaration::declare::{
+    Codec, Declared, FieldValue, MAX_TEXT_BYTES, MessageText, MoreFlag, OrDefault, PagedList, PlainCodec, declare,
+    words,
+};
+use crate::declaration::parts::{FieldError, JsonParts};
+use crate::encode::ObjectWriter;
 use crate::{Address, MAX_ADOPTED, MAX_LINE_BYTES, ServerId, ServiceName};
 
-/// The form in which a program writes messages about loans.
+/// The format of a program's loan messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum LoanForm {
     /// Envelopes of 2026/1, with native fields if the message has any.
@@ -57,27 +61,28 @@ impl LoanForm {
     }
 }
 
-/// `EPOCH`, `[generation, counter]`: how recent an order about a worker is. Epochs are compared by generation first,
-/// then by counter.
+/// `EPOCH`, `[generation, counter]`: the version of a move command for a worker. Epochs are compared by generation
+/// first, then by counter.
 ///
-/// The owner of a worker increases the counter with every order. Only the ledger of a group increases the generation,
-/// and only when another master adopts the worker. So orders of an owner that was cut off and replaced always lose
-/// against those of the new owner.
+/// A worker's home master increments the counter with every command. Only the group's ledger increments the generation,
+/// and only when another master adopts the worker. So the commands of a master that was cut off and replaced always
+/// lose to those of the new home master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Epoch {
-    /// How often the worker was adopted. At most 2^53 - 1, like all numbers of the protocol.
+    /// The number of times the worker has been adopted. At most 2^53 - 1, like all numbers in the protocol.
     pub generation: u64,
-    /// Counts the orders of the owner. It may skip numbers.
+    /// Counts the home master's move commands. It may skip numbers.
     pub counter: u64,
 }
 
 impl Epoch {
-    /// A native owner counts its orders in this many low bits of the counter, and its starts in the bits above them.
+    /// A native master counts its move commands in this many low bits of the counter, and its boots in the bits above.
     #[doc(hidden)]
     pub const ORDER_BITS: u32 = 24;
 }
 
-/// `GENERATION.START.ORDER`, such as `0.1.5`, or `GENERATION.COUNTER` if the counter holds no start.
+/// Formats the epoch as `GENERATION.BOOT.COMMAND`, such as `0.1.5`, or as `GENERATION.COUNTER` if the counter has no
+/// boot number.
 impl fmt::Display for Epoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let order = self.counter % (1 << Epoch::ORDER_BITS);
@@ -88,13 +93,13 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The id of a loan: 1 to 64 printable ASCII characters without blanks. A native owner builds it from the first eight
-/// characters of its own id and the counter of the epoch.
+/// The id of a loan: 1 to 64 printable ASCII characters without blanks. A native lender builds it from the first eight
+/// characters of its own id and the epoch's counter.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LoanId(SmolStr);
 
 impl LoanId {
-    /// Makes an id. `None` if `text` is not a valid one.
+    /// Returns `None` if `text` is not a valid loan id.
     pub fn new(text: impl AsRef<str>) -> Option<LoanId> {
         let text = text.as_ref();
         let fits = (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
@@ -108,21 +113,21 @@ impl LoanId {
 }
 
 declare! {
-    /// To whom a native worker belongs, and how long it may stay, as the master that welcomes it says.
+    /// A native worker's home master and lease, as sent in a master's welcome.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Terms {
-        /// `OWNER`: `SERVER_ID` of the master to which the worker belongs. This is the speaker, the master that has
-        /// lent the worker, or a former owner that is gone.
+        /// `OWNER`: `SERVER_ID` of the worker's home master. This is the sender, the lender, or a former home master
+        /// that is gone.
         pub owner: ServerId = "OWNER",
-        /// `OWNER_ADDRESS`: address of the owner, if it is known.
+        /// `OWNER_ADDRESS`: the address of the worker's home master, if known.
         pub owner_address: Option<Address> = "OWNER_ADDRESS",
-        /// `EPOCH` of the latest order about the worker that this master knows.
+        /// `EPOCH` of the latest move command for the worker that this master knows of.
         pub epoch: Epoch = "EPOCH",
         /// `LOAN_ID`, if the worker is lent.
         pub loan_id: Option<LoanId> = "LOAN_ID",
         /// `LEASE_MS`: how much longer the worker may work here, counted from when it sent its request. `None` if the
-        /// worker is at home or is a guest without a lease.
-        pub lease: Option<Duration> = "LEASE_MS" as Within<0, LEASE_MS>,
+        /// worker is at its home master or is borrowed without a lease.
+        pub lease: Option<Duration> = "LEASE_MS" as InRange<0, MAX_LEASE_MS>,
     }
 }
 
@@ -130,27 +135,28 @@ declare! {
 /// same connection within five seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LoanRequest {
-    /// `master_id`, `master_uuid`, `SERVER_UUID`: the master that asks. Programs of 2025/2 leave it out.
+    /// `master_id`, `master_uuid` or `SERVER_UUID`: the requester's id. Programs of generation 2025/2 omit it.
     pub master: Option<ServerId>,
-    /// `master_name`.
+    /// `master_name`: the requester's name.
     pub name: Option<String>,
-    /// `master_address`, or one of its other spellings: the address at which the asker says that it can be reached. The
-    /// others are `master_host` and `master_port`, `host` and `port`, `target_host` and `target_port`, `reply_address`,
-    /// and `REQUESTOR_INFO`. The receiver believes it only if the host is that of the connection or a configured one.
+    /// `master_address`, or one of its other spellings: the address at which the requester says that it can be reached.
+    /// The others are `master_host` and `master_port`, `host` and `port`, `target_host` and `target_port`,
+    /// `reply_address`, and `REQUESTOR_INFO`. The receiver trusts it only if the host is that of the connection or a
+    /// configured one.
     pub address: Option<Address>,
-    /// The port of the asker, if it says a port but no host.
+    /// The requester's port, if it sent a port but no host.
     pub port: Option<u16>,
-    /// `current_load`: pending jobs of the asker.
+    /// `current_load`: pending jobs of the requester.
     pub load: u64,
-    /// `capacity`: the asker is saturated when it has more pending jobs than this.
+    /// `capacity`: the requester is saturated when it has more pending jobs than this.
     pub capacity: u64,
-    /// `workers_needed`, `WORKERS_NEEDED`, `needed`: how many workers the asker wants. Default 1, at most
+    /// `workers_needed`, `WORKERS_NEEDED`, `needed`: how many workers the requester wants. Default 1, at most
     /// [`crate::MAX_WORKERS_NEEDED`].
     pub needed: u32,
-    /// The form of the request. In a received request, `None` means [`LoanForm::Envelope`]. A foreign worker that is
-    /// lent to the asker gets its order in the same form. In a request to send, `Some` selects the form. `None` then
-    /// means the form that the peer has used on the connection, else the one that was configured for it, else an
-    /// envelope.
+    /// The form of the request. In a received request, `None` means [`LoanForm::Envelope`]. A third-party worker that
+    /// is lent to the requester gets its move command in the same form. In an outgoing request, `Some` selects the
+    /// form, and `None` means the form that the peer has used on the connection, else the one configured for it, else
+    /// an envelope.
     pub dialect: Option<LoanForm>,
     /// Fields that only native masters send.
     pub native: Option<NativeLoanRequest>,
@@ -159,44 +165,44 @@ pub struct LoanRequest {
 /// Fields that a native master adds to `request_help`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NativeLoanRequest {
-    /// `SERVICES`: services that the pending jobs of the asker need, at most 256 names.
+    /// `SERVICES`: services that the pending jobs of the requester need, at most 256 names.
     pub services: Vec<ServiceName>,
-    /// `GROUP`: name of the asker's group.
+    /// `GROUP`: name of the requester's group.
     pub group: String,
 }
 
-/// The answer to a [`LoanRequest`]. Nobody answers it.
+/// The answer to a [`LoanRequest`]. It gets no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LoanAnswer {
-    /// `response_accepted`, `AVAILABLE`: the owner sends these workers. Fewer may arrive, and the borrower does not
-    /// wait for them.
+    /// `response_accepted`, `AVAILABLE`: the lender is sending these workers. Fewer may arrive, and the borrower does
+    /// not wait for them.
     Accepted {
-        /// `SERVER_UUID`, `master_id`: the master that answers, if it says so.
+        /// `SERVER_UUID` or `master_id`: the lender's id, if it sent one.
         master: Option<ServerId>,
-        /// `workers_offered`.
+        /// `workers_offered`: the number of workers offered.
         offered: u32,
         /// `worker_details`, `WORKERS_UUID`: the offered workers, at most [`crate::MAX_WORKERS_NEEDED`].
         workers: Vec<OfferedWorker>,
-        /// The form of a received answer: `Some(LoanForm::Older)` for `AVAILABLE`, `None` for an envelope. An owner
-        /// that says `AVAILABLE` expects a [`Release`] before its workers go home, and does not know [`Returned`]. An
-        /// answer to send always has the form of the request, so `None` is enough there.
+        /// The form of a received answer: `Some(LoanForm::Older)` for `AVAILABLE`, `None` for an envelope. A lender
+        /// that answers `AVAILABLE` expects a [`Release`] before its workers return, and does not understand
+        /// [`Returned`]. An outgoing answer always has the form of the request, so `None` is enough there.
         dialect: Option<LoanForm>,
     },
-    /// `response_rejected`, `UNAVAILABLE`: the owner sends no workers. A later request may succeed.
+    /// `response_rejected`, `UNAVAILABLE`: the lender sends no workers. A later request may succeed.
     Rejected {
-        /// `SERVER_UUID`, `master_id`: the master that answers, if it says so.
+        /// `SERVER_UUID` or `master_id`: the lender's id, if it sent one.
         master: Option<ServerId>,
         /// `reason`: `high_load`, `no_workers_available`, `refused`, or a sentence.
         reason: String,
     },
 }
 
-/// A worker that is offered.
+/// A worker offered in a loan answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct OfferedWorker {
-    /// `id`, `worker_uuid`.
+    /// The worker's id, sent as `id` or `worker_uuid`.
     pub worker: ServerId,
-    /// `address` of the worker, if it is said. Nothing depends on it.
+    /// `address` of the worker, if given. Nothing depends on it.
     pub address: Option<Address>,
     /// The terms of the loan. Only between native masters.
     pub terms: Option<OfferTerms>,
@@ -208,36 +214,36 @@ declare! {
     pub struct OfferTerms {
         /// `LOAN_ID`.
         pub loan_id: LoanId = "LOAN_ID",
-        /// `EPOCH` of the order that lends the worker.
+        /// `EPOCH` of the move command that lends the worker.
         pub epoch: Epoch = "EPOCH",
         /// `LEASE_MS`: how long the loan lasts, counted from this answer.
-        pub lease: Duration = "LEASE_MS" as Within<0, LEASE_MS>,
-        /// `AGREED`: whether the ledger of the owner's group has the loan. Without a majority the owner lends on its
-        /// own authority, and says false.
+        pub lease: Duration = "LEASE_MS" as InRange<0, MAX_LEASE_MS>,
+        /// `AGREED`: whether the loan is recorded in the ledger of the lender's group. Without a majority, the lender
+        /// lends on its own authority and sends false.
         pub agreed: bool = "AGREED",
     }
 }
 
-/// A master orders a worker to move to another master. Nobody answers. The worker obeys a native order if its epoch is
-/// higher than any that the worker has seen. It obeys a foreign order if that comes from its current master.
+/// A master's command to a worker to move to another master. It gets no reply. The worker obeys a native command if its
+/// epoch is higher than any seen before, and a third-party command if it comes from the worker's current master.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WorkerMove {
-    /// Whether the worker is lent or goes home. This selects the message.
+    /// Whether the worker is being lent or returned. This selects the message type.
     pub kind: MoveKind,
-    /// `new_master_address`, `SERVER_REDIRECT`; `original_master_address`, `SERVER_RETURN`: the address to go to.
-    /// `None` in an order to return means the worker's home.
+    /// `new_master_address`, `SERVER_REDIRECT`; `original_master_address`, `SERVER_RETURN`: the address to move to. In
+    /// a return command, `None` means the worker's home master.
     pub target: Option<Address>,
-    /// `new_master_id`, `original_master_id`, and `SERVER_ID` beside them: the master at that address, if it is known.
+    /// The id of the target master, if known: `new_master_id` or `original_master_id`, and also `SERVER_ID`.
     pub target_id: Option<ServerId>,
-    /// `new_master_name`.
+    /// `new_master_name`: the name of the target master.
     pub target_name: Option<String>,
-    /// The form of an order to a foreign worker. `None` means the form that the worker has used for loans on this
-    /// connection, else an envelope. The sender must choose, because ALIVE looks alike in all forms. A received
+    /// The form of a command to a third-party worker. `None` means the form that the worker has used for loans on this
+    /// connection, else an envelope. The sender must choose, because ALIVE looks the same in all forms. A received
     /// `REDIRECT` or `RETURN` has [`LoanForm::Older`].
     pub dialect: Option<LoanForm>,
-    /// Whether the worker sends a [`Registration`] to the new master before it asks for work, as programs of 2026/1
-    /// expect. An envelope from a foreign master implies it. A native master says it with `REGISTER`. An order to go
-    /// home never asks for it.
+    /// Whether the worker sends a [`Registration`] to the new master before it asks for work, as 2026/1 programs
+    /// expect. An envelope from a third-party master implies it, and a native master sets `REGISTER`. It is never set
+    /// in a return command.
     pub registers: bool,
     /// Fields that only native masters send.
     pub native: Option<NativeMove>,
@@ -246,29 +252,29 @@ pub struct WorkerMove {
 /// Why a worker moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MoveKind {
-    /// `command_redirect`, `REDIRECT`: the owner lends the worker, or the worker has a new owner.
+    /// `command_redirect`, `REDIRECT`: the worker is lent, or has a new home master.
     Redirect,
-    /// `command_release`, `RETURN`: the loan is over and the worker goes home.
+    /// `command_release`, `RETURN`: the loan has ended, and the worker returns to its home master.
     Return,
 }
 
 declare! {
-    /// Fields that a native master adds to an order to move.
+    /// Fields that a native master adds to a move command.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NativeMove {
         /// `OWNER`: the master to which the worker belongs from now on.
         pub owner: ServerId = "OWNER",
-        /// `EPOCH` of this order.
+        /// `EPOCH` of this move command.
         pub epoch: Epoch = "EPOCH",
         /// `LOAN_ID` of the loan that begins or ends.
         pub loan_id: Option<LoanId> = "LOAN_ID",
         /// `LEASE_MS`: how long the worker may stay with the new master, from now.
-        pub lease: Option<Duration> = "LEASE_MS" as Within<0, LEASE_MS>,
-        /// `STAY_MS`: longest stay with a foreign borrower, from now, whatever that borrower says. `None` if the
-        /// borrower is native.
-        pub stay: Option<Duration> = "STAY_MS" as Within<0, LEASE_MS>,
+        pub lease: Option<Duration> = "LEASE_MS" as InRange<0, MAX_LEASE_MS>,
+        /// `STAY_MS`: the maximum time that the worker may stay with a third-party borrower, regardless of that
+        /// borrower's commands. `None` if the borrower is native.
+        pub stay: Option<Duration> = "STAY_MS" as InRange<0, MAX_LEASE_MS>,
         /// `GRACE_MS`: how long the worker may continue its running jobs. `None` means until they are done.
-        pub grace: Option<Duration> = "GRACE_MS" as Within<0, LEASE_MS>,
+        pub grace: Option<Duration> = "GRACE_MS" as InRange<0, MAX_LEASE_MS>,
     }
 }
 
@@ -276,44 +282,44 @@ declare! {
 /// `ACK`, others a task or NO_TASK.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Registration {
-    /// `worker_id`, `worker_uuid`.
+    /// The worker's id, sent as `worker_id` or `worker_uuid`.
     pub worker: ServerId,
-    /// `original_master_address`: address of the worker's owner.
+    /// `original_master_address`: the lender's address.
     pub home: Option<Address>,
-    /// `original_master_id`: the worker's owner.
+    /// `original_master_id`: the lender's id.
     pub owner: Option<String>,
     /// `worker_address`: where the worker itself listens, for masters that connect to their workers.
     pub listens: Option<Address>,
-    /// Whether the worker waits for an `ACK`. It does if it says `worker_address` or `original_master_id`.
+    /// Whether the worker expects an `ACK`, which is implied by `worker_address` or `original_master_id`.
     pub wants_ack: bool,
 }
 
-/// `COMMAND_RELEASE`: a borrower that speaks 2025/2 gives workers back. The owner answers [`ReleaseAnswer`]. Only then
-/// does the borrower send the workers home.
+/// `COMMAND_RELEASE`: a 2025/2 borrower returns workers. It sends them back only once the lender has answered with
+/// [`ReleaseAnswer`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Release {
     /// `SERVER_UUID` of the borrower.
     pub master: Option<ServerId>,
-    /// `WORKERS_UUID`.
+    /// `WORKERS_UUID`: the workers being returned.
     pub workers: Vec<ServerId>,
 }
 
-/// `RELEASE_ACK`, `RELEASE_COMPLETED`: the owner answers a [`Release`]. Nobody answers.
+/// `RELEASE_ACK`, `RELEASE_COMPLETED`: the lender's answer to a [`Release`]. It gets no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReleaseAnswer {
-    /// `SERVER_UUID` of the owner.
+    /// `SERVER_UUID` of the lender.
     pub master: Option<ServerId>,
-    /// `WORKERS_UUID`.
+    /// `WORKERS_UUID`: the workers being returned.
     pub workers: Vec<ServerId>,
-    /// True for `RELEASE_COMPLETED`: the workers are home. False for `RELEASE_ACK`: the workers may come home.
+    /// True for `RELEASE_COMPLETED`: the workers have returned. False for `RELEASE_ACK`: the workers may be sent back.
     pub completed: bool,
 }
 
-/// `notify_worker_returned`: a borrower has sent a worker home. The owner answers `ACK` if the notice has a
-/// `request_id` or the borrower is native, and nothing otherwise. Only the arrival of the worker proves its return.
+/// `notify_worker_returned`: a borrower has sent a worker back. The lender answers `ACK` only if the message has a
+/// `request_id` or the borrower is native. Only the worker's arrival proves its return.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Returned {
-    /// `worker_id`, `worker_uuid`.
+    /// The worker's id, sent as `worker_id` or `worker_uuid`.
     pub worker: ServerId,
     /// `LOAN_ID`. Only between native masters.
     pub loan_id: Option<LoanId>,
@@ -323,29 +329,29 @@ declare! {
     /// `LOANS` with `ACTION`: a request between native masters. The receiver answers [`LoanDone`], or an error.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum LoanAction by "ACTION" of "RENEW, RECALL, RECORD or ADOPT" {
-        /// `RENEW`: a borrower asks the owner to extend loans. A loan that the answer does not list is over, and its
-        /// worker goes home.
+        /// `RENEW`: a borrower asks the lender to extend loans. A loan that the answer does not list has ended, and its
+        /// worker returns.
         Renew {
             /// `LOANS`: ids of the loans, at most [`crate::MAX_WORKERS_NEEDED`].
             loans: Vec<LoanId> = "LOANS" as LoanIds,
         } = "RENEW",
-        /// `RECALL`: the owner wants a worker back. The borrower passes the order on to the worker.
+        /// `RECALL`: the lender wants a worker back. The borrower forwards the command to the worker.
         Recall {
             /// `LOAN_ID`.
             loan_id: LoanId = "LOAN_ID",
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
-            /// `EPOCH` of the order.
+            /// `EPOCH` of the move command.
             epoch: Epoch = "EPOCH",
             /// `GRACE_MS`: how long the worker may continue its running jobs.
-            grace: Duration = "GRACE_MS" as Within<0, LEASE_MS>,
+            grace: Duration = "GRACE_MS" as InRange<0, MAX_LEASE_MS>,
         } = "RECALL",
         /// `RECORD`: a member asks its leader to write this record into the ledger.
         Record(record: LoanRecord) = "RECORD",
-        /// `ADOPT`: workers whose owner is gone have registered at a master. That master asks its leader to give them a
-        /// new owner, which the leader chooses.
+        /// `ADOPT`: workers whose home master is gone have registered at this master, which asks its leader to choose a
+        /// new home master for them.
         Adopt {
-            /// `SERVER_ID` of the master that asks.
+            /// `SERVER_ID` of the requesting master.
             master: ServerId = "SERVER_ID",
             /// `WORKERS`: objects with `WORKER_UUID`, `OWNER` and `GENERATION`, at most [`crate::MAX_ADOPTED`].
             workers: Vec<Orphan> = "WORKERS" as AtMost<MAX_ADOPTED>,
@@ -354,7 +360,7 @@ declare! {
 }
 
 declare! {
-    /// A worker whose owner is gone.
+    /// A worker whose home master is gone.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub struct Orphan {
         /// `WORKER_UUID`.
@@ -362,7 +368,7 @@ declare! {
         /// `OWNER`: the master to which the worker belonged.
         pub owner: ServerId = "OWNER",
         /// `GENERATION`: the highest generation that the worker has seen.
-        pub generation: u64 = "GENERATION" as Count,
+        pub generation: u64 = "GENERATION" as RaftNumber,
     }
 }
 
@@ -372,12 +378,12 @@ declare! {
     pub enum LoanRecord by "KIND" of "LEND or END" {
         /// `LEND`: the loan begins.
         Lend(lent: LentWorker) = "LEND",
-        /// `END`: the loan is over.
+        /// `END`: the loan has ended.
         End {
             /// `LOAN_ID`.
             loan_id: LoanId = "LOAN_ID",
-            /// `REASON`: one sentence.
-            reason: String = "REASON" as Sentence,
+            /// `REASON` why the loan ended.
+            reason: String = "REASON" as MessageText,
         } = "END",
     }
 }
@@ -390,18 +396,18 @@ declare! {
         pub loan_id: LoanId = "LOAN_ID",
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
-        /// `OWNER`.
+        /// `OWNER`: the lender.
         pub owner: ServerId = "OWNER",
-        /// `BORROWER`.
+        /// `BORROWER`: the borrower's id.
         pub borrower: ServerId = "BORROWER",
-        /// `EPOCH` of the order.
-        pub epoch: Epoch = "EPOCH" as Order,
-        /// `LEASE_MS`.
-        pub lease: Duration = "LEASE_MS" as Within<0, LEASE_MS>,
+        /// `EPOCH` of the move command.
+        pub epoch: Epoch = "EPOCH" as BoundedEpoch,
+        /// `LEASE_MS`: how long the loan lasts without a renewal.
+        pub lease: Duration = "LEASE_MS" as InRange<0, MAX_LEASE_MS>,
     }
 }
 
-/// `LOANS` / `OK` with `ACTION`: the answer to a [`LoanAction`]. Nobody answers.
+/// `LOANS` / `OK` with `ACTION`: the answer to a [`LoanAction`]. It gets no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LoanDone {
     /// `ACTION` of the request: `RENEW`, `RECALL`, `RECORD` or `ADOPT`.
@@ -415,20 +421,20 @@ pub struct LoanDone {
 impl Declared for LoanDone {
     const KEYS: &'static [&'static str] = &["ACTION", "INDEX", "RENEWED"];
 
-    fn read(parts: &Parts<'_>) -> Result<LoanDone, Fault> {
+    fn read(parts: &JsonParts<'_>) -> Result<LoanDone, FieldError> {
         Ok(LoanDone {
-            action: Plain::read(parts, "ACTION")?,
-            index: Count::read(parts, "INDEX")?,
+            action: PlainCodec::read(parts, "ACTION")?,
+            index: RaftNumber::read(parts, "INDEX")?,
             renewed: OrDefault::read(parts, "RENEWED")?,
         })
     }
 
-    fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
-        let object = Count::write(&self.index, "INDEX", object.text("ACTION", &self.action));
-        // The answer to a renewal lists what was renewed, even if that is nothing.
+    fn write<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
+        let object = RaftNumber::write(&self.index, "INDEX", object.text("ACTION", &self.action));
+        // The answer to `RENEW` always includes the list, even if it is empty.
         match self.renewed.is_empty() && self.action != "RENEW" {
             true => object,
-            false => object.list("RENEWED", MAX_LINE_BYTES - END_ROOM, &self.renewed, Value::write_json).0,
+            false => object.list("RENEWED", MAX_LINE_BYTES - END_RESERVE, &self.renewed, FieldValue::write_json).0,
         }
     }
 }
@@ -437,21 +443,20 @@ declare! {
     /// The answer to `LOANS`: at most [`crate::LOANS_PAGE`] loans, sorted by id.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct LoansAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// `LOCAL`: how many of the speaker's own workers are with the speaker.
+        /// `LOCAL`: the number of this master's own workers that are not lent out.
         pub local: u64 = "LOCAL",
-        /// `LENT`: how many of the speaker's own workers are with other masters.
+        /// `LENT`: the number of this master's own workers that are at other masters.
         pub lent: u64 = "LENT",
-        /// `BORROWED`: how many workers of other masters are with the speaker.
+        /// `BORROWED`: the number of other masters' workers that are at this master.
         pub borrowed: u64 = "BORROWED",
-        /// `ASKED`: one sentence that names the masters from which the speaker awaits an answer, or says why it does
-        /// not ask.
-        pub asks: String = "ASKED" as Sentence<SENTENCE>,
+        /// `ASKED`: which masters this node has outstanding loan requests to, or why it is not requesting workers.
+        pub asks: String = "ASKED" as MessageText<MAX_TEXT_BYTES>,
         /// `LOANS`.
-        pub loans: Vec<LoanView> = "LOANS" as Page,
+        pub loans: Vec<LoanView> = "LOANS" as PagedList,
         /// `MORE`: whether more loans follow. To get them, ask again with the last `LOAN_ID` as `AFTER`.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
@@ -464,35 +469,35 @@ declare! {
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
         /// `DIRECTION`: `OUT` if this master lends the worker, `IN` if it borrows it. `true` is `OUT`.
-        pub out: bool = "DIRECTION" as Direction,
+        pub out: bool = "DIRECTION" as LoanDirection,
         /// `PEER`: the other master, by its id or by the name that it gives itself.
-        pub peer: String = "PEER" as Sentence<SENTENCE>,
+        pub peer: String = "PEER" as MessageText<MAX_TEXT_BYTES>,
         /// `STATUS`.
         pub status: LoanState = "STATUS",
-        /// `EPOCH`. `None` if the other master is foreign.
+        /// `EPOCH`. `None` if the other master is third-party.
         pub epoch: Option<Epoch> = "EPOCH",
-        /// `LEASE_MS`: how much of the lease is left. `None` if the loan has no end date.
+        /// `LEASE_MS`: the remaining lease time. `None` if the loan does not expire.
         pub lease: Option<Duration> = "LEASE_MS",
-        /// `AGREED`: whether the ledger has the loan.
+        /// `AGREED`: whether the loan is recorded in the ledger.
         pub agreed: bool = "AGREED",
-        /// `AGE_MS`.
+        /// `AGE_MS`: the age of the loan.
         pub age: Duration = "AGE_MS" as OrDefault,
-        /// `DONE`: jobs that the worker has finished for the borrower. Always 0 for a loan `OUT`.
+        /// `DONE`: the number of jobs that the worker has finished for the borrower. Always 0 if `DIRECTION` is `OUT`.
         pub done: u64 = "DONE",
-        /// `REASON`: one sentence on why the loan has this status.
-        pub reason: String = "REASON" as Sentence<SENTENCE>,
+        /// `REASON` why the loan has this status.
+        pub reason: String = "REASON" as MessageText<MAX_TEXT_BYTES>,
     }
 }
 
 impl LoanView {
-    /// How the id of a loan of slots begins. A number of the master that lists it follows.
+    /// The prefix of a slot loan's id. It is followed by a number that the listing master assigns.
     #[doc(hidden)]
-    pub const OF_SLOTS: &str = "slots-";
+    pub const SLOT_LOAN_PREFIX: &str = "slots-";
 
-    /// Whether only slots are lent. Then the worker stays with its owner, and may have several loans at once.
+    /// Whether only slots are lent. The worker then stays with the lender, and may be part of several loans at once.
     #[doc(hidden)]
-    pub fn is_of_slots(&self) -> bool {
-        self.epoch.is_none() && self.loan_id.as_str().starts_with(LoanView::OF_SLOTS)
+    pub fn is_slot_loan(&self) -> bool {
+        self.epoch.is_none() && self.loan_id.as_str().starts_with(LoanView::SLOT_LOAN_PREFIX)
     }
 }
 
@@ -502,15 +507,15 @@ words! {
     pub enum LoanState of "PROPOSED, MOVING, ACTIVE, RECALLED, RETURNING or ENDED" {
         /// The loan is not in the ledger yet. `PROPOSED`.
         Proposed = "PROPOSED",
-        /// The worker has its order and has not arrived at the borrower yet. `MOVING`.
+        /// The worker has been told to move, and has not reached the borrower yet. `MOVING`.
         Moving = "MOVING",
         /// The worker works for the borrower. `ACTIVE`.
         Active = "ACTIVE",
-        /// The owner wants the worker back. `RECALLED`.
+        /// The lender wants the worker back. `RECALLED`.
         Recalled = "RECALLED",
-        /// The borrower has released the worker, which is not home yet. `RETURNING`.
+        /// The borrower has released the worker, which has not reached the lender yet. `RETURNING`.
         Returning = "RETURNING",
-        /// The loan is over. `ENDED`.
+        /// The loan has ended. `ENDED`.
         Ended = "ENDED",
     }
 }

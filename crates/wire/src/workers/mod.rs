@@ -1,9 +1,9 @@
-//! Messages about workers: their work, their services, their loans, and what operators order.
+//! Messages about workers: their assignments, services and loans, and operator commands.
 
 pub mod apps;
 pub(crate) mod control;
+pub mod credit;
 pub(crate) mod farm;
-pub mod favours;
 pub mod guests;
 pub mod inner_call;
 pub(crate) mod loan;

@@ -4,46 +4,48 @@ use std::time::Duration;
 
 use smol_str::SmolStr;
 
-use crate::declaration::codecs::{AtMost, Ignored, Method, Offers, Opaque, OrElse, Passed, Service, UpTo, ms};
+use crate::declaration::codecs::{
+    AtMost, IgnoredFields, InRangeOr, MethodField, OpaqueJson, ServiceField, ServiceList, UnboundedJson, UpTo, ms,
+};
 use crate::declaration::declare::{Sparse, declare, words};
 use crate::declaration::scan::all_bytes;
-use crate::names::small;
+use crate::names::inline_str;
 use crate::{DEFAULT_CALL, Json, MAX_CALL, MAX_DESCRIPTION, MAX_NAME_BYTES, MAX_VERSION, Role, ServerId, quote};
 
 /// The name of a service or of a method: 1 to 64 ASCII letters, digits, `_` and `-`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceName(SmolStr);
 
-/// The name of an app. It has the same form as that of a service.
+/// An app name, with the same syntax as a service name.
 pub type AppName = ServiceName;
 
-/// The name of a batch. It has the same form as that of a service.
+/// A batch name, with the same syntax as a service name.
 pub type BatchName = ServiceName;
 
-/// The name of a queue. It has the same form as that of a service.
+/// A queue name, with the same syntax as a service name.
 pub type QueueName = ServiceName;
 
-/// The name of a set of files. It has the same form as that of a service.
+/// The name of a file set, with the same syntax as a service name.
 pub type SetName = ServiceName;
 
 impl ServiceName {
-    /// Makes a name. `None` if `text` is not a valid one.
+    /// Returns `None` if `text` is not a valid name.
     #[inline]
     pub fn new(text: impl AsRef<str>) -> Option<ServiceName> {
         let text = text.as_ref();
         let fits = !text.is_empty()
             && text.len() <= MAX_NAME_BYTES
             && all_bytes(text, |byte| byte.is_ascii_alphanumeric() | (byte == b'_') | (byte == b'-'));
-        fits.then(|| ServiceName(small(text)))
+        fits.then(|| ServiceName(inline_str(text)))
     }
 
-    /// Any text in place of a name. It must never go on the wire as one.
+    /// Wraps any text without validation. The result must never be sent as a name.
     pub(crate) fn unchecked(text: &str) -> ServiceName {
-        ServiceName(small(text))
+        ServiceName(inline_str(text))
     }
 
-    /// The version and the description, if this is the entry of [`ServiceOffer::described`].
-    fn about(&self) -> Option<(&str, &str)> {
+    /// The version and description, if this is the pseudo-entry that [`ServiceOffer::described`] adds.
+    fn version_and_description(&self) -> Option<(&str, &str)> {
         self.0.split_once('\n')
     }
 
@@ -68,8 +70,8 @@ pub struct ServiceOffer {
     pub name: ServiceName,
     /// `METHODS`, at most 64. If empty, the service accepts any method.
     pub methods: Vec<ServiceName>,
-    /// `IDEMPOTENT`: methods that can safely run twice. A CALL of such a method is tried elsewhere if it gets lost.
-    /// [`ServiceOffer::described`] adds one entry, which is not a valid name and so equals no method.
+    /// `IDEMPOTENT`: methods that can safely run twice, so that a lost CALL is retried elsewhere.
+    /// [`ServiceOffer::described`] adds a pseudo-entry, which is not a valid name and so matches no method.
     pub idempotent: Vec<ServiceName>,
 }
 
@@ -79,12 +81,12 @@ impl ServiceOffer {
         self.methods.is_empty() || self.methods.contains(method)
     }
 
-    /// Sets `VERSION` and `DESCRIPTION`, which lists of services show to people. They are cut to 32 and 200 characters,
-    /// and lose their control characters. An empty text means none.
+    /// Sets the `VERSION` and `DESCRIPTION` shown in service listings. They are truncated to 32 and 200 characters, and
+    /// stripped of control characters. An empty string means none.
     #[must_use]
     pub fn described(mut self, version: &str, description: &str) -> ServiceOffer {
-        // Programs write this struct as a literal, so it cannot get further fields.
-        self.idempotent.retain(|name| name.about().is_none());
+        // Library users build this struct with a literal, so it cannot gain fields.
+        self.idempotent.retain(|name| name.version_and_description().is_none());
         let about = format!("{}\n{}", quote(version, MAX_VERSION), quote(description, MAX_DESCRIPTION));
         self.idempotent.extend((about != "\n").then(|| ServiceName::unchecked(&about)));
         self
@@ -92,36 +94,36 @@ impl ServiceOffer {
 
     /// `VERSION`, if the service has one.
     pub fn version(&self) -> Option<&str> {
-        Some(self.idempotent.iter().find_map(ServiceName::about)?.0).filter(|text| !text.is_empty())
+        Some(self.idempotent.iter().find_map(ServiceName::version_and_description)?.0).filter(|text| !text.is_empty())
     }
 
     /// `DESCRIPTION`, if the service has one.
     pub fn description(&self) -> Option<&str> {
-        Some(self.idempotent.iter().find_map(ServiceName::about)?.1).filter(|text| !text.is_empty())
+        Some(self.idempotent.iter().find_map(ServiceName::version_and_description)?.1).filter(|text| !text.is_empty())
     }
 
-    /// The methods in `idempotent`.
+    /// The methods in `idempotent`, without the pseudo-entry for the version and description.
     pub(crate) fn idempotent_methods(&self) -> impl Iterator<Item = &ServiceName> {
-        self.idempotent.iter().filter(|name| name.about().is_none())
+        self.idempotent.iter().filter(|name| name.version_and_description().is_none())
     }
 }
 
 declare! {
-    /// `CALL` with `SERVICE`: do this now and answer with the result.
+    /// `CALL` with `SERVICE`: invokes a method immediately, and answers with its result.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Call {
         /// `SERVICE`.
-        pub service: ServiceName = "SERVICE" as Service,
+        pub service: ServiceName = "SERVICE" as ServiceField,
         /// `METHOD`. Default `run`.
-        pub method: ServiceName = "METHOD" as Method,
+        pub method: ServiceName = "METHOD" as MethodField,
         /// `PARAMS`: any JSON value. Default `null`.
-        pub params: Json = "PARAMS" as Opaque,
-        /// `TIMEOUT_MS`: how long the asker waits for the result. Default 30 s, at most 1 h.
-        pub timeout: Duration = "TIMEOUT_MS" as OrElse<1, { ms(MAX_CALL) }, { ms(DEFAULT_CALL) }>,
-        /// `HOPS`: how many redirects and nodes the call has passed. At 3, a node must serve the call or fail.
+        pub params: Json = "PARAMS" as OpaqueJson,
+        /// `TIMEOUT_MS`: how long the requester waits for the result. Default 30 s, at most 1 h.
+        pub timeout: Duration = "TIMEOUT_MS" as InRangeOr<1, { ms(MAX_CALL) }, { ms(DEFAULT_CALL) }>,
+        /// `HOPS`: how often the call has been redirected or forwarded. At 3, a node must serve the call or fail.
         pub hops: u32 = "HOPS" as UpTo<{ u32::MAX as u64 }>,
-        /// One sentence for the answer that names unknown fields of the request. `None` if it had none. Not sent on.
-        pub ignored: Option<String> = "" as Ignored<Call>,
+        /// A warning about unknown fields in the request, to include in the answer. It is not forwarded.
+        pub ignored: Option<String> = "" as IgnoredFields<Call>,
     }
 }
 
@@ -133,8 +135,8 @@ declare! {
         pub served_by: ServerId = "SERVED_BY",
         /// `REASON`: names fields of the request that were ignored. Left out if there were none.
         pub reason: Option<String> = "REASON",
-        /// `RESULT`.
-        pub result: Json = "RESULT" as Passed,
+        /// `RESULT` of the call.
+        pub result: Json = "RESULT" as UnboundedJson,
     }
 }
 
@@ -143,19 +145,19 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Broadcast {
         /// `SERVICE`.
-        pub service: ServiceName = "SERVICE" as Service,
+        pub service: ServiceName = "SERVICE" as ServiceField,
         /// `METHOD`. Default `run`.
-        pub method: ServiceName = "METHOD" as Method,
+        pub method: ServiceName = "METHOD" as MethodField,
         /// `PARAMS`: any JSON value. Default `null`.
-        pub params: Json = "PARAMS" as Opaque,
-        /// `TIMEOUT_MS`: how long the asker waits for the results. Default 30 s, at most 1 h.
-        pub timeout: Duration = "TIMEOUT_MS" as OrElse<1, { ms(MAX_CALL) }, { ms(DEFAULT_CALL) }>,
+        pub params: Json = "PARAMS" as OpaqueJson,
+        /// `TIMEOUT_MS`: how long the requester waits for the results. Default 30 s, at most 1 h.
+        pub timeout: Duration = "TIMEOUT_MS" as InRangeOr<1, { ms(MAX_CALL) }, { ms(DEFAULT_CALL) }>,
         /// `ROLE`: call only nodes with this role. Default: all.
         pub role: Option<Role> = "ROLE",
         /// `LOCAL`: call only the receiver and its workers, not its peers. Default false.
         pub local: bool = "LOCAL" as Sparse,
-        /// One sentence for the answer that names unknown fields of the request. `None` if it had none. Not sent on.
-        pub ignored: Option<String> = "" as Ignored<Broadcast>,
+        /// A warning about unknown fields in the request, to include in the answer. It is not forwarded.
+        pub ignored: Option<String> = "" as IgnoredFields<Broadcast>,
     }
 
     /// The answer to `BROADCAST`.
@@ -175,14 +177,14 @@ declare! {
         /// `SERVER_ID` of the node.
         pub server_id: ServerId = "SERVER_ID",
         /// `RESULT` of the call.
-        pub result: Option<Json> = "RESULT" as Passed,
-        /// `ERROR`: why there is no result, in one sentence.
+        pub result: Option<Json> = "RESULT" as UnboundedJson,
+        /// `ERROR`: why the call failed on this node.
         pub error: Option<String> = "ERROR",
     }
 }
 
 impl Broadcast {
-    /// The call that each node gets.
+    /// Builds the call to send to each node.
     #[doc(hidden)]
     pub fn call(&self) -> Call {
         let Broadcast { service, method, params, timeout, .. } = self.clone();
@@ -196,12 +198,12 @@ declare! {
     pub struct Instance {
         /// `SERVER_ID`.
         pub server_id: ServerId = "SERVER_ID",
-        /// `NAME`: a name for people.
+        /// `NAME`: a human-readable name.
         pub name: String = "NAME",
-        /// `WHERE`: whether it is this node, a worker or a peer.
+        /// `WHERE`: whether the provider is this node, a worker or a peer.
         pub place: Place = "WHERE",
         /// `SERVICES`.
-        pub services: Vec<ServiceOffer> = "SERVICES" as Offers,
+        pub services: Vec<ServiceOffer> = "SERVICES" as ServiceList,
     }
 }
 

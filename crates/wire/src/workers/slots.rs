@@ -10,102 +10,103 @@
 //!      │ <──────────────────── ENDED │ <──────────────────── STATUS │
 //! ```
 //!
-//! A connection serves one direction of lending, whichever side has opened it. No message is answered in turn.
+//! A connection serves one direction of lending, whichever side opened it. The messages are one-way, not requests with
+//! answers.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::cause::Cause;
-use crate::declaration::codecs::Opaque;
-use crate::declaration::declare::{Flat, Name, OrDefault, Sentence, Sparse, Value, declare, words};
+use crate::declaration::codecs::OpaqueJson;
+use crate::declaration::declare::{FieldValue, Flat, MessageText, NodeName, OrDefault, Sparse, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
-use crate::needs::Nested;
+use crate::needs::NestedNeeds;
 use crate::{Attempt, JobOrder, JobOutput, Json, Needs, OutputTaken, ServerId, ServiceName};
 
-/// Most methods in one `WANT`. With the longest names and the lists below, the line still fits.
-pub const MAX_WANTS: usize = 128;
+/// Maximum number of methods in one `WANT`. With the longest names and the lists below, the line still fits.
+pub const MAX_SLOT_REQUESTS: usize = 128;
 
-/// Most entries with `NEEDS` in `WANTS` of one `WANT`, and in its `UNUSED`.
+/// Maximum number of entries with `NEEDS` in `WANTS` of one `WANT`, and in its `UNUSED`.
 pub const MAX_WITH_NEEDS: usize = 10;
 
-/// Most workers in all `EXCEPT` lists of one `WANT` together.
+/// Maximum number of workers in all `EXCEPT` lists of one `WANT` together.
 pub const MAX_EXCEPTED: usize = 128;
 
-/// Most workers in `UNUSED` of one `WANT`.
+/// Maximum number of workers in `UNUSED` of one `WANT`.
 pub const MAX_UNUSED: usize = 64;
 
-/// Most `METHODS` in an `ENDED`, so that they fit beside the longest result.
-pub const MAX_OFFERED_AGAIN: usize = 4;
+/// Maximum number of `METHODS` in an `ENDED`, so that they fit beside the longest result.
+pub const MAX_REOFFERED_METHODS: usize = 4;
 
-/// A worker offers this method of `system` if it can exchange files with another master than its own. Only the slots
-/// of such workers are lent.
-pub const FEATURES: &str = "features";
+/// The `system` method with which a worker advertises that it can exchange files with masters other than its own. Only
+/// such workers' slots are lent.
+pub const FEATURES_METHOD: &str = "features";
 
-/// The method of `shell` under which a lender gives its worker the command of a confined neighbour. A worker that cannot
-/// confine it lacks this method, whereas it would ignore a new field.
-pub const GUEST: &str = "guest";
+/// The `shell` method under which a lender gives its worker a neighbour's sandboxed command. A worker that cannot
+/// sandbox lacks this method, whereas it would silently ignore a new field.
+pub const GUEST_METHOD: &str = "guest";
 
-/// The same for a member of a circle. The command is confined without what the owner has granted to other neighbours.
-/// A worker that trusts the circle runs it as [`GUEST`] instead.
-pub const CIRCLE: &str = "circle";
+/// The `shell` method for a command from a member of a circle. It is sandboxed without the access that the owner has
+/// granted to other neighbours. A worker that trusts the circle runs it as [`GUEST_METHOD`] instead.
+pub const CIRCLE_METHOD: &str = "circle";
 
-/// Whether the members of any circle may use a service: it is built in, and no program of the owner can have its name.
+/// Whether members of any circle may use a service. This holds for built-in services whose names the owner's programs
+/// cannot take.
 pub fn is_open_to_circles(service: &str) -> bool {
     matches!(service, "shell" | "system" | "sleep" | "query" | "primes")
 }
 
-/// How the `DETAIL` of such a command ends if it has failed.
-pub const RAN_CONFINED: &str = "; it ran confined";
+/// The suffix of the `DETAIL` of a sandboxed command that failed.
+pub const RAN_SANDBOXED: &str = "; it ran confined";
 
-/// The member of a guest's result that says why the sandbox may have changed it. Its master reruns the job if it can.
-pub const DOUBT: &str = "SANDBOX_DOUBT";
+/// The key in a guest's result that explains how the sandbox may have affected it. The job's master reruns the job if
+/// it can.
+pub const SANDBOX_VIOLATION: &str = "SANDBOX_DOUBT";
 
-/// The method of `shell` for speculative attempts: confined, without a network, and at the usual priority. A worker has
-/// it only if its [`GUEST`] commands are confined and have no network either.
-pub const ISOLATED: &str = "isolated";
+/// The method of `shell` for speculative attempts: sandboxed, without a network, and at the usual priority. A worker
+/// has it only if its [`GUEST_METHOD`] commands are sandboxed and have no network either.
+pub const ISOLATED_METHOD: &str = "isolated";
 
-/// [`ISOLATED`] as a name.
+/// [`ISOLATED_METHOD`] as a name.
 pub fn isolated_method() -> ServiceName {
-    ServiceName::new(ISOLATED).expect("a name of letters")
+    ServiceName::new(ISOLATED_METHOD).expect("a name of letters")
 }
 
-/// The number of a speculative attempt is that of the attempt which it races, plus a multiple of this.
+/// A speculative attempt has the number of the attempt that it races, plus a multiple of this step.
 pub const SPECULATIVE_STEP: u32 = 1_000_000;
 
-/// How the failure of a job begins if its worker cannot exchange its files with the borrower.
+/// The prefix of a job's failure message when its worker cannot exchange files with the borrower.
 pub const FILES_OUT_OF_REACH: &str = "the worker cannot exchange files with the master of the job";
 
-/// How the `DETAIL` of a job begins that its lender has stopped for a job of its own.
+/// The prefix of the `DETAIL` of a job that the lender preempted for one of its own.
 pub const RECALLED: &str = "it was stopped for a job of the owner";
 
-/// The most bytes of a sentence in these messages.
+/// The maximum length of a reason text in these messages, in bytes.
 const REASON_BYTES: usize = 2048;
 
 /// A method of a service. On the wire it is `"service.method"`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Method {
-    /// The service.
+pub struct QualifiedMethod {
     pub service: ServiceName,
-    /// Its method.
     pub method: ServiceName,
 }
 
-impl fmt::Display for Method {
+impl fmt::Display for QualifiedMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.service, self.method)
     }
 }
 
-impl Value for Method {
+impl FieldValue for QualifiedMethod {
     const FORM: &'static str = "a string \"service.method\"";
     const SCHEMA: Schema = Schema::Text(r"^[A-Za-z0-9_-]{1,64}\.[A-Za-z0-9_-]{1,64}$", "sleep.run");
 
-    fn read_json(json: &str) -> Option<Method> {
+    fn read_json(json: &str) -> Option<QualifiedMethod> {
         let text = string(json)?;
         let (service, method) = text.split_once('.')?;
-        Some(Method { service: ServiceName::new(service)?, method: ServiceName::new(method)? })
+        Some(QualifiedMethod { service: ServiceName::new(service)?, method: ServiceName::new(method)? })
     }
 
     fn write_json(&self, out: &mut Vec<u8>) {
@@ -114,52 +115,53 @@ impl Value for Method {
 }
 
 words! {
-    /// What a master does on a connection.
+    /// A master's role on a lending connection.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-    pub enum Side of "BORROWER or LENDER" {
-        /// It has the jobs.
+    pub enum LoanSide of "BORROWER or LENDER" {
+        /// The master has the jobs.
         Borrower = "BORROWER",
-        /// It owns the workers.
+        /// The master has the workers.
         Lender = "LENDER",
     }
 
     /// How an attempt on a lent slot has ended.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-    pub enum Ending of "OK, NOK, LOST, RETURNED or UNFIT" {
-        /// It has succeeded.
+    pub enum GuestOutcome of "OK, NOK, LOST, RETURNED or UNFIT" {
+        /// The attempt succeeded.
         Ok = "OK",
-        /// It has failed.
+        /// The attempt failed.
         Nok = "NOK",
-        /// Its worker is lost. The attempt counts. With `RETRY`, the worker ran other jobs too, so it is not the last.
+        /// The worker was lost. The attempt counts. With `RETRY`, the worker was also running other jobs, so this is
+        /// never the job's last attempt.
         Lost = "LOST",
-        /// The lender has stopped it, or could not start it. The attempt does not count.
+        /// The lender stopped the attempt, or could not start it. The attempt does not count.
         Returned = "RETURNED",
         /// The worker lacks what the job needs. The attempt does not count, and the worker gets no more such jobs.
         Unfit = "UNFIT",
     }
 }
 
-impl KeptGuest {
-    /// It as JSON.
+impl StoredGuest {
+    /// Serialises the record as JSON.
     pub fn to_text(&self) -> String {
         let mut out = Vec::new();
         self.write_json(&mut out);
         String::from_utf8_lossy(&out).into_owned()
     }
 
-    /// The inverse of [`KeptGuest::to_text`].
-    pub fn parse(text: &str) -> Option<KeptGuest> {
-        KeptGuest::read_json(text)
+    /// The inverse of [`StoredGuest::to_text`].
+    pub fn parse(text: &str) -> Option<StoredGuest> {
+        StoredGuest::read_json(text)
     }
 }
 
-impl Side {
-    /// The side of the partner.
+impl LoanSide {
+    /// The role of the master at the other end.
     #[must_use]
-    pub const fn opposite(self) -> Side {
+    pub const fn opposite(self) -> LoanSide {
         match self {
-            Side::Borrower => Side::Lender,
-            Side::Lender => Side::Borrower,
+            LoanSide::Borrower => LoanSide::Lender,
+            LoanSide::Lender => LoanSide::Borrower,
         }
     }
 }
@@ -168,186 +170,192 @@ declare! {
     /// `SLOTS`: a message between two masters about lent slots.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum SlotMessage by "ACTION" of "HELLO, WANT, RUN, STOP, TAKEN, OFFER, HOLD, OUTPUT or ENDED" {
-        /// The first message of each side.
-        Hello(hello: Hello) = "HELLO",
-        /// The borrower says which jobs wait. It also sends this as a sign of life.
+        /// The handshake, which each side sends first.
+        Hello(hello: SlotHello) = "HELLO",
+        /// The borrower requests slots for its waiting jobs. This message also serves as its keepalive.
         Want {
-            /// `WANTS`: all that it wants. This replaces the last list.
-            wants: Vec<Want> = "WANTS" as OrDefault,
-            /// `UNUSED`: offered slots for which it has no job.
-            unused: Vec<Unused> = "UNUSED" as Sparse,
-            /// `RECEIVED`: how many `ENDED` of this connection it has stored.
+            /// `WANTS`: all of the borrower's slot requests. The list replaces the previous one.
+            wants: Vec<SlotRequest> = "WANTS" as OrDefault,
+            /// `UNUSED`: offered slots for which the borrower has no job.
+            unused: Vec<UnusedSlots> = "UNUSED" as Sparse,
+            /// `RECEIVED`: the number of `ENDED` messages on this connection that the borrower has stored.
             received: u64 = "RECEIVED" as Sparse,
         } = "WANT",
-        /// The borrower uses an offered slot. It then wants one slot fewer for that method.
+        /// The borrower starts a job on an offered slot. Its request for that method then shrinks by one slot.
         Run {
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
             /// `RECEIVED`, as in `WANT`.
             received: u64 = "RECEIVED" as Sparse,
-            /// `ALONE`: the job starts when its worker runs nothing else, and nothing starts beside it.
+            /// `ALONE`: the job must run alone on its worker.
             is_alone: bool = "ALONE" as Sparse,
             /// `NEEDS` for which the slot was offered.
-            needs: Needs = "NEEDS" as Nested,
-            /// `USER` who has submitted the job. Only a neighbour, or a master of the same lab, is told.
+            needs: Needs = "NEEDS" as NestedNeeds,
+            /// `USER` who submitted the job. Sent only to a neighbour or to a master of the same lab.
             user: Option<String> = "USER",
-            /// The fields of `JOB`.
+            /// The assignment, with the same fields as `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",
-        /// The borrower no longer wants an attempt.
+        /// The borrower cancels an attempt.
         Stop {
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
-            /// `JOB_ID` and `ATTEMPT`.
+            /// The attempt to stop.
             attempt: Attempt = "" as Flat,
-            /// `REASON`: one sentence.
-            reason: String = "REASON" as Sentence<REASON_BYTES>,
+            /// `REASON` for stopping the attempt.
+            reason: String = "REASON" as MessageText<REASON_BYTES>,
         } = "STOP",
-        /// The borrower confirms output.
+        /// The borrower acknowledges a job's output.
         Taken(taken: OutputTaken) = "TAKEN",
         /// The borrower raises the limits of an attempt, if the lender has offered that in its `HELLO`.
-        Raise(limits: crate::schedule::Limits) = "RAISE",
-        /// The lender offers slots. It also sends this as a sign of life.
+        Raise(limits: crate::schedule::AttemptLimits) = "RAISE",
+        /// The lender offers slots. This message also serves as its keepalive.
         Offer {
             /// `WORKERS` with free slots.
-            workers: Vec<Offered> = "WORKERS" as OrDefault,
-            /// `WHOLE`: it has workers that it lends only whole, to a master that sends `request_help`.
+            workers: Vec<OfferedSlots> = "WORKERS" as OrDefault,
+            /// `WHOLE`: the lender has workers that it lends only whole, to a master that sends `request_help`.
             whole: bool = "WHOLE" as Sparse,
-            /// `REFUSAL`: why it lends no slots to this borrower, or not for all jobs, with a clause for each reason.
-            refusal: Option<String> = "REFUSAL" as Sentence<REASON_BYTES>,
-            /// `REFUSALS`: these clauses one by one. Only without `WORKERS`, and not from earlier releases.
-            refusals: Vec<Refusal> = "REFUSALS" as Sparse,
+            /// `REFUSAL`: why the lender has no slots for this borrower or for some of its jobs, with one clause per
+            /// reason.
+            refusal: Option<String> = "REFUSAL" as MessageText<REASON_BYTES>,
+            /// `REFUSALS`: the clauses of `REFUSAL` in structured form. Sent only without `WORKERS`, and not by earlier
+            /// releases.
+            refusals: Vec<SlotRefusal> = "REFUSALS" as Sparse,
         } = "OFFER",
-        /// The lender has this attempt from an earlier connection. All `HOLD` come before the first `OFFER`.
+        /// The lender reports an attempt that it still holds from an earlier connection. All `HOLD` messages precede
+        /// the first `OFFER`.
         Hold {
             /// `WORKER_UUID`.
             worker: ServerId = "WORKER_UUID",
             /// `NAME` of the worker.
-            name: String = "NAME" as Name,
+            name: String = "NAME" as NodeName,
             /// `JOB_ID` and `ATTEMPT`.
             attempt: Attempt = "" as Flat,
         } = "HOLD",
-        /// The lender passes on what a job has printed.
+        /// The lender forwards a job's output.
         Output(output: JobOutput) = "OUTPUT",
-        /// The lender passes on what a job has printed so far, if the borrower has asked for that in its `HELLO`.
-        Progress(progress: crate::Progress) = "PROGRESS",
+        /// The lender forwards a job's progress report, if the borrower requested them in its `HELLO`.
+        Progress(progress: crate::AttemptProgress) = "PROGRESS",
         /// The lender reports the end of an attempt.
-        Ended(ended: Ended) = "ENDED",
+        Ended(ended: GuestEnded) = "ENDED",
     }
 }
 
 declare! {
-    /// `SLOTS` `HELLO`.
+    /// `SLOTS` `HELLO`: a master's identity and capabilities, sent first on a lending connection.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Hello {
-        /// `SERVER_ID` of the speaker.
+    pub struct SlotHello {
+        /// `SERVER_ID` of the sender.
         pub server_id: ServerId = "SERVER_ID",
-        /// `NAME` of the speaker.
-        pub name: String = "NAME" as Name,
-        /// `PORT` on which the speaker serves the files of its jobs.
+        /// `NAME` of the sender.
+        pub name: String = "NAME" as NodeName,
+        /// `PORT` on which the sender serves the files of its jobs.
         pub port: u32 = "PORT",
-        /// `TIMEOUT_MS`: after this much silence the speaker closes a connection on which slots are in use.
+        /// `TIMEOUT_MS`: after this long without a message, the sender closes a connection on which slots are in use.
         pub timeout: Duration = "TIMEOUT_MS",
-        /// `SIDE` of the speaker on this connection.
-        pub side: Side = "SIDE",
-        /// `OPEN`: whether anybody on other machines can submit jobs to the speaker.
+        /// `SIDE` of the sender on this connection.
+        pub side: LoanSide = "SIDE",
+        /// `OPEN`: whether anybody on other machines can submit jobs to the sender.
         pub open: bool = "OPEN" as Sparse,
-        /// `PROGRESS`: whether the speaker understands the message of that name.
-        pub takes_progress: bool = "PROGRESS" as Sparse,
-        /// `STARVED`: whether the speaker wants to know which of its jobs get almost no CPU.
-        pub takes_starved: bool = "STARVED" as Sparse,
-        /// `RAISE`: whether the speaker understands the message of that name.
-        pub takes_raise: bool = "RAISE" as Sparse,
-        /// `NEEDS`: whether the speaker understands the fields of that name.
-        pub takes_needs: bool = "NEEDS" as Sparse,
-        /// `QUIET`: the speaker needs no frequent signs of life from this neighbour while no slot is in use.
+        /// `PROGRESS`: whether the sender understands the message of that name.
+        pub accepts_progress: bool = "PROGRESS" as Sparse,
+        /// `STARVED`: whether the sender wants to know which of its jobs get almost no CPU.
+        pub accepts_starved: bool = "STARVED" as Sparse,
+        /// `RAISE`: whether the sender understands the message of that name.
+        pub accepts_raise: bool = "RAISE" as Sparse,
+        /// `NEEDS`: whether the sender understands the fields of that name.
+        pub accepts_needs: bool = "NEEDS" as Sparse,
+        /// `QUIET`: the sender needs no frequent keepalives from this neighbour while no slot is in use.
         pub is_quiet: bool = "QUIET" as Sparse,
-        /// `FILES`: the lender passes files on. A borrower that has opened the connection opens links for them with
-        /// this pass.
+        /// `FILES`: set if the lender relays files. A borrower that opened the connection uses this transfer token to
+        /// open file links.
         pub files: Option<String> = "FILES",
     }
 
-    /// The jobs of one method that wait at the borrower.
+    /// A borrower's request for slots, for its waiting jobs of one method.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Want {
-        /// `METHOD`.
-        pub method: Method = "METHOD",
-        /// `COUNT`: how many slots they can use.
+    pub struct SlotRequest {
+        /// `METHOD` of the waiting jobs.
+        pub method: QualifiedMethod = "METHOD",
+        /// `COUNT`: the number of slots that the jobs can use.
         pub count: u64 = "COUNT",
-        /// `EXCEPT`: workers that must not be offered for them.
+        /// `EXCEPT`: workers that must not be offered for these jobs.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
-        /// `HAS_HOME`: workers of the borrower can run them too, so they are not to wait for a busy core.
-        pub has_home: bool = "HAS_HOME" as Sparse,
-        /// `NEEDS` of each job. `COUNT` then counts jobs.
-        pub needs: Needs = "NEEDS" as Nested,
-        /// `PERSON` with the fewest slots among those whose jobs these are. Only a master of the same lab is told.
-        pub person: Option<Standing> = "PERSON",
-        /// `RUNNING`: with `PERSON`, how many jobs the borrower had at this lender when it counted.
+        /// `HAS_HOME`: the borrower's own workers can also run these jobs, so they should not wait for a busy core at
+        /// the lender.
+        pub can_run_locally: bool = "HAS_HOME" as Sparse,
+        /// `NEEDS`: each job's resource requirements. If present, `COUNT` is a number of jobs rather than slots.
+        pub needs: Needs = "NEEDS" as NestedNeeds,
+        /// `PERSON`: of the users who own these jobs, the one with the fewest slots. Sent only to a master of the same
+        /// lab.
+        pub next_user: Option<UserShare> = "PERSON",
+        /// `RUNNING`: with `PERSON`, the number of jobs that the borrower had at this lender when it counted the user's
+        /// slots.
         pub running: u32 = "RUNNING" as Sparse,
     }
 
-    /// How much of a lab a person has whose jobs wait.
+    /// The current share of a lab that is held by a user with waiting jobs.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Standing {
+    pub struct UserShare {
         /// `USER`.
         pub user: String = "USER",
-        /// `SLOTS` that the person's running jobs take.
+        /// `SLOTS` that the user's running jobs take.
         pub slots: u32 = "SLOTS",
         /// `WEIGHT` of the queue in which the jobs wait: 1 to 100.
         pub weight: u32 = "WEIGHT",
     }
 
-    /// Why a lender gives no slots for some jobs.
+    /// The reason why a lender refuses slots for some jobs.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-    pub struct Refusal {
-        /// `CAUSE`.
+    pub struct SlotRefusal {
+        /// `CAUSE`: the machine-readable code for the refusal.
         pub cause: Cause = "CAUSE",
-        /// `METHOD` of these jobs. Left out if all jobs are meant.
-        pub method: Option<Method> = "METHOD",
-        /// `NEEDS` of these jobs.
-        pub needs: Needs = "NEEDS" as Nested,
-        /// `DETAIL`: a sentence without its subject.
-        pub detail: String = "DETAIL" as Sentence<1024>,
-        /// `HAS`: what its workers have in place of the software that these jobs need.
-        pub has: Option<String> = "HAS" as Sentence<256>,
+        /// `METHOD` of the refused jobs. Omitted if the refusal applies to all jobs.
+        pub method: Option<QualifiedMethod> = "METHOD",
+        /// `NEEDS` of the refused jobs.
+        pub needs: Needs = "NEEDS" as NestedNeeds,
+        /// `DETAIL`: the reason, as a sentence without its subject (the lender).
+        pub detail: String = "DETAIL" as MessageText<1024>,
+        /// `HAS`: the software that the lender's workers have instead of what the jobs need.
+        pub has: Option<String> = "HAS" as MessageText<256>,
     }
 
     /// Free slots of one worker.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Offered {
+    pub struct OfferedSlots {
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
         /// `NAME` of the worker.
-        pub name: String = "NAME" as Name,
+        pub name: String = "NAME" as NodeName,
         /// `COUNT` of the slots.
         pub count: u32 = "COUNT",
-        /// `METHODS`: those of the wanted methods that it may run.
-        pub methods: Vec<Method> = "METHODS",
-        /// `ISOLATED`: commands run there confined and without a network.
+        /// `METHODS`: the requested methods that the worker may run.
+        pub methods: Vec<QualifiedMethod> = "METHODS",
+        /// `ISOLATED`: commands run on this worker in a sandbox without network access.
         pub is_isolated: bool = "ISOLATED" as Sparse,
-        /// `PYTHON`: the version that this borrower's commands get there as `python3`.
-        pub python: Option<String> = "PYTHON" as Name,
-        /// `TIME`: how long the worker still runs jobs, if it has an end.
+        /// `PYTHON`: the version that `python3` runs for this borrower's commands on the worker.
+        pub python: Option<String> = "PYTHON" as NodeName,
+        /// `TIME`: the worker's remaining time for jobs, if it has a time limit.
         pub time: Option<crate::time_left::TimeLeft> = "TIME",
-        /// `NEEDS`: the offer is only for jobs with exactly these. `COUNT` then counts jobs.
-        pub needs: Needs = "NEEDS" as Nested,
+        /// `NEEDS`: the offer is only for jobs with exactly these needs. `COUNT` then counts jobs.
+        pub needs: Needs = "NEEDS" as NestedNeeds,
     }
 
-    /// Offered slots that go back at once.
+    /// Offered slots that the borrower returns immediately.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Unused {
+    pub struct UnusedSlots {
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
         /// `COUNT` of the slots.
         pub count: u32 = "COUNT",
         /// `NEEDS`, as in the offer.
-        pub needs: Needs = "NEEDS" as Nested,
+        pub needs: Needs = "NEEDS" as NestedNeeds,
     }
 
-    /// A guest job, as its lender stores it during an orderly restart. It is never sent.
+    /// A guest job, as its lender persists it across a graceful restart. It is never sent.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct KeptGuest {
-        /// `BORROWER`: its id, which for a neighbour begins with the name of its grant.
+    pub struct StoredGuest {
+        /// `BORROWER`: the borrower's id. For a neighbour, it starts with the name of the neighbour's grant.
         pub borrower: ServerId = "BORROWER",
         /// `BORROWER_NAME`.
         pub borrower_name: String = "BORROWER_NAME",
@@ -360,45 +368,45 @@ declare! {
         /// `JOB_ID` and `ATTEMPT`.
         pub attempt: Attempt = "" as Flat,
         /// `NEEDS` of the job.
-        pub needs: Needs = "NEEDS" as Nested,
-        /// `COMMAND`: whether its service is `shell`.
+        pub needs: Needs = "NEEDS" as NestedNeeds,
+        /// `COMMAND`: whether the job's service is `shell`.
         pub is_command: bool = "COMMAND" as Sparse,
-        /// `TIMEOUT_MS`: what is left of its time.
+        /// `TIMEOUT_MS`: the remainder of the job's time limit.
         pub timeout: Duration = "TIMEOUT_MS",
-        /// `AGE_MS`: how long it has run.
+        /// `AGE_MS`: how long the job has run.
         pub age: Option<Duration> = "AGE_MS",
-        /// `SHOWN`: what the owner sees of it, if it is a job of a neighbour.
+        /// `SHOWN`: the job's entry in the lender's list of guests, if it comes from a neighbour.
         pub shown: Option<crate::guests::GuestView> = "SHOWN",
-        /// `ENDED`: its end, if the borrower has not confirmed that.
-        pub ended: Option<Ended> = "ENDED",
+        /// `ENDED`: the job's outcome, if the borrower has not acknowledged it.
+        pub ended: Option<GuestEnded> = "ENDED",
     }
 
-    /// `SLOTS` `ENDED`.
+    /// `SLOTS` `ENDED`: the lender reports the outcome of an attempt.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Ended {
+    pub struct GuestEnded {
         /// `WORKER_UUID`.
         pub worker: ServerId = "WORKER_UUID",
         /// `JOB_ID` and `ATTEMPT`.
         pub attempt: Attempt = "" as Flat,
-        /// `ENDING`.
-        pub ending: Ending = "ENDING",
+        /// `ENDING`: how the attempt ended.
+        pub ending: GuestOutcome = "ENDING",
         /// `CAUSE`: the code for `DETAIL`. Earlier releases leave it out.
         pub cause: Option<Cause> = "CAUSE",
-        /// `DETAIL`, unless it is OK: one sentence.
-        pub detail: Option<String> = "DETAIL" as Sentence<REASON_BYTES>,
+        /// `DETAIL`: one sentence on why the attempt did not succeed.
+        pub detail: Option<String> = "DETAIL" as MessageText<REASON_BYTES>,
         /// `RETRY`, with NOK: whether another attempt may succeed.
         pub retry: bool = "RETRY" as Sparse,
-        /// `METHODS`: if there are any, the slot is offered again for these.
-        pub methods: Vec<Method> = "METHODS" as Sparse,
-        /// `ISOLATED` of that offer.
+        /// `METHODS`: if not empty, the slot is offered again for these methods.
+        pub methods: Vec<QualifiedMethod> = "METHODS" as Sparse,
+        /// `ISOLATED` flag of the renewed offer in `METHODS`.
         pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `RESULT`, with OK and NOK.
-        pub result: Option<Json> = "RESULT" as Opaque,
+        pub result: Option<Json> = "RESULT" as OpaqueJson,
     }
 }
 
-impl Standing {
-    /// The slots in relation to the weight. The person with the lowest load is next.
+impl UserShare {
+    /// The user's slots relative to the weight. The user with the lowest load is served next.
     pub fn load(&self) -> u64 {
         (u64::from(self.slots) << 16) / u64::from(self.weight.max(1))
     }

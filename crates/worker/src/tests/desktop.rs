@@ -4,7 +4,7 @@ use super::*;
 
 fn announce_user(nth: u32, name: &str) -> Body {
     let user = Some(name.to_owned());
-    Body::JobNeeds(Box::new(needs::JobNeeds {
+    Body::JobNeeds(Box::new(needs::AttemptNeeds {
         timeout: None,
         attempt: attempt_id(nth, 1),
         is_guest: false,
@@ -17,7 +17,7 @@ fn announce_user(nth: u32, name: &str) -> Body {
 #[test]
 fn a_new_desktop_stops_a_running_job_only_when_it_learns_that_the_job_is_not_its_owners() {
     let (mut harness, link) = WorkerHarness::native();
-    harness.worker.set_resources(needs::Stock { terms: true, ..Default::default() });
+    harness.worker.set_resources(needs::WorkerResources { terms: true, ..Default::default() });
     (1..=2).for_each(|nth| harness.deliver(link, job(attempt_id(nth, 1))));
     harness.worker.set_owners(Some(vec!["ana".to_owned()]), harness.now);
     harness.worker.set_lending_block(Some(LendingBlock { reason: "paused".to_owned(), evicts: true }), harness.now);

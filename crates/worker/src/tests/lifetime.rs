@@ -24,7 +24,7 @@ fn serve(harness: &mut WorkerHarness, link: LinkId, seconds: u32) {
 /// The cause of each result that the worker holds. `None` stands for success.
 fn causes(harness: &WorkerHarness) -> Vec<Option<Cause>> {
     let extras = harness.worker.jobs.results().into_iter().map(|report| report.body().take_extra());
-    extras.map(|extra| if let Extra::Facts(codes) = extra? { Some(codes.cause()) } else { None }).collect()
+    extras.map(|extra| if let ExtraKeys::CauseCodes(codes) = extra? { Some(codes.cause()) } else { None }).collect()
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_job_with_a_checkpoint_is_stopped_in_time_to_save_it() {
         with_lifetime(LifetimeLimits { after: Some(MINUTE), max_stop_within: MINUTE, ..LifetimeLimits::default() });
     let Body::Job(mut order) = job(attempt_id(1, 1)) else { unreachable!() };
     let changed = std::sync::Arc::make_mut(&mut order);
-    changed.service = ServiceName::new(files::WRAPPER).unwrap();
+    changed.service = ServiceName::new(files::WRAPPER_SERVICE).unwrap();
     let files = r#""SET":"a","FOLDER":"b","SERVICE":"shell","MAX_BYTES":1,"CHECKPOINT":"c","STOP_WITHIN_MS":10000"#;
     changed.params = Json::trusted(format!(r#"{{"with-files":{{{files}}},"PARAMS":{{}}}}"#));
     harness.deliver(link, Body::Job(order));

@@ -10,7 +10,7 @@ use mutirao_cli_support::option_types::{CollectorArg, GroupLabel};
 use mutirao_client::connection::Connection;
 use mutirao_client::user_files::UserFiles;
 use mutirao_os::PROGRAM;
-use mutirao_wire::course::{Manifest, Master, Party};
+use mutirao_wire::course::{Master, Party, TeamManifest};
 use mutirao_wire::{Address, Host};
 use uuid::Uuid;
 
@@ -91,18 +91,19 @@ fn create(args: CreateArgs) -> Result<(), String> {
     let name = format!("{group}.json");
     let file = args.file.unwrap_or_else(|| name.clone().into());
     let old = [file.clone(), import_dir()?.join(name)].iter().find(|it| it.exists()).map(|it| read(it));
-    let old = old.transpose().map_err(unwritten)?.unwrap_or(Manifest { group: group.clone(), ..Manifest::default() });
+    let old =
+        old.transpose().map_err(unwritten)?.unwrap_or(TeamManifest { group: group.clone(), ..TeamManifest::default() });
     if old.group != group {
         return Err(unwritten(format!("{} is the manifest of {}; choose another file", file.display(), old.group)));
     }
     let host = args.host.filter(|host| !matches!(host, Host::Ip(ip) if ip.is_unspecified())).or_else(reachable_host);
     let host = host.ok_or("this machine has no network address; name one with --host, or 127.0.0.1 to rehearse")?;
     let party = |label: String| {
-        let id = old.parties().find(|it| it.node_label == label).map_or_else(Uuid::new_v4, |it| it.node_id);
+        let id = old.nodes().find(|it| it.node_label == label).map_or_else(Uuid::new_v4, |it| it.node_id);
         Party::labelled(id, &label).ok_or("there are too many masters")
     };
     let collector = args.collector.map_or(old.collector.clone(), |it| it.0.map(|it| Party::collector().at(&it)));
-    let mut new = Manifest { group, collector, ..Manifest::default() };
+    let mut new = TeamManifest { group, collector, ..TeamManifest::default() };
     let ports = [args.port, old.masters.iter().map(|it| it.port).collect()].into_iter().find(|it| !it.is_empty());
     let workers = args.workers.map(usize::from).or(old.workers.len().checked_div(old.masters.len())).unwrap_or(2);
     for (number, port) in (1..).zip(ports.unwrap_or(vec![9101])) {
@@ -114,7 +115,7 @@ fn create(args: CreateArgs) -> Result<(), String> {
     }
     new.problems(&[], true).pop().map_or(Ok(()), |problem| Err(unwritten(problem)))?;
     UserFiles::default()
-        .write(&file, 0o666, &mut new.text().as_bytes())
+        .write(&file, 0o666, &mut new.to_json().as_bytes())
         .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
     print_line(format!("wrote {} with the address {host}; give it to the other teams", file.display()));
     import(&new)
@@ -134,19 +135,19 @@ fn reachable_host() -> Option<Host> {
 
 /// Validates each manifest, both alone and against the other given and imported ones. Prints the problems, and fails if
 /// there are any.
-fn check(args: ManifestCheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
+fn check(args: ManifestCheckArgs, force: bool) -> Result<Vec<TeamManifest>, String> {
     let files = [args.files, imported()].into_iter().find(|files| !files.is_empty());
     let files = files
         .ok_or_else(|| format!("no manifest is imported; name a file, or run `{PROGRAM} class manifest create`"))?;
     let given = files.iter().map(|file| read_lenient(file)).collect::<Result<Vec<_>, _>>()?;
-    let mut kept: Vec<Manifest> = imported().iter().flat_map(|file| read(file)).collect();
+    let mut kept: Vec<TeamManifest> = imported().iter().flat_map(|file| read(file)).collect();
     // A new version of a manifest shares a node id with the old one. Without that, two teams may just have chosen the
     // same label.
-    let is_given = |old: &Party| given.iter().flat_map(|it| it.0.parties()).any(|new| new == old);
-    kept.retain(|old| !old.parties().any(is_given));
+    let is_given = |old: &Party| given.iter().flat_map(|it| it.0.nodes()).any(|new| new == old);
+    kept.retain(|old| !old.nodes().any(is_given));
     let mut count = 0;
     for (at, (file, (manifest, errors))) in files.iter().zip(&given).enumerate() {
-        let others: Vec<&Manifest> = given[..at].iter().map(|it| &it.0).chain(&kept).collect();
+        let others: Vec<&TeamManifest> = given[..at].iter().map(|it| &it.0).chain(&kept).collect();
         let mut problems = [errors.clone(), manifest.problems(&others, args.local)].concat();
         if kept.iter().any(|it| it.group == manifest.group) {
             problems.push(format!("{} is imported with other ids; import with --force to replace it", manifest.group));
@@ -176,12 +177,12 @@ fn probe_master(master: &Master) -> Option<String> {
     }
 }
 
-fn import(manifest: &Manifest) -> Result<(), String> {
+fn import(manifest: &TeamManifest) -> Result<(), String> {
     // The label is untrusted, and must not escape the directory.
     let dir = import_dir()?;
     let name = manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json";
     let written =
-        mutirao_os::create_dir(&dir).and_then(|()| mutirao_os::replace(&dir, &name, manifest.text().as_bytes()));
+        mutirao_os::create_dir(&dir).and_then(|()| mutirao_os::replace(&dir, &name, manifest.to_json().as_bytes()));
     written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
     print_line(format!("imported as {}; nodes read it when they start", dir.join(name).display()));
     Ok(())

@@ -14,7 +14,7 @@ use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_store::default_base;
-use mutirao_wire::course::{Envelope, Manifest, Party, Payload, TaskResult};
+use mutirao_wire::course::{Envelope, Party, Payload, TaskResult, TeamManifest};
 use mutirao_wire::text::printable;
 use mutirao_wire::{ServerId, quote, text};
 use serde_json::json;
@@ -37,14 +37,14 @@ fn imported() -> Vec<PathBuf> {
 }
 
 /// Reads a manifest file like [`TeamManifest::read`], adding the file name to any error.
-fn read_lenient(file: &Path) -> Result<(Manifest, Vec<String>), String> {
+fn read_lenient(file: &Path) -> Result<(TeamManifest, Vec<String>), String> {
     let text = fs::read(file).map_err(|error| format!("cannot read the file: {error}")).and_then(text::decode);
-    let read = text.and_then(|text| Manifest::read(&text).map_err(|error| format!("this is no manifest: {error}")));
+    let read = text.and_then(|text| TeamManifest::read(&text).map_err(|error| format!("this is no manifest: {error}")));
     read.map_err(|error| printable(&format!("{}: {error}", file.display())))
 }
 
 /// Reads a manifest, and fails if any of its entries is invalid.
-fn read(file: &Path) -> Result<Manifest, String> {
+fn read(file: &Path) -> Result<TeamManifest, String> {
     let (manifest, errors) = read_lenient(file)?;
     if errors.is_empty() { Ok(manifest) } else { Err(printable(&format!("{}: {}", file.display(), errors.join("; ")))) }
 }

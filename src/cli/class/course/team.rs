@@ -13,7 +13,7 @@ use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::course::CourseSettings;
 use mutirao_os::PROGRAM;
 use mutirao_wire::Host;
-use mutirao_wire::course::{Manifest, Master, Party, Role};
+use mutirao_wire::course::{Master, Party, Role, TeamManifest};
 use serde::Deserialize;
 
 use crate::cli::node::options::RunArgs;
@@ -95,7 +95,7 @@ impl TeamArgs {
         check(self.label.is_none() || name.is_none_or(|name| name.0 == full), || {
             format!("{given} sets the name {full}; expected no other --name")
         })?;
-        let listed = own().flat_map(Manifest::parties).filter(|it| it.node_role == role);
+        let listed = own().flat_map(TeamManifest::nodes).filter(|it| it.node_role == role);
         let listed: Vec<String> = listed.map(Party::to_string).collect();
         check(listed.is_empty() || listed.contains(&full), || {
             let fix = format!("use one of these, or add it with `{PROGRAM} class manifest create`");
@@ -108,8 +108,8 @@ impl TeamArgs {
 
 impl Team {
     /// Reads the given manifests, plus the imported manifests of other groups.
-    fn read(&mut self, files: Vec<PathBuf>) -> Result<Vec<Manifest>, String> {
-        let given: Result<Vec<Manifest>, String> = files.iter().map(|file| super::read(file)).collect();
+    fn read(&mut self, files: Vec<PathBuf>) -> Result<Vec<TeamManifest>, String> {
+        let given: Result<Vec<TeamManifest>, String> = files.iter().map(|file| super::read(file)).collect();
         let mut manifests = given.map_err(|error| format!("--manifest {error}"))?;
         self.files = files;
         for file in if self.is_enrolled { super::imported() } else { Vec::new() } {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 
-use mutirao_wire::terminal::Variables;
+use mutirao_wire::terminal::InheritedVariables;
 use mutirao_wire::{BatchName, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::files::upload::FileSetHold;
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "SCREAMING_SNAKE_CASE")]
 pub(super) struct InheritRequest {
-    variables: Variables,
+    variables: InheritedVariables,
     has_conda: bool,
     /// Whether to upload the values to the master, rather than only compute their digest.
     store: bool,

@@ -14,7 +14,7 @@ use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::ServiceName;
 use mutirao_wire::batch::digest;
-use mutirao_wire::terminal::{ENVIRONMENTS, Variables, function_in, is_inherited, is_listed};
+use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, exported_function_name, is_inherited, is_listed};
 use ring::hmac;
 
 use crate::connection::Connection;
@@ -34,7 +34,7 @@ const ACTIVE_ENV_VARIABLES: &str = "CONDA_* VIRTUAL_ENV PYTHONHOME";
 pub struct InheritedEnv {
     /// The user's shell, if it is bash or has the same quoting rules.
     pub shell: Option<&'static str>,
-    variables: Variables,
+    variables: InheritedVariables,
     /// A fingerprint of each variable whose change makes a job run again.
     pub(crate) fingerprints: BTreeMap<String, u64>,
     /// A digest of all the fingerprints.
@@ -44,11 +44,11 @@ pub struct InheritedEnv {
 impl InheritedEnv {
     /// Selects the `exported` variables that jobs inherit. `has_conda` means that the jobs have their own conda
     /// environment. Fails if the digest key can be neither read nor created.
-    pub fn new(exported: Variables, has_conda: bool) -> io::Result<InheritedEnv> {
+    pub fn new(exported: InheritedVariables, has_conda: bool) -> io::Result<InheritedEnv> {
         Ok(InheritedEnv::with_key(exported, has_conda, &account_key()?))
     }
 
-    fn with_key(mut variables: Variables, has_conda: bool, key: &[u8]) -> InheritedEnv {
+    fn with_key(mut variables: InheritedVariables, has_conda: bool, key: &[u8]) -> InheritedEnv {
         // GNU screen sets `WINDOW`, but users may use that name too, so it is dropped only inside screen.
         let is_in_screen = variables.0.contains_key("STY");
         variables.0.retain(|name, value| {
@@ -68,7 +68,7 @@ impl InheritedEnv {
 
     /// Whether the terminal exports a function of this name.
     pub fn has_function(&self, name: &str) -> bool {
-        self.variables.0.keys().any(|variable| function_in(variable) == Some(name))
+        self.variables.0.keys().any(|variable| exported_function_name(variable) == Some(name))
     }
 
     /// Uploads the variables to a master, and returns the name of their set. The set is deleted after a day unless a
@@ -95,7 +95,7 @@ impl InheritedEnv {
 }
 
 /// Detects the user's shell. The parent process takes precedence over `SHELL`, which only names the login shell.
-fn shell_of(variables: &Variables) -> Option<&'static str> {
+fn shell_of(variables: &InheritedVariables) -> Option<&'static str> {
     let known = |path: &Path| ["bash", "zsh", "ksh"].into_iter().find(|name| path.ends_with(name));
     #[cfg(unix)]
     if let Ok(parent) = fs::read_link(format!("/proc/{}/exe", std::os::unix::process::parent_id()))
@@ -103,7 +103,7 @@ fn shell_of(variables: &Variables) -> Option<&'static str> {
     {
         return Some(shell);
     }
-    let has_functions = variables.0.keys().any(|name| function_in(name).is_some());
+    let has_functions = variables.0.keys().any(|name| exported_function_name(name).is_some());
     if has_functions { Some("bash") } else { known(variables.0.get("SHELL")?.as_ref()) }
 }
 
@@ -137,8 +137,12 @@ mod tests {
 
     fn digest_of(variables: &str, key: &[u8]) -> String {
         let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
-        InheritedEnv::with_key(Variables(pairs.map(|(name, value)| (name.into(), value.into())).collect()), false, key)
-            .digest
+        InheritedEnv::with_key(
+            InheritedVariables(pairs.map(|(name, value)| (name.into(), value.into())).collect()),
+            false,
+            key,
+        )
+        .digest
     }
 
     #[test]

@@ -11,11 +11,13 @@ mod survey;
 mod warnings;
 
 pub use inherited::InheritedEnv;
-use mutirao_wire::terminal::Variables;
+use mutirao_wire::terminal::InheritedVariables;
 pub use survey::TerminalSurvey;
 pub use warnings::TerminalWarnings;
 
 /// The environment variables of this process.
-pub fn exported() -> Variables {
-    Variables(std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect())
+pub fn exported() -> InheritedVariables {
+    InheritedVariables(
+        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect(),
+    )
 }

@@ -15,8 +15,8 @@ use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, Use, is_in_name};
 use mutirao_wire::terminal::{
-    DirectoryId, ENVIRONMENTS, MAX_NAMES, MODULES, Terminal, Variables, checksum, function_in, is_inherited, is_listed,
-    setting,
+    DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MODULES, TerminalSnapshot, checksum,
+    exported_function_name, is_inherited, is_listed, setting_checksum,
 };
 
 const SHELLS: &str = "sh bash dash zsh ksh";
@@ -69,9 +69,9 @@ struct ScriptMentions {
 
 /// Finds what the jobs of one run take from the user's terminal, and caches the lookups.
 pub struct TerminalSurvey {
-    /// The value for [`Terminal::refuses_copy`].
+    /// The value for [`TerminalSnapshot::refuses_copy`].
     pub refuses_copy: bool,
-    exported: Variables,
+    exported: InheritedVariables,
     /// Maps each exported shell function to the variable that defines it.
     functions: HashMap<String, String>,
     cwd: PathBuf,
@@ -86,9 +86,10 @@ pub struct TerminalSurvey {
 
 impl TerminalSurvey {
     /// A survey of a terminal with these variables and this working directory.
-    pub fn new(mut exported: Variables, cwd: PathBuf) -> TerminalSurvey {
+    pub fn new(mut exported: InheritedVariables, cwd: PathBuf) -> TerminalSurvey {
         exported.0.retain(|name, value| !value.is_empty() && !is_listed(SHELL_VARIABLES, name));
-        let functions = exported.0.keys().filter_map(|name| Some((function_in(name)?.to_owned(), name.clone())));
+        let functions =
+            exported.0.keys().filter_map(|name| Some((exported_function_name(name)?.to_owned(), name.clone())));
         TerminalSurvey {
             refuses_copy: false,
             functions: functions.collect(),
@@ -104,7 +105,7 @@ impl TerminalSurvey {
     }
 
     /// Describes the parts of the terminal's environment that the command's worker should compare with its own.
-    pub(crate) fn describe(&mut self, spec: &CommandSpec) -> Terminal {
+    pub(crate) fn describe(&mut self, spec: &CommandSpec) -> TerminalSnapshot {
         let dir = self.cwd.join(spec.dir.as_deref().unwrap_or_default());
         let line = spec.line.clone().unwrap_or_else(|| shell_line(&spec.command));
         let setup = spec.setup.as_ref().map(|setup| shell_line(&setup.command));
@@ -121,7 +122,7 @@ impl TerminalSurvey {
             self.sbatch_script = all.iter().find(|it| it.directives.is_some()).map(|it| (Arc::clone(it), line.clone()));
         }
 
-        let mut terminal = Terminal::default();
+        let mut terminal = TerminalSnapshot::default();
         for (name, usage) in all.iter().flat_map(|it| &it.variables) {
             let is_given = spec.env.contains_key(name) || spec.inherited.is_some() && is_inherited(name);
             match usage {
@@ -156,7 +157,7 @@ impl TerminalSurvey {
         Some(format!("warning: the #SBATCH lines of {} are ignored. {advice}", directives.file))
     }
 
-    fn add_software(&self, terminal: &mut Terminal, all: &[Arc<ScriptMentions>], spec: &CommandSpec) {
+    fn add_software(&self, terminal: &mut TerminalSnapshot, all: &[Arc<ScriptMentions>], spec: &CommandSpec) {
         let programs = || all.iter().flat_map(|it| &it.programs);
         let concerned = SETTINGS.iter().filter(|(list, _)| programs().any(|(name, _)| is_listed(list, name)));
         let mut names = BTreeSet::from_iter(concerned.flat_map(|(_, variables)| variables.split(' ')));
@@ -170,10 +171,11 @@ impl TerminalSurvey {
         }
         names.retain(|name| self.exported.0.contains_key(*name) && !spec.env.contains_key(*name));
         let value_of = |name: &str| self.exported.0.get(name).cloned();
-        terminal.settings = names.into_iter().map(|name| (name.to_owned(), setting(name, &value_of))).collect();
+        terminal.settings =
+            names.into_iter().map(|name| (name.to_owned(), setting_checksum(name, &value_of))).collect();
     }
 
-    fn add_directory(&mut self, terminal: &mut Terminal, dir: &Path, files: Vec<String>) {
+    fn add_directory(&mut self, terminal: &mut TerminalSnapshot, dir: &Path, files: Vec<String>) {
         terminal.refuses_copy = self.refuses_copy;
         self.directory.take_if(|(known, _)| known != dir);
         terminal.directory = self.directory.get_or_insert_with(|| (dir.to_owned(), directory_id(dir))).1;
@@ -312,7 +314,7 @@ mod tests {
             fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
         }
         let names = ["KEY", "TERM", "PWD", "VIRTUAL_ENV", "BASH_FUNC_f%%"];
-        let mut exported = Variables(names.map(|name| (name.into(), "hunter2".into())).into());
+        let mut exported = InheritedVariables(names.map(|name| (name.into(), "hunter2".into())).into());
         exported.0.insert("PATH".into(), dir.path().join("bin").into());
         let mut survey = TerminalSurvey::new(exported, dir.path().to_owned());
         for (line, expected) in [

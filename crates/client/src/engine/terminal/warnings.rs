@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 
 use mutirao_wire::terminal::{
-    DIFFERENCES, Differences, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, function_in, is_inherited,
+    DIFFERENCES, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences, exported_function_name,
+    is_inherited,
 };
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobView, ServerId};
@@ -27,7 +28,8 @@ pub struct TerminalWarnings {
 impl TerminalWarnings {
     /// Shows this job's differences that were not reported yet. `master` is asked only for the worker's name.
     pub fn report(&mut self, job: &JobView, master: &Connection, show: EventHandler) {
-        let Some(found) = job.result.as_ref().and_then(|result| result_field::<Differences>(result, DIFFERENCES))
+        let Some(found) =
+            job.result.as_ref().and_then(|result| result_field::<TerminalDifferences>(result, DIFFERENCES))
         else {
             return;
         };
@@ -56,12 +58,12 @@ impl TerminalWarnings {
 }
 
 /// Describes the environment differences, each as a clause that follows "worker NAME".
-fn describe_differences(found: &Differences) -> Vec<String> {
+fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     let advice = |name: &str| {
         let inherit = if is_inherited(name) { "--inherit-env, or " } else { "" };
         format!("add {inherit}--env {name} if others may see the value")
     };
-    let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match function_in(name) {
+    let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match exported_function_name(name) {
         Some(function) => format!("lacks your shell function `{function}`; add --inherit-env"),
         None => format!("lacks ${name}, which your terminal exports and the command may use; {}", advice(name)),
     }));

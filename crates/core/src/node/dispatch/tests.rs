@@ -53,7 +53,7 @@ impl DispatchBench {
         let mut message = decode(line.to_string().as_bytes()).unwrap();
         // Attach the cause code, as the session layer does on a real link.
         if line["CAUSE"] == "OUT_OF_MEMORY" {
-            message.body = message.body.because(Cause::OutOfMemory);
+            message.body = message.body.with_cause(Cause::OutOfMemory);
         }
         self.node.handle(Input::Message { link, message }, Time::ZERO);
         let before = self.running.len();

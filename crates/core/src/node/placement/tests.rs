@@ -99,7 +99,7 @@ impl PlacementBench {
         let mut message = decode(line.to_string().as_bytes()).unwrap();
         // Attach the cause code, as the session layer does on a real link.
         if line["CAUSE"] == "NO_DATASET" {
-            message.body = message.body.because(Cause::NoDataset);
+            message.body = message.body.with_cause(Cause::NoDataset);
         }
         self.feed(Input::Message { link, message });
     }

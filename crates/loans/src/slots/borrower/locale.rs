@@ -1,6 +1,6 @@
 //! Adds this master's time zone and locale to commands sent to neighbours. The stored job is not modified.
 
-use mutirao_wire::command::{has_room_for_files, with_locale};
+use mutirao_wire::command::{has_space_for_files, with_locale};
 use mutirao_wire::{JobOrder, Json, is_shell};
 
 use super::SlotLoans;
@@ -15,7 +15,7 @@ impl SlotLoans {
         if is_shell(&order.service, &order.method)
             && let Some(locale) = &self.borrowing.locale
             && let Some(params) = with_locale(&order.params, locale)
-            && has_room_for_files(&params)
+            && has_space_for_files(&params)
         {
             order.params = params;
         }

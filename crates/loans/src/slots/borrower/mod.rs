@@ -20,11 +20,14 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
-use mutirao_wire::sentences;
-use mutirao_wire::setup::Origin;
-use mutirao_wire::slots::{Ended, Ending, Method, Offered, Refusal, Side, SlotMessage, Unused, Want};
+use mutirao_wire::message_text;
+use mutirao_wire::setup::NeighbourOrigin;
+use mutirao_wire::slots::{
+    GuestEnded, GuestOutcome, LoanSide, OfferedSlots, QualifiedMethod, SlotMessage, SlotRefusal, SlotRequest,
+    UnusedSlots,
+};
 use mutirao_wire::time::Time;
-use mutirao_wire::traffic::Traffic;
+use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
 pub use software::OfferedPython;
 use wants::LenderSearch;
@@ -36,7 +39,7 @@ use super::{FileRoute, ReadyQueueInfo, SlotLoans, SlotNotice};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SlotOffer {
     lender: ServerId,
-    slots: Offered,
+    slots: OfferedSlots,
 }
 
 impl SlotOffer {
@@ -55,7 +58,7 @@ impl SlotOffer {
     }
 
     /// The methods that may run on the slot.
-    pub fn methods(&self) -> &[Method] {
+    pub fn methods(&self) -> &[QualifiedMethod] {
         &self.slots.methods
     }
 }
@@ -100,9 +103,9 @@ struct LenderSession {
     /// The attempts that the lender has listed so far. `None` after its first OFFER.
     listed: Option<SortedSet<Attempt>>,
     /// The slot requests as the lender currently knows them.
-    sent_wants: Vec<Want>,
+    sent_wants: Vec<SlotRequest>,
     /// Offered slots to return with the next WANT.
-    unused: Vec<Unused>,
+    unused: Vec<UnusedSlots>,
     /// The attempts whose ENDED is not persisted yet, in order of arrival.
     unstored: VecDeque<Attempt>,
     stored: u64,
@@ -117,7 +120,7 @@ struct LenderSession {
     has_whole_workers: bool,
     refusal: Option<String>,
     /// The structured form of `refusal`. Lenders of earlier releases do not send it.
-    refusals: Vec<Refusal>,
+    refusals: Vec<SlotRefusal>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -245,11 +248,11 @@ impl SlotLoans {
                 if let Some(borrowed) = self.borrowing.running.get_mut(&progress.attempt).filter(|it| it.lender == *id)
                 {
                     let waits = is_fetching(&progress) == Some(true);
-                    if Traffic::in_report(&progress).is_none()
+                    if TransferProgress::from_report(&progress).is_none()
                         && std::mem::replace(&mut borrowed.is_fetching, waits) != waits
                     {
                         self.loan_table.set_counted(
-                            Side::Borrower,
+                            LoanSide::Borrower,
                             id,
                             borrowed.ready_queue.needs.slots(),
                             !waits,
@@ -345,7 +348,7 @@ impl SlotLoans {
         }
     }
 
-    fn on_offer(&mut self, id: &ServerId, mut slots: Offered) {
+    fn on_offer(&mut self, id: &ServerId, mut slots: OfferedSlots) {
         slots.count = slots.count.min(MAX_SLOTS);
         self.borrowing.times.record(&slots);
         if let Some(session) = self.borrowing.session(id).filter(|it| !it.workers.contains(&slots.worker)) {
@@ -363,9 +366,9 @@ impl SlotLoans {
         }
     }
 
-    fn on_ended(&mut self, id: &ServerId, ended: Ended, now: Time) {
-        let cause = ended.cause.unwrap_or_else(|| sentences::of_guest(&ended));
-        let Ended { worker, attempt, ending, detail, retry, methods, is_isolated, result, .. } = ended;
+    fn on_ended(&mut self, id: &ServerId, ended: GuestEnded, now: Time) {
+        let cause = ended.cause.unwrap_or_else(|| message_text::guest_cause(&ended));
+        let GuestEnded { worker, attempt, ending, detail, retry, methods, is_isolated, result, .. } = ended;
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
         if let Some(session) = &mut lender.session {
             session.unstored.push_back(attempt.clone());
@@ -375,12 +378,12 @@ impl SlotLoans {
             .partner
             .grant
             .as_ref()
-            .map(|grant| Origin { neighbour: grant.name.clone(), circle: grant.circle.clone() });
+            .map(|grant| NeighbourOrigin { neighbour: grant.name.clone(), circle: grant.circle.clone() });
         let name = self.loan_table.borrowed_worker_name(id, &worker).unwrap_or(worker.short()).to_owned();
         if !methods.is_empty() {
             self.on_offer(
                 id,
-                Offered {
+                OfferedSlots {
                     worker: worker.clone(),
                     name: name.clone(),
                     count: 1,
@@ -398,28 +401,28 @@ impl SlotLoans {
             }
             return;
         }
-        self.end_attempt(&attempt, ending == Ending::Ok, now);
-        if ending == Ending::Lost {
+        self.end_attempt(&attempt, ending == GuestOutcome::Ok, now);
+        if ending == GuestOutcome::Lost {
             self.watch_for_lost_attempts(now);
         }
         let detail = detail.unwrap_or_default();
         let detail_quoted = || abridge(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
-            Ending::Ok => {
+            GuestOutcome::Ok => {
                 let outcome = Outcome::Ok(result.unwrap_or_else(Json::null));
                 SlotNotice::Finished { worker, attempt, outcome, cause, neighbour }
             }
-            Ending::Nok => {
+            GuestOutcome::Nok => {
                 let outcome = Outcome::Failed { detail, result, retry };
                 SlotNotice::Finished { worker, attempt, outcome, cause, neighbour }
             }
-            Ending::Lost => SlotNotice::Lost {
+            GuestOutcome::Lost => SlotNotice::Lost {
                 attempt,
                 reason: format!("{name} of {lender_name} is lost: {}", detail_quoted()),
                 loss: if retry { AttemptLoss::WorkerDiedShared } else { AttemptLoss::WorkerDiedAlone },
             },
-            Ending::Unfit => SlotNotice::Unfit { worker, attempt, cause, detail },
-            Ending::Returned => {
+            GuestOutcome::Unfit => SlotNotice::Unfit { worker, attempt, cause, detail },
+            GuestOutcome::Returned => {
                 let reason =
                     format!("{name} of {lender_name} handed it back, which does not count: {}", detail_quoted());
                 let loss = if cause == Cause::Recalled { AttemptLoss::Recalled } else { AttemptLoss::Preempted };
@@ -517,7 +520,7 @@ impl SlotLoans {
     pub fn decline(&mut self) {
         let Some(SlotOffer { lender, slots }) = self.borrowing.offers.pop_front() else { return };
         if let Some(session) = self.borrowing.session(&lender) {
-            session.unused.push(Unused { worker: slots.worker, count: slots.count, needs: slots.needs });
+            session.unused.push(UnusedSlots { worker: slots.worker, count: slots.count, needs: slots.needs });
         }
         // Update the request now, or the lender would immediately offer the slot again.
         self.shortage.is_urgent = true;
@@ -533,14 +536,14 @@ impl SlotLoans {
             return self.send_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
         };
         if let Some(session) = self.borrowing.session(&lender).filter(|session| session.link == unsent.0) {
-            session.unused.push(Unused { worker, count: 1, needs: ready_queue.needs });
+            session.unused.push(UnusedSlots { worker, count: 1, needs: ready_queue.needs });
             self.shortage.is_urgent = true;
         }
     }
 
     /// Sends an attempt's raised limits to its lender. Returns false if it has no lender, or the lender is disconnected
     /// or too old.
-    pub fn raise_limits(&mut self, limits: &mutirao_wire::schedule::Limits, now: Time) -> bool {
+    pub fn raise_limits(&mut self, limits: &mutirao_wire::schedule::AttemptLimits, now: Time) -> bool {
         let borrowed = self.borrowing.running.get(&limits.attempt);
         let lender =
             borrowed.and_then(|it| self.borrowing.lenders.get(&it.lender)).filter(|it| it.partner.accepts_raise);
@@ -585,7 +588,7 @@ impl SlotLoans {
         let slots = borrowed.ready_queue.needs.slots();
         let worker_name = lender.partner.worker_display_name(worker_name);
         self.loan_table.begin(
-            Side::Borrower,
+            LoanSide::Borrower,
             partner,
             (&borrowed.worker, &worker_name),
             slots,
@@ -601,7 +604,7 @@ impl SlotLoans {
         self.borrowing.lenders.get_mut(&borrowed.lender).expect("a lender with attempts is kept").running -= 1;
         if borrowed.is_fetching {
             self.loan_table.set_counted(
-                Side::Borrower,
+                LoanSide::Borrower,
                 &borrowed.lender,
                 borrowed.ready_queue.needs.slots(),
                 true,
@@ -609,7 +612,7 @@ impl SlotLoans {
             );
         }
         self.loan_table.end(
-            Side::Borrower,
+            LoanSide::Borrower,
             &borrowed.lender,
             &borrowed.worker,
             borrowed.ready_queue.needs.slots(),

@@ -42,7 +42,7 @@ impl SlotLoans {
             }
             // Only earlier releases send the refusal as text without its structured form.
             match find_applicable(&[], session.refusal.as_ref()?, ready_queue)? {
-                (cause, _) if cause.is_misfit() && ready_queue.needs.has_name(conda::NEED) => {
+                (cause, _) if cause.is_unplaceable() && ready_queue.needs.has_name(conda::NEED) => {
                     Some(format!("has {TOO_OLD}"))
                 }
                 (Cause::NoPython, clause) => Some(clause.to_owned()),

@@ -6,9 +6,9 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::MAX_WORKERS;
 use mutirao_wire::ServerId;
-use mutirao_wire::slots::Offered;
+use mutirao_wire::slots::OfferedSlots;
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::{TimeLeft, TimeNeed};
+use mutirao_wire::time_left::{TimeLeft, TimeRequirement};
 
 use crate::slots::SlotLoans;
 
@@ -25,7 +25,7 @@ pub(super) struct OfferedTimes {
 }
 
 impl OfferedTimes {
-    pub(super) fn record(&mut self, offer: &Offered) {
+    pub(super) fn record(&mut self, offer: &OfferedSlots) {
         self.by_worker.remove(&offer.worker);
         if self.by_worker.len() < MAX_WORKERS {
             self.by_worker.extend(offer.time.map(|time| (offer.worker.clone(), time)));
@@ -44,7 +44,7 @@ impl OfferedTimes {
 
 impl SlotLoans {
     /// The workers whose remaining lifetime, when last offered, was too short for `need`.
-    pub fn workers_without_time(&self, need: TimeNeed) -> impl Iterator<Item = &ServerId> {
+    pub fn workers_without_time(&self, need: TimeRequirement) -> impl Iterator<Item = &ServerId> {
         self.borrowing
             .times
             .by_worker

@@ -14,7 +14,9 @@ use std::time::Duration;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
-use mutirao_wire::slots::{MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want};
+use mutirao_wire::slots::{
+    LoanSide, MAX_EXCEPTED, MAX_SLOT_REQUESTS, MAX_UNUSED, MAX_WITH_NEEDS, QualifiedMethod, SlotMessage, SlotRequest,
+};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Needs, ServerId};
 
@@ -154,7 +156,7 @@ impl SlotLoans {
             }
             let is_asked = search.asked.contains(address);
             if is_asked || is_recovering {
-                self.links.connect(Side::Borrower, address, now);
+                self.links.connect(LoanSide::Borrower, address, now);
             }
             are_all_asked &= is_asked;
         }
@@ -190,7 +192,7 @@ impl SlotLoans {
     }
 
     /// The slot requests to send to a lender.
-    fn requests_for(&self, partner: &SlotPartner, link: LinkId) -> Vec<Want> {
+    fn requests_for(&self, partner: &SlotPartner, link: LinkId) -> Vec<SlotRequest> {
         let search = &self.borrowing.search;
         let is_asked = match (&partner.grant, self.links.outbound_address(link)) {
             (None, Some(address)) => search.asked.contains(address),
@@ -201,7 +203,7 @@ impl SlotLoans {
             return Vec::new();
         }
         let session = self.borrowing.lenders[&partner.id].session.as_ref();
-        let mut by_method: SortedMap<(&Method, &Needs), Want> = SortedMap::new();
+        let mut by_method: SortedMap<(&QualifiedMethod, &Needs), SlotRequest> = SortedMap::new();
         for (ready_queue, count) in
             self.shortage.demand().filter(|(ready_queue, _)| self.may_run_at(&partner.id, ready_queue))
         {
@@ -210,22 +212,22 @@ impl SlotLoans {
                 Vec::from_iter(unwanted.filter(|it| session.is_some_and(|own| own.workers.contains(*it))).cloned());
             let may_be_sandboxed = partner.grant.is_some() && ready_queue.method.service.as_str() == "shell";
             let can_run_locally = may_be_sandboxed && self.shortage.can_run_locally(ready_queue);
-            let new = Want {
+            let new = SlotRequest {
                 method: ready_queue.method.clone(),
                 count: 0,
                 except: except.clone(),
-                has_home: can_run_locally,
+                can_run_locally,
                 needs: ready_queue.needs.clone(),
-                person: None,
+                next_user: None,
                 running: 0,
             };
             let want = by_method.entry((&ready_queue.method, &ready_queue.needs)).or_insert(new);
             want.count += count;
-            want.has_home &= can_run_locally;
+            want.can_run_locally &= can_run_locally;
             // A worker is excluded only if all the ready queues exclude it.
             want.except.retain(|worker| except.contains(worker));
         }
-        let mut wants: Vec<Want> = by_method.into_values().collect();
+        let mut wants: Vec<SlotRequest> = by_method.into_values().collect();
         wants.order_by_key(|want| std::cmp::Reverse(want.count));
         let mut budget = MAX_EXCEPTED;
         wants.retain(|want| budget.checked_sub(want.except.len()).map(|rest| budget = rest).is_some());
@@ -234,11 +236,11 @@ impl SlotLoans {
             with_needs += usize::from(!want.needs.is_plain());
             want.needs.is_plain() || with_needs <= MAX_WITH_NEEDS
         });
-        wants.truncate(MAX_WANTS);
+        wants.truncate(MAX_SLOT_REQUESTS);
         // With more requests, the user names might exceed the line limit.
-        if self.is_same_lab(partner) && wants.len() <= MAX_WANTS / 4 {
+        if self.is_same_lab(partner) && wants.len() <= MAX_SLOT_REQUESTS / 4 {
             for want in &mut wants {
-                want.person = self.shortage.next_user(want).cloned();
+                want.next_user = self.shortage.next_user(want).cloned();
                 want.running = self.borrowing.lenders[&partner.id].running as u32;
             }
         }
@@ -257,7 +259,7 @@ impl SlotLoans {
         for (id, lender) in &mut self.borrowing.lenders {
             let Some(session) = &mut lender.session else {
                 if lender.partner.grant.is_none() {
-                    self.links.connect(Side::Borrower, &lender.partner.address, now);
+                    self.links.connect(LoanSide::Borrower, &lender.partner.address, now);
                 }
                 continue;
             };
@@ -293,17 +295,18 @@ impl SlotLoans {
     fn send_wants(&mut self, id: &ServerId, link: LinkId, force: bool, now: Time) {
         let wants = self.requests_for(&self.borrowing.lenders[id].partner, link);
         let session = self.borrowing.session(id).expect("it has a link");
-        let covers = |sent: &Want, want: &Want| {
+        let covers = |sent: &SlotRequest, want: &SlotRequest| {
             let excepts_no_more = sent.except.iter().all(|worker| want.except.contains(worker));
             sent.method == want.method
                 && sent.needs == want.needs
-                && sent.has_home == want.has_home
-                && (&sent.person, sent.running) == (&want.person, want.running)
+                && sent.can_run_locally == want.can_run_locally
+                && (&sent.next_user, sent.running) == (&want.next_user, want.running)
                 && want.count <= sent.count.saturating_mul(2)
                 && excepts_no_more
         };
         // The lender may be reserving capacity for a large job, so it must learn when none is waiting any more.
-        let is_outdated = |sent: &Want| sent.needs.is_large() && wants.iter().all(|want| want.needs != sent.needs);
+        let is_outdated =
+            |sent: &SlotRequest| sent.needs.is_large() && wants.iter().all(|want| want.needs != sent.needs);
         if !force
             && !session.sent_wants.iter().any(is_outdated)
             && wants.iter().all(|want| session.sent_wants.iter().any(|sent| covers(sent, want)))

@@ -3,7 +3,7 @@
 //! A free slot goes to another master if the user waiting there has fewer slots than the user who is next here. The
 //! lab's jobs are not preempted, because a single master would not stop them for a waiting job either.
 
-use mutirao_wire::slots::{Standing, Want};
+use mutirao_wire::slots::{SlotRequest, UserShare};
 use mutirao_wire::time::Time;
 
 use super::{BorrowerState, GuestAttempt, GuestKey, SpareWorker};
@@ -20,8 +20,8 @@ impl BorrowerState {
 
     /// The share of the user behind a request, adjusted for the slots granted or freed here since the borrower counted
     /// them.
-    fn user_share(&self, want: &Want) -> Option<Standing> {
-        let mut user = want.person.clone()?;
+    fn user_share(&self, want: &SlotRequest) -> Option<UserShare> {
+        let mut user = want.next_user.clone()?;
         let [before, now] =
             [want.running, self.running + self.offered].map(|jobs| jobs.saturating_mul(want.needs.slots()));
         user.slots = user.slots.saturating_add(now).saturating_sub(before);
@@ -60,7 +60,7 @@ impl SlotLoans {
     pub fn offer_for_fair_share(
         &mut self,
         spare: &SpareWorker<'_>,
-        next: &Standing,
+        next: &UserShare,
         healthy: usize,
         now: Time,
     ) -> bool {

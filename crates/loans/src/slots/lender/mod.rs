@@ -20,13 +20,14 @@ use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::files::{FileOrder, is_fetching};
-use mutirao_wire::guests::{GuestView, is_measurement, is_starvation};
+use mutirao_wire::files::{FileInstructions, is_fetching};
+use mutirao_wire::guests::{GuestView, is_starvation_report, is_usage_report};
 use mutirao_wire::slots::{
-    CIRCLE, Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
+    CIRCLE_METHOD, GuestEnded, GuestOutcome, LoanSide, MAX_SLOT_REQUESTS, QualifiedMethod, RAN_SANDBOXED, RECALLED,
+    SlotMessage, SlotRefusal, SlotRequest, UnusedSlots,
 };
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::traffic::Traffic;
+use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::SpareWorker;
 pub use worker_policy::GuestOrigin;
@@ -91,7 +92,7 @@ struct BorrowerState {
     /// When the borrower's guests are stopped. `Some` while it is disconnected.
     give_up_at: Option<Time>,
     grace_policy: GracePolicy,
-    wants: Vec<Want>,
+    wants: Vec<SlotRequest>,
     shares: SortedMap<ServerId, WorkerShare>,
     /// The total of `offered` over all `shares`. `running` is summed likewise.
     offered: u32,
@@ -107,13 +108,13 @@ struct BorrowerState {
     /// Whether the borrower has commands that local workers could run but cannot sandbox.
     lacks_sandbox: bool,
     /// Requests that local workers could serve, but that their machines' lending policies forbid.
-    policy_refusals: Vec<Refusal>,
+    policy_refusals: Vec<SlotRefusal>,
     /// When the offers are withdrawn unless the borrower sends a message.
     offers_expire_at: Time,
     /// Whether the borrower has let offers expire. It gets no more until it sends a message.
     is_unresponsive: bool,
     /// The results that the borrower has not acknowledged, each with its worker's name.
-    results: VecDeque<(Ended, String)>,
+    results: VecDeque<(GuestEnded, String)>,
     /// How many of `results` were sent on the current link.
     sent: usize,
     /// The number of results acknowledged on the current link.
@@ -125,7 +126,7 @@ struct BorrowerState {
     has_run: bool,
     cooldown_until: Time,
     /// The `WHOLE` and `REFUSAL` values last sent on the current link.
-    sent_status: Option<(bool, Vec<Refusal>)>,
+    sent_status: Option<(bool, Vec<SlotRefusal>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -161,7 +162,7 @@ pub(super) struct SlotLender {
 }
 
 /// Subtracts one job from the matching slot request.
-pub(super) fn decrement_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
+pub(super) fn decrement_want(wants: &mut Vec<SlotRequest>, method: &QualifiedMethod, needs: &Needs) {
     if let Some(at) = wants.iter().position(|want| want.method == *method && want.needs == *needs) {
         wants[at].count = wants[at].count.saturating_sub(1);
         if wants[at].count == 0 {
@@ -219,7 +220,8 @@ impl SlotLoans {
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
         // In a lab, a listed attempt supersedes its replacement, so a finished one is listed only if it has a result.
-        let is_listed = |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, Ending::Ok | Ending::Nok);
+        let is_listed =
+            |ending| self.grace_policy == GracePolicy::Strict || matches!(ending, GuestOutcome::Ok | GuestOutcome::Nok);
         let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
         let ended = ended.map(|(ended, name)| (&ended.attempt, &ended.worker, name));
         for (attempt, worker, name) in running.chain(ended) {
@@ -266,7 +268,7 @@ impl SlotLoans {
         match message {
             SlotMessage::Want { mut wants, unused, received } => {
                 wants.retain(|want| want.count > 0);
-                wants.truncate(MAX_WANTS);
+                wants.truncate(MAX_SLOT_REQUESTS);
                 // New needs start at the lowest existing count, so that they have no turns to catch up on.
                 borrower.slots_by_needs.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
                 let least = borrower.slots_by_needs.values().copied().min().unwrap_or(0);
@@ -275,7 +277,7 @@ impl SlotLoans {
                 }
                 borrower.wants = wants;
                 borrower.confirm(received);
-                for Unused { worker, count, needs } in unused.iter() {
+                for UnusedSlots { worker, count, needs } in unused.iter() {
                     self.unreserve(id, worker, *count, needs);
                 }
             }
@@ -338,18 +340,23 @@ impl SlotLoans {
         now: Time,
     ) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
-        let params_fit = FileOrder::change(&mut order, |files| {
+        let params_fit = FileInstructions::change(&mut order, |files| {
             files.master = Some(borrower.partner.address.to_string());
             files.scope = Some(id.to_string());
             true
         });
-        let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
-        let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
+        let wrapped = FileInstructions::from_params(&order.service, &order.params)
+            .and_then(|(it, _)| ServiceName::new(it.service));
+        let method =
+            QualifiedMethod { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
         let circle = borrower.partner.circle().map(str::to_owned);
         if let Some(sandboxed_method) = borrower.sandboxed_method(&method) {
             // Only the worker knows for certain whether it trusts a circle.
-            order.method =
-                if circle.is_some() { ServiceName::new(CIRCLE).expect("a name of letters") } else { sandboxed_method };
+            order.method = if circle.is_some() {
+                ServiceName::new(CIRCLE_METHOD).expect("a name of letters")
+            } else {
+                sandboxed_method
+            };
         }
         decrement_want(&mut borrower.wants, &method, &needs);
         let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
@@ -358,13 +365,13 @@ impl SlotLoans {
         // If a guest had one of this master's job ids, its result could be mistaken for that of the local job.
         let own_prefix = format!("{}-", self.links.hello.server_id.short());
         let refusal = if share.is_none() {
-            Some((Ending::Returned, "the slot is not offered any more"))
+            Some((GuestOutcome::Returned, "the slot is not offered any more"))
         } else if self.lending.guests.contains_key(&key) || order.attempt.job_id.as_str().starts_with(&own_prefix) {
-            Some((Ending::Unfit, "its owner has a job with the same id"))
+            Some((GuestOutcome::Unfit, "its owner has a job with the same id"))
         } else if order.call || !borrower.may_run(&method, &self.links.hello) {
-            Some((Ending::Unfit, "its owner does not allow this job"))
+            Some((GuestOutcome::Unfit, "its owner does not allow this job"))
         } else {
-            (!params_fit).then_some((Ending::Unfit, "PARAMS leaves no room for the address of the files"))
+            (!params_fit).then_some((GuestOutcome::Unfit, "PARAMS leaves no room for the address of the files"))
         };
         if let Some((ending, why)) = refusal {
             borrower.results.push_back((outcomes::without_result(key, ending, Cause::HandedBack, why), name));
@@ -397,7 +404,7 @@ impl SlotLoans {
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("only a known borrower has guests");
         let slots = guest.needs.slots();
         let partner = (&guest.borrower, borrower.partner.name.as_str());
-        self.loan_table.begin(Side::Lender, partner, (&key.1, &worker_name), slots, &mut self.links.out, now);
+        self.loan_table.begin(LoanSide::Lender, partner, (&key.1, &worker_name), slots, &mut self.links.out, now);
         let share = borrower.shares.entry(key.1.clone()).or_default();
         share.worker_name = worker_name;
         share.running += 1;
@@ -446,10 +453,10 @@ impl SlotLoans {
         let mut ended = outcomes::from_outcome(key.clone(), outcome, cause, guest.is_command, cannot_have_timed_out);
         let is_sandboxed =
             || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.sandboxed);
-        if ended.ending == Ending::Nok && guest.is_command && is_sandboxed() {
-            ended.detail.get_or_insert_default().push_str(RAN_CONFINED);
+        if ended.ending == GuestOutcome::Nok && guest.is_command && is_sandboxed() {
+            ended.detail.get_or_insert_default().push_str(RAN_SANDBOXED);
             if !matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::OutOfMemory) {
-                ended.cause = Some(Cause::Confined);
+                ended.cause = Some(Cause::Sandboxed);
             }
         }
         self.end_guest(&key, Some(ended), now);
@@ -459,9 +466,9 @@ impl SlotLoans {
     pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: AttemptLoss, now: Time) {
         let key = (attempt, worker.clone());
         let ending = if matches!(loss, AttemptLoss::WorkerDiedShared | AttemptLoss::WorkerDiedAlone) {
-            Ending::Lost
+            GuestOutcome::Lost
         } else {
-            Ending::Returned
+            GuestOutcome::Returned
         };
         let mut ended = outcomes::without_result(key.clone(), ending, Cause::Other, reason);
         ended.retry = loss == AttemptLoss::WorkerDiedShared;
@@ -481,18 +488,25 @@ impl SlotLoans {
     }
 
     /// Forwards a local worker's progress report to the borrower. Returns whether the report was consumed here.
-    pub fn forward_guest_progress(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
+    pub fn forward_guest_progress(
+        &mut self,
+        worker: &ServerId,
+        progress: &mutirao_wire::AttemptProgress,
+        now: Time,
+    ) -> bool {
         let Some(guest) = self.lending.guests.get_mut(&(progress.attempt.clone(), worker.clone())) else {
-            return is_measurement(progress);
+            return is_usage_report(progress);
         };
         guest.record_usage(&progress.result);
         let takes_starved = self.lending.borrowers[&guest.borrower].partner.accepts_starved;
-        if is_measurement(progress) && !(takes_starved && is_starvation(progress)) {
+        if is_usage_report(progress) && !(takes_starved && is_starvation_report(progress)) {
             return true;
         }
         let waits = is_fetching(progress) == Some(true);
-        if Traffic::in_report(progress).is_none() && std::mem::replace(&mut guest.is_fetching, waits) != waits {
-            self.loan_table.set_counted(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
+        if TransferProgress::from_report(progress).is_none()
+            && std::mem::replace(&mut guest.is_fetching, waits) != waits
+        {
+            self.loan_table.set_counted(LoanSide::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
         }
         let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.accepts_progress);
         if let Some(link) = borrower.and_then(|borrower| borrower.link) {
@@ -538,7 +552,7 @@ impl SlotLoans {
     }
 
     fn return_guest(&mut self, key: GuestKey, cause: Cause, reason: String, now: Time) {
-        self.end_guest(&key, Some(outcomes::without_result(key.clone(), Ending::Returned, cause, &reason)), now);
+        self.end_guest(&key, Some(outcomes::without_result(key.clone(), GuestOutcome::Returned, cause, &reason)), now);
         self.stop_guest(key, reason, now);
     }
 
@@ -549,17 +563,17 @@ impl SlotLoans {
         self.links.out.notice(SlotNotice::Stop { attempt: key.0, worker: key.1, reason });
     }
 
-    fn end_guest(&mut self, key: &GuestKey, ended: Option<Ended>, now: Time) {
+    fn end_guest(&mut self, key: &GuestKey, ended: Option<GuestEnded>, now: Time) {
         let Some(mut guest) = self.lending.guests.remove(key) else { return };
         if let Some(notice) = guest.end_notice(ended.as_ref(), now) {
             self.links.out.notice(notice);
         }
         let (attempt, worker) = key;
-        let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
+        let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == GuestOutcome::Ok);
         if guest.is_fetching {
-            self.loan_table.set_counted(Side::Lender, &guest.borrower, guest.needs.slots(), true, now);
+            self.loan_table.set_counted(LoanSide::Lender, &guest.borrower, guest.needs.slots(), true, now);
         }
-        self.loan_table.end(Side::Lender, &guest.borrower, worker, guest.needs.slots(), is_ok, now);
+        self.loan_table.end(LoanSide::Lender, &guest.borrower, worker, guest.needs.slots(), is_ok, now);
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
         let share = borrower.shares.get_mut(worker).expect("a guest has its share");
         share.running -= 1;

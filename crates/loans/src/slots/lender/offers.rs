@@ -9,8 +9,11 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{CIRCLE, Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
-use mutirao_wire::software::{python_of_circles, usual_python};
+use mutirao_wire::slots::{
+    CIRCLE_METHOD, ISOLATED_METHOD, MAX_REOFFERED_METHODS, OfferedSlots, QualifiedMethod, SlotHello, SlotMessage,
+    SlotRefusal, SlotRequest,
+};
+use mutirao_wire::software::{default_python, default_python_for_circles};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
@@ -66,35 +69,35 @@ impl CapacityHold {
 
 impl BorrowerState {
     /// Whether the borrower's jobs of `method` may run on the workers of the master `own`.
-    pub(super) fn may_run(&self, method: &Method, own: &Hello) -> bool {
+    pub(super) fn may_run(&self, method: &QualifiedMethod, own: &SlotHello) -> bool {
         // Workers refuse commands from an unauthenticated master, but cannot see that a relayed job comes from one.
         let would_expose = method.service.as_str() == "shell" && self.partner.is_open && !own.open;
         !would_expose && self.partner.grant.as_ref().is_none_or(|grant| grant.may_lend_for(method))
     }
 
     /// The method that a worker runs instead of `method`, if the job must be sandboxed.
-    pub(super) fn sandboxed_method(&self, method: &Method) -> Option<ServiceName> {
+    pub(super) fn sandboxed_method(&self, method: &QualifiedMethod) -> Option<ServiceName> {
         self.partner.grant.as_ref()?.sandboxed_method(method)
     }
 
     /// Whether the borrower's commands are sandboxed and have no network on this worker.
     fn is_isolated_on(&self, spare: &SpareWorker<'_>) -> bool {
         self.partner.grant.as_ref().is_some_and(|grant| grant.sandboxed)
-            && spare.has_shell(if self.is_untrusted_on(spare) { CIRCLE } else { ISOLATED })
+            && spare.has_shell(if self.is_untrusted_on(spare) { CIRCLE_METHOD } else { ISOLATED_METHOD })
     }
 
     /// The `python3` version that the borrower's commands get on this worker.
     fn python_on(&self, spare: &SpareWorker<'_>) -> Option<String> {
         let resources = spare.total.total_resources()?;
         if self.is_untrusted_on(spare) {
-            return python_of_circles(resources);
+            return default_python_for_circles(resources);
         }
-        usual_python(resources, self.partner.grant.as_ref().is_some_and(|grant| grant.sandboxed))
+        default_python(resources, self.partner.grant.as_ref().is_some_and(|grant| grant.sandboxed))
     }
 
     /// Whether these jobs should wait at their own master rather than compete for a busy core here.
-    fn needs_free_cores(&self, want: &Want) -> bool {
-        want.has_home && self.sandboxed_method(&want.method).is_some()
+    fn needs_free_cores(&self, want: &SlotRequest) -> bool {
+        want.can_run_locally && self.sandboxed_method(&want.method).is_some()
     }
 
     /// The borrower's slot requests with these needs that the worker may serve.
@@ -102,11 +105,11 @@ impl BorrowerState {
         &'a self,
         spare: &'a SpareWorker<'a>,
         needs: &'a Needs,
-        own: &'a Hello,
-    ) -> impl Iterator<Item = &'a Want> {
+        own: &'a SlotHello,
+    ) -> impl Iterator<Item = &'a SlotRequest> {
         let has_cores = move |want| needs.slots() <= spare.cores || !self.needs_free_cores(want);
         self.wants.iter().filter(move |want| want.needs == *needs && has_cores(*want)).filter(
-            move |Want { method, except, .. }| {
+            move |SlotRequest { method, except, .. }| {
                 let has =
                     |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
                 let is_offered = has(&method.method) && self.sandboxed_method(method).as_ref().is_none_or(has);
@@ -127,7 +130,7 @@ impl BorrowerState {
     }
 
     /// Whether the borrower has more jobs with these needs that could run on the worker than it has offers for.
-    pub(super) fn wants_more(&self, spare: &SpareWorker<'_>, needs: &Needs, own: &Hello) -> bool {
+    pub(super) fn wants_more(&self, spare: &SpareWorker<'_>, needs: &Needs, own: &SlotHello) -> bool {
         let wanted = self.servable_requests(spare, needs, own).fold(0, |sum, want| want.count.saturating_add(sum));
         let offered = || self.shares.values().map(|share| u64::from(share.offers(needs))).sum::<u64>();
         wanted > 0 && spare.total.fits(needs) && (u64::from(self.offered) < wanted || offered() < wanted)
@@ -140,18 +143,18 @@ impl BorrowerState {
     }
 
     /// Sends the pending results and `offers`. Where possible, an offer is piggybacked on the result from its slot.
-    pub(super) fn flush(&mut self, link: LinkId, mut offers: Vec<Offered>, links: &mut SlotLinks, now: Time) {
+    pub(super) fn flush(&mut self, link: LinkId, mut offers: Vec<OfferedSlots>, links: &mut SlotLinks, now: Time) {
         for (ended, _) in self.results.iter().skip(self.sent) {
             let mut ended = ended.clone();
-            let fits = |it: &&mut Offered| {
+            let fits = |it: &&mut OfferedSlots| {
                 it.worker == ended.worker
                     && it.count > 0
                     && it.needs.is_plain()
                     && it.time.is_none()
-                    && it.methods.len() <= MAX_OFFERED_AGAIN
+                    && it.methods.len() <= MAX_REOFFERED_METHODS
             };
             // A result cannot carry the worker's Python version, which the borrower must know before it uses the slot.
-            let is_known = |offer: &&mut Offered| self.sent_pythons.get(&offer.worker) == offer.python.as_ref();
+            let is_known = |offer: &&mut OfferedSlots| self.sent_pythons.get(&offer.worker) == offer.python.as_ref();
             if let Some(offer) = offers.iter_mut().find(fits).filter(is_known) {
                 offer.count -= 1;
                 ended.methods.clone_from(&offer.methods);
@@ -176,7 +179,7 @@ impl BorrowerState {
         }
     }
 
-    fn send_offer(&self, link: LinkId, workers: Vec<Offered>, links: &mut SlotLinks, now: Time) {
+    fn send_offer(&self, link: LinkId, workers: Vec<OfferedSlots>, links: &mut SlotLinks, now: Time) {
         let (whole, mut refusals) = self.sent_status.clone().unwrap_or_default();
         let refusal = refusals::to_text(&refusals);
         refusals.truncate(if workers.is_empty() { refusals::MAX_LISTED } else { 0 });
@@ -192,7 +195,7 @@ impl SlotLoans {
     }
 
     /// The methods for which borrowers have requested slots, possibly with duplicates.
-    pub fn wanted_methods(&self) -> impl Iterator<Item = &Method> {
+    pub fn wanted_methods(&self) -> impl Iterator<Item = &QualifiedMethod> {
         self.lending.borrowers.values().flat_map(|borrower| &borrower.wants).map(|want| &want.method)
     }
 
@@ -247,16 +250,18 @@ impl SlotLoans {
         &mut self,
         remark: &dyn Fn(&Needs) -> (Cause, String),
         has: &dyn Fn(&Needs) -> Option<String>,
-        could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool,
+        could_take: &dyn Fn(Option<&ServerId>, &SlotRequest) -> bool,
     ) {
         for borrower in self.lending.borrowers.values_mut() {
             let unmet = borrower.wants.iter().filter(|want| !want.needs.is_plain() && !could_take(None, want));
             borrower.unmet = unmet.map(|want| (want.needs.clone(), remark(&want.needs), has(&want.needs))).collect();
             borrower.lacks_sandbox = borrower.wants.iter().any(|want| {
-                let sandboxed =
-                    borrower.sandboxed_method(&want.method).map(|method| Method { method, ..want.method.clone() });
-                sandboxed
-                    .is_some_and(|method| could_take(None, want) && !could_take(None, &Want { method, ..want.clone() }))
+                let sandboxed = borrower
+                    .sandboxed_method(&want.method)
+                    .map(|method| QualifiedMethod { method, ..want.method.clone() });
+                sandboxed.is_some_and(|method| {
+                    could_take(None, want) && !could_take(None, &SlotRequest { method, ..want.clone() })
+                })
             });
         }
         self.lending.holds.retain(|CapacityHold { borrower, needs, worker }| {
@@ -314,7 +319,7 @@ impl SlotLoans {
         healthy: usize,
         is_member: &dyn Fn(&ServerId) -> bool,
         now: Time,
-    ) -> Option<Refusal> {
+    ) -> Option<SlotRefusal> {
         let partner = &borrower.partner;
         let keep = self.policy.keep;
         let is_in_group = || partner.is_recognised && is_member(&partner.id);
@@ -336,11 +341,11 @@ impl SlotLoans {
     }
 
     /// The refusals for those of a borrower's requests that cannot be served here.
-    fn want_refusals(&self, borrower: &BorrowerState) -> Vec<Refusal> {
+    fn want_refusals(&self, borrower: &BorrowerState) -> Vec<SlotRefusal> {
         let grant = borrower.partner.grant.as_ref();
         let mut clauses = Vec::new();
         let mut wanted: u64 = 0;
-        for want @ Want { method, count, needs, .. } in &borrower.wants {
+        for want @ SlotRequest { method, count, needs, .. } in &borrower.wants {
             let mut has = None;
             let (cause, detail) = if grant.is_some_and(|grant| !grant.may_lend_for(method)) {
                 (Cause::Other, refusals::method_not_allowed(method))
@@ -360,7 +365,7 @@ impl SlotLoans {
                 wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
                 continue;
             };
-            clauses.push(Refusal { cause, method: Some(method.clone()), needs: needs.clone(), detail, has });
+            clauses.push(SlotRefusal { cause, method: Some(method.clone()), needs: needs.clone(), detail, has });
         }
         let limit = grant
             .and_then(|it| it.slots)
@@ -378,8 +383,8 @@ impl SlotLoans {
         eligible: &[ServerId],
         healthy: usize,
         now: Time,
-    ) -> SortedMap<ServerId, Vec<Offered>> {
-        let mut offers: SortedMap<ServerId, Vec<Offered>> = SortedMap::new();
+    ) -> SortedMap<ServerId, Vec<OfferedSlots>> {
+        let mut offers: SortedMap<ServerId, Vec<OfferedSlots>> = SortedMap::new();
         for (at, spare) in spares.iter().enumerate().filter(|_| !eligible.is_empty()) {
             if self.is_kept(spare.worker, healthy) || self.lending.paused.contains_key(spare.worker) {
                 continue;
@@ -411,7 +416,7 @@ impl SlotLoans {
         let mut holds = std::mem::take(&mut self.lending.holds);
         holds.retain(|CapacityHold { borrower, needs, worker }| {
             let borrower = &self.lending.borrowers[borrower];
-            let allows = |want: &Want| want.needs == *needs && spare.allows(borrower.partner.circle(), want);
+            let allows = |want: &SlotRequest| want.needs == *needs && spare.allows(borrower.partner.circle(), want);
             worker != spare.worker || self.is_same_lab(&borrower.partner) || borrower.wants.iter().any(allows)
         });
         self.lending.holds = holds;
@@ -423,7 +428,7 @@ impl SlotLoans {
         spare: &SpareWorker<'_>,
         id: &ServerId,
         needs: Needs,
-        offers: &mut Vec<Offered>,
+        offers: &mut Vec<OfferedSlots>,
         now: Time,
     ) {
         self.lending.turns += 1;
@@ -433,7 +438,7 @@ impl SlotLoans {
         let mut on_this_worker = offers.iter_mut().rev().take_while(|offer| offer.worker == *spare.worker);
         match on_this_worker.find(|offer| offer.needs == needs) {
             Some(offer) => offer.count += 1,
-            None => offers.push(Offered {
+            None => offers.push(OfferedSlots {
                 worker: spare.worker.clone(),
                 name: spare.name.to_owned(),
                 count: 1,

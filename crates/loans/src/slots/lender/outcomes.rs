@@ -4,16 +4,21 @@ use mutirao_state_machine::Outcome;
 use mutirao_state_machine::refusals::last_error;
 use mutirao_wire::Json;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Ended, Ending};
+use mutirao_wire::slots::{GuestEnded, GuestOutcome};
 
 use super::GuestKey;
 
 /// The shell's exit codes for "not executable" and "command not found".
 const EXEC_FAILURE_CODES: [u64; 2] = [126, 127];
 
-pub(super) fn without_result((attempt, worker): GuestKey, ending: Ending, cause: Cause, detail: &str) -> Ended {
+pub(super) fn without_result(
+    (attempt, worker): GuestKey,
+    ending: GuestOutcome,
+    cause: Cause,
+    detail: &str,
+) -> GuestEnded {
     let detail = Some(detail.to_owned());
-    Ended {
+    GuestEnded {
         worker,
         attempt,
         ending,
@@ -27,14 +32,20 @@ pub(super) fn without_result((attempt, worker): GuestKey, ending: Ending, cause:
 }
 
 /// Converts a worker's outcome into an ENDED message. `is_early` is true if the job's time limit has not expired.
-pub(super) fn from_outcome(key: GuestKey, outcome: Outcome, cause: Cause, is_command: bool, is_early: bool) -> Ended {
+pub(super) fn from_outcome(
+    key: GuestKey,
+    outcome: Outcome,
+    cause: Cause,
+    is_command: bool,
+    is_early: bool,
+) -> GuestEnded {
     let (detail, result, retry) = match outcome {
         Outcome::Ok(result) => {
-            return Ended {
+            return GuestEnded {
                 result: Some(result),
                 cause: None,
                 detail: None,
-                ..without_result(key, Ending::Ok, cause, "")
+                ..without_result(key, GuestOutcome::Ok, cause, "")
             };
         }
         Outcome::Failed { detail, result, retry } => (detail, result, retry),
@@ -43,11 +54,11 @@ pub(super) fn from_outcome(key: GuestKey, outcome: Outcome, cause: Cause, is_com
     // permission.
     let cannot_run = is_command && result.as_ref().map_or(is_early, is_exec_failure);
     if cause.is_refusal() {
-        without_result(key, Ending::Returned, cause, &detail)
+        without_result(key, GuestOutcome::Returned, cause, &detail)
     } else if cannot_run || matches!(cause, Cause::FilesOutOfReach | Cause::DiskFull) {
-        without_result(key, Ending::Unfit, cause, &last_error(&detail, result.as_ref()))
+        without_result(key, GuestOutcome::Unfit, cause, &last_error(&detail, result.as_ref()))
     } else {
-        Ended { result, retry, ..without_result(key, Ending::Nok, cause, &detail) }
+        GuestEnded { result, retry, ..without_result(key, GuestOutcome::Nok, cause, &detail) }
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::KeptGuest;
+use mutirao_wire::slots::StoredGuest;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Needs, ServerId};
 
@@ -17,11 +17,11 @@ use crate::slots::links::SlotPartner;
 
 impl SlotLoans {
     /// Returns the running guests, and the results that borrowers have not acknowledged yet.
-    pub fn guests_to_persist(&self, now: Time) -> Vec<KeptGuest> {
+    pub fn guests_to_persist(&self, now: Time) -> Vec<StoredGuest> {
         let stored = |BorrowerState { partner, .. }: &BorrowerState,
                       attempt: &Attempt,
                       worker: &ServerId,
-                      name: &str| KeptGuest {
+                      name: &str| StoredGuest {
             borrower: partner.id.clone(),
             borrower_name: partner.name.clone(),
             address: partner.address.clone(),
@@ -38,7 +38,7 @@ impl SlotLoans {
         let mut all = Vec::new();
         for ((attempt, worker), guest) in &self.lending.guests {
             let borrower = &self.lending.borrowers[&guest.borrower];
-            all.push(KeptGuest {
+            all.push(StoredGuest {
                 needs: guest.needs.clone(),
                 is_command: guest.is_command,
                 age: Some(guest.age(now)),
@@ -49,7 +49,7 @@ impl SlotLoans {
         }
         for borrower in self.lending.borrowers.values() {
             for (ended, name) in &borrower.results {
-                all.push(KeptGuest {
+                all.push(StoredGuest {
                     ended: Some(ended.clone()),
                     ..stored(borrower, &ended.attempt, &ended.worker, name)
                 });
@@ -60,7 +60,7 @@ impl SlotLoans {
 
     /// Restores the guests that [`SlotLoans::guests_to_persist`] returned before a restart. Call it before the first
     /// input.
-    pub fn restore_guests(&mut self, all: Vec<KeptGuest>, now: Time) {
+    pub fn restore_guests(&mut self, all: Vec<StoredGuest>, now: Time) {
         let until = now + lost_after(self.links.hello.timeout);
         for stored in all {
             // These are placeholders: the partner can do nothing without a link, and its HELLO replaces them.

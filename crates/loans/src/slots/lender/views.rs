@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::FileOrder;
+use mutirao_wire::files::FileInstructions;
 use mutirao_wire::guests::{GuestView, NeighbourView};
 use mutirao_wire::shell::{Shell, readable_line};
-use mutirao_wire::slots::{Ended, Ending, Method};
+use mutirao_wire::slots::{GuestEnded, GuestOutcome, QualifiedMethod};
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::AttemptState;
-use mutirao_wire::usage::Usage;
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Address, JobOrder, Json, MAX_NAME_BYTES, ServerId, ServiceName, abridge, quote};
 
 use super::{GuestAttempt, GuestKey};
@@ -36,7 +36,7 @@ impl GuestAttempt {
     /// Records the guest's resource usage from a result or progress report, if it contains any.
     pub(super) fn record_usage(&mut self, result: &Json) {
         if let Some(view) = &mut self.view
-            && let Some(usage) = Usage::of(result)
+            && let Some(usage) = ResourceUsage::from_result(result)
         {
             view.cpu = view.cpu.max(Some(usage.cpu));
             view.peak_memory = view.peak_memory.max(Some(usage.peak_memory));
@@ -50,15 +50,15 @@ impl GuestAttempt {
 
     /// The notice that the guest has ended, if it has a view. `ended` is `None` if the borrower stopped it or has
     /// disappeared.
-    pub(super) fn end_notice(&mut self, ended: Option<&Ended>, now: Time) -> Option<SlotNotice> {
+    pub(super) fn end_notice(&mut self, ended: Option<&GuestEnded>, now: Time) -> Option<SlotNotice> {
         if let Some(result) = ended.and_then(|ended| ended.result.as_ref()) {
             self.record_usage(result);
         }
         let state = match ended.map(|ended| ended.ending) {
-            Some(Ending::Ok) => AttemptState::Done,
-            Some(Ending::Nok | Ending::Unfit) => AttemptState::Failed,
-            Some(Ending::Lost) => AttemptState::Lost,
-            Some(Ending::Returned) => AttemptState::Recalled,
+            Some(GuestOutcome::Ok) => AttemptState::Done,
+            Some(GuestOutcome::Nok | GuestOutcome::Unfit) => AttemptState::Failed,
+            Some(GuestOutcome::Lost) => AttemptState::Lost,
+            Some(GuestOutcome::Returned) => AttemptState::Recalled,
             None => AttemptState::Cancelled,
         };
         Some(SlotNotice::GuestEnded(Box::new(GuestView { state, ..self.view(now)? })))
@@ -70,11 +70,11 @@ pub(super) fn new_guest_view(
     partner: &SlotPartner,
     (worker, worker_name): (&ServerId, &str),
     order: &JobOrder,
-    method: &Method,
+    method: &QualifiedMethod,
     slots: u32,
 ) -> Option<Box<GuestView>> {
     partner.grant.as_ref()?;
-    let params = FileOrder::of(&order.service, &order.params).and_then(|(_, params)| params);
+    let params = FileInstructions::from_params(&order.service, &order.params).and_then(|(_, params)| params);
     Some(Box::new(GuestView {
         attempt: order.attempt.clone(),
         state: AttemptState::Running,
@@ -93,7 +93,7 @@ pub(super) fn new_guest_view(
     }))
 }
 
-fn command_text(method: &Method, params: &Json) -> String {
+fn command_text(method: &QualifiedMethod, params: &Json) -> String {
     let spec = if method.service.as_str() == "shell" { CommandSpec::parse(params) } else { CommandSpec::default() };
     let words = Vec::from_iter(spec.command.iter().map(String::as_str));
     let text = match Shell::of_command(&words) {
@@ -105,12 +105,13 @@ fn command_text(method: &Method, params: &Json) -> String {
 }
 
 fn neighbour_view(name: String, address: &Address, grant: &NeighbourGrant) -> NeighbourView {
-    let shell = Method { service: ServiceName::new("shell").expect("a name of letters"), method: ServiceName::run() };
-    let is_unconfined = !grant.sandboxed && grant.slots != Some(0) && grant.may_lend_for(&shell);
+    let shell =
+        QualifiedMethod { service: ServiceName::new("shell").expect("a name of letters"), method: ServiceName::run() };
+    let is_unsandboxed = !grant.sandboxed && grant.slots != Some(0) && grant.may_lend_for(&shell);
     NeighbourView {
         name,
         address: Some(address.clone()),
-        is_unconfined,
+        is_unsandboxed,
         circle: grant.circle.clone(),
         ..NeighbourView::default()
     }
@@ -161,7 +162,7 @@ impl SlotLoans {
             let refusals =
                 [its_refusal.map(|it| format!("it {it}")), own_refusal.map(|it| format!("this master {it}"))];
             let view = NeighbourView {
-                is_called: link.is_outbound(),
+                is_outbound: link.is_outbound(),
                 is_connected: true,
                 running: borrower.running,
                 borrowed,
@@ -171,13 +172,13 @@ impl SlotLoans {
             all.push((Some(id), view));
         }
         for (address, grant, last_error) in self.links.neighbours() {
-            if all.iter().all(|(_, it)| !it.is_called || it.address.as_ref() != Some(address)) {
+            if all.iter().all(|(_, it)| !it.is_outbound || it.address.as_ref() != Some(address)) {
                 let reason = last_error
                     .unwrap_or("it has not answered yet")
                     .trim_start_matches(&format!("{address}: "))
                     .to_owned();
                 let view =
-                    NeighbourView { is_called: true, reason, ..neighbour_view(grant.name.clone(), address, grant) };
+                    NeighbourView { is_outbound: true, reason, ..neighbour_view(grant.name.clone(), address, grant) };
                 all.push((None, view));
             }
         }
@@ -194,7 +195,7 @@ mod tests {
     #[test]
     fn a_command_is_shown_as_one_short_line_without_terminal_control_codes() {
         let text = |service, params| {
-            let method = Method { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
+            let method = QualifiedMethod { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
             command_text(&method, &Json::of(&params))
         };
         assert_eq!(text("shell", json!({"command": ["cp", "a b", "c"]})), "cp 'a b' c");

@@ -3,7 +3,7 @@
 //! Neither restriction applies to masters of the same lab.
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{CIRCLE, Refusal, Want, is_open_to_circles};
+use mutirao_wire::slots::{CIRCLE_METHOD, SlotRefusal, SlotRequest, is_open_to_circles};
 
 use super::{BorrowerState, SpareWorker};
 use crate::slots::SlotLoans;
@@ -31,7 +31,7 @@ impl SpareWorker<'_> {
 
     /// Whether a borrower from `circle` may use a service on this worker. Always true outside circles.
     pub fn admits(&self, circle: Option<&str>, service: &str) -> bool {
-        circle.is_none_or(|circle| self.trusts(circle) || self.has_shell(CIRCLE) && is_open_to_circles(service))
+        circle.is_none_or(|circle| self.trusts(circle) || self.has_shell(CIRCLE_METHOD) && is_open_to_circles(service))
     }
 
     fn lend_slots(&self) -> Option<u32> {
@@ -39,7 +39,7 @@ impl SpareWorker<'_> {
     }
 
     /// Whether the worker's lending policy allows such a job while it has no other guest.
-    pub(super) fn allows(&self, circle: Option<&str>, want: &Want) -> bool {
+    pub(super) fn allows(&self, circle: Option<&str>, want: &SlotRequest) -> bool {
         self.admits(circle, want.method.service.as_str())
             && self.lend_slots().is_none_or(|limit| want.needs.slots() <= limit)
     }
@@ -51,7 +51,7 @@ impl BorrowerState {
         self.partner.circle().is_some_and(|circle| !spare.trusts(circle))
     }
 
-    pub(super) fn policy_refusal(&self, want: &Want) -> Option<&Refusal> {
+    pub(super) fn policy_refusal(&self, want: &SlotRequest) -> Option<&SlotRefusal> {
         self.policy_refusals
             .iter()
             .find(|refusal| refusal.method.as_ref() == Some(&want.method) && refusal.needs == want.needs)
@@ -62,7 +62,7 @@ impl SlotLoans {
     /// Finds the slot requests that the lending policies of all capable workers forbid. Call it before
     /// [`SlotLoans::lend`]. `any_capable` returns whether any lendable worker that could run such a job matches a
     /// predicate.
-    pub fn check_worker_policies(&mut self, any_capable: &dyn Fn(&Want, SparePredicate<'_>) -> bool) {
+    pub fn check_worker_policies(&mut self, any_capable: &dyn Fn(&SlotRequest, SparePredicate<'_>) -> bool) {
         for borrower in self.lending.borrowers.values_mut() {
             if self.lending.is_lab && borrower.partner.grant.is_none() {
                 continue;
@@ -88,7 +88,11 @@ impl SlotLoans {
 }
 
 /// The refusal to send if the lending policies of all workers that could serve a request forbid it.
-fn refusal(circle: Option<&str>, want: &Want, any_capable: &dyn Fn(SparePredicate<'_>) -> bool) -> Option<Refusal> {
+fn refusal(
+    circle: Option<&str>,
+    want: &SlotRequest,
+    any_capable: &dyn Fn(SparePredicate<'_>) -> bool,
+) -> Option<SlotRefusal> {
     if any_capable(&|spare| spare.allows(circle, want)) || !any_capable(&|_| true) {
         return None;
     }
@@ -102,7 +106,7 @@ fn refusal(circle: Option<&str>, want: &Want, any_capable: &dyn Fn(SparePredicat
     } else {
         format!("offers the service `{service}` only to circles that it trusts (--trust-circle)")
     };
-    Some(Refusal {
+    Some(SlotRefusal {
         cause: Cause::Other,
         method: Some(want.method.clone()),
         needs: want.needs.clone(),
@@ -114,7 +118,7 @@ fn refusal(circle: Option<&str>, want: &Want, any_capable: &dyn Fn(SparePredicat
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::free_resources::FreeResources;
-    use mutirao_wire::needs::Stock;
+    use mutirao_wire::needs::WorkerResources;
     use mutirao_wire::{ServerId, ServiceName, ServiceOffer};
 
     use super::*;
@@ -122,7 +126,7 @@ mod tests {
     #[test]
     fn a_circle_needs_a_worker_that_trusts_it_or_can_withhold_its_grants() {
         let name = |text: &str| ServiceName::new(text).unwrap();
-        let resources = Stock { trusted_circles: vec!["physics".into()], ..Stock::default() };
+        let resources = WorkerResources { trusted_circles: vec!["physics".into()], ..WorkerResources::default() };
         let free = FreeResources::new(1, Some(&resources));
         let worker = ServerId::new("w").unwrap();
         let admits = |method: &str, service: &str| {

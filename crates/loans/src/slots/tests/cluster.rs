@@ -8,7 +8,7 @@ use mutirao_state_machine::attempts::{AttemptLoss, DispatchGate};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
+use mutirao_wire::slots::{LoanSide, QualifiedMethod, SlotHello, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, JobId, JobOrder, Json, Message, ServerId, ServiceName, ServiceOffer, Watch, decode, encode,
@@ -31,7 +31,7 @@ pub(super) fn address(master: usize) -> Address {
 }
 
 pub(super) fn ready_queue(service: &str, number: u32) -> ReadyQueueInfo {
-    let method = Method { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
+    let method = QualifiedMethod { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
     ReadyQueueInfo { method, number, is_local: false, needs: mutirao_wire::Needs::default() }
 }
 
@@ -69,7 +69,7 @@ impl SlotTestWorker {
         self.slots.saturating_sub(self.reserved + u32::try_from(self.running.len()).unwrap())
     }
 
-    fn offers(&self, method: &Method) -> bool {
+    fn offers(&self, method: &QualifiedMethod) -> bool {
         self.services.iter().any(|offer| offer.name == method.service)
     }
 }
@@ -123,21 +123,21 @@ pub(super) fn policy() -> SlotPolicy {
     SlotConfig::default().policy(&LoanConfig::default())
 }
 
-pub(super) fn hello(master: usize) -> Hello {
+pub(super) fn hello(master: usize) -> SlotHello {
     let name = format!("m{master}");
     let port = address(master).port.into();
-    Hello {
+    SlotHello {
         server_id: id(&name),
         name,
-        side: Side::Borrower,
+        side: LoanSide::Borrower,
         port,
         timeout: TIMEOUT,
         open: false,
-        takes_progress: true,
+        accepts_progress: true,
         is_quiet: false,
-        takes_starved: true,
-        takes_raise: true,
-        takes_needs: true,
+        accepts_starved: true,
+        accepts_raise: true,
+        accepts_needs: true,
         files: None,
     }
 }
@@ -563,7 +563,7 @@ impl FakeJob {
     fn start(&mut self, worker: &ServerId) -> JobOrder {
         self.attempt.attempt += 1;
         self.state = FakeJobState::Running(worker.clone());
-        let Method { service, method } = self.ready_queue.method.clone();
+        let QualifiedMethod { service, method } = self.ready_queue.method.clone();
         let attempt = self.attempt.clone();
         let timeout = Duration::from_secs(600);
         JobOrder { attempt, call: false, service, method, params: Json::null(), timeout, output: Watch::No }

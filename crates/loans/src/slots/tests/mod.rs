@@ -9,7 +9,7 @@ use cluster::{FakeJobState, SlotTestCluster, TIMEOUT, hello, id, policy, ready_q
 use mutirao_state_machine::{Outcome, StateMachine};
 use mutirao_wire::Json;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Hello, Method};
+use mutirao_wire::slots::{QualifiedMethod, SlotHello};
 
 use super::{LendingRule, NeighbourGrant, ReadyQueueInfo, SlotConfig, SlotLoans, SlotPolicy};
 use crate::whole::{Lend, LoanConfig};
@@ -390,7 +390,7 @@ fn a_frozen_borrower_cannot_keep_offered_slots() {
 #[test]
 fn no_command_runs_for_an_unauthenticated_master() {
     let mut cluster = SlotTestCluster::new(&[&[], &[2]]);
-    cluster.masters[0].slots = SlotLoans::new(Hello { open: true, ..hello(0) }, policy(), &[]);
+    cluster.masters[0].slots = SlotLoans::new(SlotHello { open: true, ..hello(0) }, policy(), &[]);
     cluster.submit(0, &ready_queue("shell", 0), 1);
     cluster.submit(0, &sleep(), 1);
     cluster.run(SECOND);
@@ -436,7 +436,7 @@ fn a_grant_allows_commands_only_by_name_or_sandboxed() {
         slots: None,
         methods: methods.iter().map(|it| (*it).into()).collect(),
     };
-    let method = |service| -> Method { ready_queue(service, 0).method };
+    let method = |service| -> QualifiedMethod { ready_queue(service, 0).method };
     assert!(grant(&[]).may_lend_for(&method("sleep")) && grant(&["sl*"]).may_lend_for(&method("sleep")));
     assert!(!grant(&["text.*"]).may_lend_for(&method("sleep")) && !grant(&["text.*"]).may_borrow_for(&method("sleep")));
     assert!(!grant(&[]).may_lend_for(&method("shell")) && !grant(&["*"]).may_lend_for(&method("shell")));

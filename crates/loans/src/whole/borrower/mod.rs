@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use leave::OutgoingRelease;
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
 use requests::{PromisedWorker, RequestForm, RequestRound, UnnamedPromises};
@@ -164,7 +164,7 @@ impl WorkerBorrower {
             |borrowed: &IncomingLoan| borrowed.stage != BorrowStage::Expired && (borrowed.invited || !borrowed.native);
         let lent = self.workers.iter().filter(move |(_, borrowed)| is_lent(borrowed));
         lent.map(|(worker, borrowed)| WholeLoan {
-            side: Side::Borrower,
+            side: LoanSide::Borrower,
             worker,
             partner: (&borrowed.owner.peer, &borrowed.name),
         })

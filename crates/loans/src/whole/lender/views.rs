@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_wire::slots::Side;
+use mutirao_wire::slots::LoanSide;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView, ServerId, ServiceName};
 
@@ -27,7 +27,11 @@ impl WorkerLender {
     /// excluded, because their workers may have left the borrower long ago.
     pub(crate) fn whole_loans(&self) -> impl Iterator<Item = WholeLoan<'_>> {
         let away = self.lent.iter().filter(|(_, loan)| loan.state() != LoanState::Proposed && !loan.restored);
-        away.map(|(worker, loan)| WholeLoan { side: Side::Lender, worker, partner: (&loan.borrower.peer, &loan.name) })
+        away.map(|(worker, loan)| WholeLoan {
+            side: LoanSide::Lender,
+            worker,
+            partner: (&loan.borrower.peer, &loan.name),
+        })
     }
 
     /// How many more loans can begin, and the reason if none can.

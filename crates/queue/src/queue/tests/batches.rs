@@ -1,7 +1,7 @@
 //! Tests of batch records, and of how changes to a batch affect its dependents.
 
 use mutirao_wire::After;
-use mutirao_wire::batch::{BatchChange, BatchQuery, NewPlace};
+use mutirao_wire::batch::{BatchChange, BatchQuery, NewPosition};
 
 use super::*;
 
@@ -45,7 +45,7 @@ impl QueueHarness {
     }
 
     fn is_outdated(&mut self) -> bool {
-        self.queue.batch(&BatchQuery::of(&name("next"))).jobs[0].is_outdated
+        self.queue.batch(&BatchQuery::first_page(&name("next"))).jobs[0].is_outdated
     }
 }
 
@@ -115,7 +115,7 @@ fn a_dependent_is_outdated_by_changed_outputs_or_positions_but_not_by_ids() {
     assert!(harness.is_outdated());
     harness.remove(first);
     assert!(!harness.is_outdated());
-    let moves = vec![NewPlace { job_id: harness.queue.id(second), place: 2 }];
+    let moves = vec![NewPosition { job_id: harness.queue.id(second), position: 2 }];
     harness.change(BatchChange::Edit {
         name: name("b"),
         remove: Vec::new(),

@@ -1,6 +1,6 @@
 //! Tests of how a job's record describes its attempts.
 
-use mutirao_wire::{Progress, RecordsQuery};
+use mutirao_wire::{AttemptProgress, RecordsQuery};
 
 use super::*;
 
@@ -13,7 +13,9 @@ fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(job("shell"));
     let attempt = harness.start(number, "W1").attempt;
-    harness.queue.on_progress(Progress { attempt: attempt.clone(), result: Json::string("so far") }, harness.now);
+    harness
+        .queue
+        .on_progress(AttemptProgress { attempt: attempt.clone(), result: Json::string("so far") }, harness.now);
     assert_eq!((shown(&harness, true), shown(&harness, false)), (Some(Json::string("so far")), None));
     harness.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "recalled", harness.now);
     harness.start(number, "W2");

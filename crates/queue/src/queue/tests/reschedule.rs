@@ -1,13 +1,13 @@
 //! Tests of changing scheduling options in place, and of the timing of running attempts across restarts and transfers.
 
-use mutirao_wire::schedule::{NewIdentity, Reschedule, Schedule};
-use mutirao_wire::traffic::{Flow, Traffic};
+use mutirao_wire::schedule::{NewIdentity, Reschedule, SchedulingOptions};
+use mutirao_wire::traffic::{TransferProgress, TransferTotals};
 
 use super::*;
 
 impl QueueHarness {
     fn reschedule(&mut self, number: JobNumber, priority: u32, seconds: u32) {
-        let schedule = Schedule { priority, timeout: Some(SECOND * seconds), memory: None, attempts: Some(1) };
+        let schedule = SchedulingOptions { priority, timeout: Some(SECOND * seconds), memory: None, attempts: Some(1) };
         let jobs = vec![NewIdentity { job_id: self.queue.id(number), identity: name("new") }];
         self.queue.reschedule(&name("b"), &Reschedule { schedule, jobs }, self.now).unwrap();
         self.settle_all();
@@ -57,15 +57,15 @@ fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
     let number = harness.add(Some("b"), &[]);
     harness.reschedule(number, 4, 100);
     let attempt = harness.start_and_persist(number, "W1").attempt;
-    let flow = Flow { jobs: 1, bytes: 1, total_bytes: 2 };
-    let none = Traffic::default();
+    let flow = TransferTotals { jobs: 1, bytes: 1, total_bytes: 2 };
+    let none = TransferProgress::default();
     for (traffic, verb, afterwards) in [
-        (Traffic { fetching: flow, ..none }, "; fetching 1", JobStatus::Running),
-        (Traffic { delivering: flow, ..none }, "; delivering 1", JobStatus::Buried),
+        (TransferProgress { fetching: flow, ..none }, "; fetching 1", JobStatus::Running),
+        (TransferProgress { delivering: flow, ..none }, "; delivering 1", JobStatus::Buried),
     ] {
         for _ in 0..100 {
             let report = traffic.report(attempt.clone());
-            harness.queue.on_transfer_report(&attempt, Traffic::in_report(&report).unwrap(), harness.now);
+            harness.queue.on_transfer_report(&attempt, TransferProgress::from_report(&report).unwrap(), harness.now);
             harness.advance(SECOND * 5);
         }
         assert!(harness.reason(number).contains(verb));

@@ -1,6 +1,6 @@
 //! Tests of jobs that are retried with changes.
 
-use mutirao_wire::{JobRef, Retry, RetryOptions};
+use mutirao_wire::{JobRef, RetryOptions, RetryRequest};
 
 use super::*;
 use crate::queue::MergeResult;
@@ -10,7 +10,8 @@ impl QueueHarness {
     fn retry(&mut self, number: JobNumber, files: Option<&str>) -> Result<(), ErrorAnswer> {
         let options =
             literal!(RetryOptions { cancelled: true, slots: Some(4), memory: None, timeout: Some(SECOND * 77) });
-        let retry = Retry { job: JobRef::Id(self.queue.id(number)), options, files: files.map(name), tree: false };
+        let retry =
+            RetryRequest { job: JobRef::Id(self.queue.id(number)), options, files: files.map(name), tree: false };
         self.queue.retry(number, &retry, self.now).map(|()| self.collect())
     }
 

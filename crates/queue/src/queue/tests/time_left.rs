@@ -1,13 +1,13 @@
 //! Tests of jobs on workers with a limited lifetime.
 
-use mutirao_wire::time_left::{TimeLeft, TimeNeed};
+use mutirao_wire::time_left::{TimeLeft, TimeRequirement};
 use mutirao_wire::{JobOptions, MAX_JOB_TIME, Needs};
 
 use super::*;
 use crate::queue::AlternativeWorkers;
 
 impl QueueHarness {
-    fn need(&self, number: JobNumber) -> TimeNeed {
+    fn need(&self, number: JobNumber) -> TimeRequirement {
         self.queue.required_time(self.queue.class_of(number).unwrap().0)
     }
 
@@ -39,7 +39,7 @@ fn the_hour_that_python_adds_for_setup_is_not_an_explicit_limit() {
     let needs = Needs::default().with_name(mutirao_wire::setup::NEED).unwrap();
     let options = literal!(JobOptions { needs, ..JobOptions::default() });
     let params = Json::new(r#"{"env":{"MUTIRAO_TIME_LIMIT":"59.5"}}"#).unwrap();
-    assert_eq!(TimeNeed::of_job(Some(SECOND * 3660), &params, Some(&options)).limit, SECOND * 60);
+    assert_eq!(TimeRequirement::for_job(Some(SECOND * 3660), &params, Some(&options)).limit, SECOND * 60);
 }
 
 #[test]
@@ -68,11 +68,11 @@ fn a_job_outlasts_at_most_two_workers_even_across_a_restart() {
         &AlternativeWorkers { local: vec![worker("W2")], may_borrow: false },
         harness.now,
     );
-    assert!(harness.need(number).is_endless && harness.status(number) == JobStatus::Queued);
+    assert!(harness.need(number).needs_unlimited && harness.status(number) == JobStatus::Queued);
     harness.queue.bury_if_too_long(&attempt, &AlternativeWorkers::default(), harness.now);
     assert!(harness.reason(number).contains("--checkpoint"));
     harness.queue.kick(number, harness.now).unwrap();
-    assert!(!harness.need(number).is_endless);
+    assert!(!harness.need(number).needs_unlimited);
 }
 
 #[test]
@@ -80,11 +80,11 @@ fn only_new_checkpoints_let_a_job_continue() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(one_hour_job());
     for digest in [1, 2, 3, 3, 3] {
-        assert!(!harness.need(number).is_endless);
+        assert!(!harness.need(number).needs_unlimited);
         let attempt = harness.run_until_worker_expires(number, true);
         harness.queue.checkpoint_saved(&attempt.job_id, digest, harness.now);
     }
-    assert!(harness.need(number).is_endless);
+    assert!(harness.need(number).needs_unlimited);
 }
 
 #[test]
@@ -101,5 +101,8 @@ fn the_usual_duration_of_a_batch_holds_jobs_back_unless_they_resume_or_the_worke
     assert_eq!([(19, 100), (25, 100), (19, 20)].map(fits), [false, true, true]);
     let checkpoint = Some("state".to_owned());
     harness.queue.table.change(last, |job| job.extras.get_or_insert_default().stored.options.checkpoint = checkpoint);
-    assert_eq!(harness.queue.job_required_time(harness.queue.class_of(last).unwrap().0, last), TimeNeed::default());
+    assert_eq!(
+        harness.queue.job_required_time(harness.queue.class_of(last).unwrap().0, last),
+        TimeRequirement::default()
+    );
 }

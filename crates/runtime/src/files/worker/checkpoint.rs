@@ -15,7 +15,7 @@ use mutirao_files::worker::Checkout;
 use mutirao_files::{KeepaliveFn, RECONNECT_TIMEOUT, listing, refused, stopped};
 use mutirao_service::checkpoint::{Checkpoint, CheckpointSnapshot, CheckpointValidity};
 use mutirao_state_machine::{Outcome, RunId};
-use mutirao_wire::checkpoint::{NOTES_FILE, Unkept};
+use mutirao_wire::checkpoint::{NOTES_FILE, UnsavedOutput};
 
 use super::RunFiles;
 use super::resuming::{CheckpointNotes, WORKER_NONCE};
@@ -129,7 +129,7 @@ struct CheckpointUploader {
     checkpoint: Arc<Checkpoint>,
     datasets: Vec<Arc<dyn mutirao_service::LocalDataset>>,
     /// The outputs that earlier attempts did not save. `None` unless this attempt resumed from a checkpoint.
-    earlier: Option<Unkept>,
+    earlier: Option<UnsavedOutput>,
     scratch: PathBuf,
     ended: Receiver<()>,
     /// The number of uploads started.

@@ -12,7 +12,7 @@ use mutirao_service::Workspace;
 use mutirao_service::setup::{JobCondaEnv, SetupJobFiles};
 use mutirao_sorted::Order;
 use mutirao_wire::conda;
-use mutirao_wire::setup::Setup;
+use mutirao_wire::setup::SetupSpec;
 
 use super::RunFiles;
 
@@ -72,7 +72,7 @@ pub(super) fn provide(
 
 /// Gives a setup the datasets that all jobs share or, if it names its inputs, the datasets that overlap with those.
 pub(super) fn add_to_setup(
-    setup: &Setup,
+    setup: &SetupSpec,
     specs: &[Arc<DatasetSpec>],
     workspace: &Workspace,
     given: &mut SetupJobFiles,

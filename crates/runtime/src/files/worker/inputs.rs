@@ -18,7 +18,7 @@ use mutirao_files::unread::OpenWatch;
 use mutirao_files::worker::{Checkout, main_input};
 use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
 use mutirao_service::Workspace;
-use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, is_optional};
+use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, is_optional};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
 use super::outputs::ExpectedOutput;
@@ -352,7 +352,7 @@ fn fetch_legacy_inputs(
 ) -> io::Result<(Arc<RunInputs>, Checkout)> {
     let RunFiles { instructions, .. } = run_files;
     let remote = run_files.remote();
-    let mut listing = Listing { version: Some(String::new()), ..Listing::default() };
+    let mut listing = FolderListing { version: Some(String::new()), ..FolderListing::default() };
     if !is_optional(&instructions.set) {
         listing = remote.list()?;
         check_inputs(&listing)?;
@@ -378,7 +378,7 @@ fn fetch_legacy_inputs(
 pub(in crate::files) fn check_out_app_inputs(
     shared: &SharedFiles,
     remote: &RemoteFolder,
-    listing: &Listing,
+    listing: &FolderListing,
     set: &str,
     root: &Path,
 ) -> io::Result<Checkout> {
@@ -389,7 +389,7 @@ pub(in crate::files) fn check_out_app_inputs(
 /// Inputs that a master serves as plain files.
 struct PlainInputs<'a> {
     remote: &'a RemoteFolder,
-    listing: &'a Listing,
+    listing: &'a FolderListing,
     /// The folder of a run that also gets the outputs of its dependencies.
     after: Option<&'a RemoteFolder>,
     folder_kind: FolderKind,

@@ -3,7 +3,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mutirao_wire::traffic::{Flow, Traffic};
+use mutirao_wire::traffic::{TransferProgress, TransferTotals};
 
 /// A fetch that shows no activity for this many polls (five minutes) is no longer reported, because its disk may hang.
 const MAX_IDLE_POLLS: u32 = 750;
@@ -54,15 +54,21 @@ impl TrafficMeter {
     }
 
     /// Returns the traffic to report, and whether to poll again.
-    pub(super) fn poll(&self) -> (Option<Traffic>, bool) {
+    pub(super) fn poll(&self) -> (Option<TransferProgress>, bool) {
         let mut state = self.state();
         state.idle_polls += 1;
-        let flow = Flow { jobs: 1, bytes: state.total_bytes - state.remaining_bytes, total_bytes: state.total_bytes };
+        let flow = TransferTotals {
+            jobs: 1,
+            bytes: state.total_bytes - state.remaining_bytes,
+            total_bytes: state.total_bytes,
+        };
         let traffic = match state.phase {
-            TransferPhase::Running => return (std::mem::take(&mut state.is_reported).then(Traffic::default), false),
+            TransferPhase::Running => {
+                return (std::mem::take(&mut state.is_reported).then(TransferProgress::default), false);
+            }
             TransferPhase::Fetching if state.idle_polls > MAX_IDLE_POLLS => return (None, true),
-            TransferPhase::Fetching => Traffic { fetching: flow, ..Traffic::default() },
-            TransferPhase::Delivering => Traffic { delivering: flow, ..Traffic::default() },
+            TransferPhase::Fetching => TransferProgress { fetching: flow, ..TransferProgress::default() },
+            TransferPhase::Delivering => TransferProgress { delivering: flow, ..TransferProgress::default() },
         };
         state.is_reported |= std::mem::replace(&mut state.was_polled, true);
         (state.is_reported.then_some(traffic), true)
@@ -80,8 +86,8 @@ mod tests {
         meter.set_remaining(5);
         assert_eq!((0..1000).filter_map(|_| meter.poll().0).count(), MAX_IDLE_POLLS as usize - 1);
         meter.advance(2);
-        assert_eq!(meter.poll().0.unwrap().fetching, Flow { jobs: 1, bytes: 2, total_bytes: 5 });
+        assert_eq!(meter.poll().0.unwrap().fetching, TransferTotals { jobs: 1, bytes: 2, total_bytes: 5 });
         meter.begin(TransferPhase::Running);
-        assert_eq!([meter.poll(), meter.poll()], [(Some(Traffic::default()), false), (None, false)]);
+        assert_eq!([meter.poll(), meter.poll()], [(Some(TransferProgress::default()), false), (None, false)]);
     }
 }

@@ -39,9 +39,9 @@ use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
-use mutirao_wire::slots::{CIRCLE, FILES_OUT_OF_REACH, ISOLATED};
-use mutirao_wire::spelling::spelled;
+use mutirao_wire::files::{FileInstructions, PARAMS_FILE, SINGLE_USE_SUFFIX, shared_set_of};
+use mutirao_wire::slots::{CIRCLE_METHOD, FILES_OUT_OF_REACH, ISOLATED_METHOD};
+use mutirao_wire::stable_text::format_stable;
 use mutirao_wire::{Address, Json, ServiceName};
 
 use super::SharedFiles;
@@ -60,7 +60,7 @@ const MAX_PREFETCHING: usize = 64;
 /// Everything needed to fetch and deliver the files of one attempt.
 struct RunFiles {
     shared: Arc<SharedFiles>,
-    instructions: FileOrder,
+    instructions: FileInstructions,
     /// The paths of the checkpoint in the directory of the run.
     checkpoints: Vec<TreePath>,
     /// The root of the checkpoint that the attempt was given to resume from.
@@ -180,7 +180,8 @@ pub(super) struct FileRunEntry {
 impl Transfers<'_> {
     /// Starts a run that has files. Any other run is returned to the caller.
     pub(crate) fn start_with_files(&mut self, run: Run) -> Option<Run> {
-        let Some((instructions, params)) = run.attempt.as_ref().and_then(|_| FileOrder::of(&run.service, &run.params))
+        let Some((instructions, params)) =
+            run.attempt.as_ref().and_then(|_| FileInstructions::from_params(&run.service, &run.params))
         else {
             return Some(run);
         };
@@ -207,11 +208,12 @@ impl Transfers<'_> {
             instructions
                 .owner
                 .as_ref()
-                .map_or_else(|| spelled("Err(%)", &[&instructions.set]), |owner| spelled("Ok(%)", &[owner]))
+                .map_or_else(|| format_stable("Err(%)", &[&instructions.set]), |owner| format_stable("Ok(%)", &[owner]))
         };
-        let owner = |method: &ServiceName| spelled("(%, %, %, %)", &[&master, &instructions.scope, method, &user()]).0;
+        let owner =
+            |method: &ServiceName| format_stable("(%, %, %, %)", &[&master, &instructions.scope, method, &user()]).0;
         // A speculative attempt in the job's own lab uses the same environment as its user's other jobs there.
-        let is_speculative = run.method.as_str() == ISOLATED && instructions.master.is_none();
+        let is_speculative = run.method.as_str() == ISOLATED_METHOD && instructions.master.is_none();
         let installer = if is_speculative { &ServiceName::run() } else { &run.method };
         let spec =
             Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
@@ -234,9 +236,9 @@ impl Transfers<'_> {
             let checkpoint = Some(setups::to_paths(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
             // A speculative attempt starts from the guest's checkpoint but saves none, because the guest keeps saving
             // its own.
-            let to_save = if run.method.as_str() == ISOLATED { None } else { checkpoint };
+            let to_save = if run.method.as_str() == ISOLATED_METHOD { None } else { checkpoint };
             let limit = match run.method.as_str() {
-                CIRCLE => self.files.max_stop_within.min(super::DEFAULT_MAX_STOP_WITHIN),
+                CIRCLE_METHOD => self.files.max_stop_within.min(super::DEFAULT_MAX_STOP_WITHIN),
                 _ => self.files.max_stop_within,
             };
             workspace.set_stop(asked, limit, to_save);
@@ -245,7 +247,7 @@ impl Transfers<'_> {
         let (wanted, stop) = bounded(0);
         let run_files = Arc::new(RunFiles {
             shared: Arc::clone(&self.files.shared),
-            scope: AccessScope::of(&spelled("% %", &[&master, &instructions.scope]).0),
+            scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
             datasets: datasets::parse_paths(&spec.datasets),
             pool: self.files.pool_to(&master),
             tls: self.tls_for_link(link),
@@ -424,7 +426,7 @@ fn release_checkout(RunFiles { shared, instructions, .. }: &RunFiles, checkout: 
     if shared.store.cache_headroom()?.is_none() {
         shared.store.trim(0)?;
     }
-    if !instructions.set.ends_with(FOR_ONE_JOB) {
+    if !instructions.set.ends_with(SINGLE_USE_SUFFIX) {
         shared.spares.recycle(checkout, shared.max_spare_bytes()?);
     }
     Ok(())

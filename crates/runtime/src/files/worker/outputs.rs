@@ -18,7 +18,9 @@ use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
 use mutirao_store::files::{DATASETS, FILES, SETUPS};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::{FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::files::{
+    FILE_NAME_FORM, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE,
+};
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
 
@@ -254,7 +256,7 @@ fn drop_unsupported(run_files: &RunFiles, outputs: &mut RunOutputs) -> io::Resul
         let is_empty = outputs.tree.descendants(&name).next().is_none();
         match outputs.tree.remove(&name) {
             Some(TreeNode::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
-                outputs.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}, and fewer files"));
+                outputs.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME_FORM}, and fewer files"));
             }
             Some(TreeNode::Directory) if is_empty => {}
             Some(TreeNode::Directory) => outputs.left_behind.push(format!("{name}/")),

@@ -6,9 +6,9 @@ use std::sync::LazyLock;
 
 use mutirao_files::link::TransferPeer;
 use mutirao_files::{MAX_ENTRIES, Object, ObjectSource, Tree, TreePath};
-use mutirao_wire::checkpoint::{NOTES_FILE, Unkept, parse_path};
+use mutirao_wire::checkpoint::{NOTES_FILE, UnsavedOutput, parse_path};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::files::FileOrder;
+use mutirao_wire::files::FileInstructions;
 use serde::{Deserialize, Serialize};
 
 use super::RunFiles;
@@ -22,13 +22,13 @@ pub(super) static WORKER_NONCE: LazyLock<String> = LazyLock::new(mutirao_auth::n
 #[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
 pub(super) struct CheckpointNotes {
-    pub(super) unkept: Unkept,
+    pub(super) unkept: UnsavedOutput,
     /// The worker that made the checkpoint, if the checkpoint may be broken. Any other worker starts from scratch.
     pub(super) only_for: Option<String>,
 }
 
 /// A job's checkpoint paths, excluding any that are nested in another.
-pub(super) fn checkpoint_paths(order: &FileOrder, spec: &CommandSpec) -> Vec<TreePath> {
+pub(super) fn checkpoint_paths(order: &FileInstructions, spec: &CommandSpec) -> Vec<TreePath> {
     let Some(first) = &order.checkpoint else { return Vec::new() };
     let mut paths =
         Vec::from_iter(spec.checkpoints.iter().chain([first]).filter_map(|path| TreePath::parse(parse_path(path)?)));
@@ -44,7 +44,7 @@ pub(super) fn read_checkpoint(
     peer: &TransferPeer<'_>,
     root: Object,
     outputs: &[TreePath],
-) -> io::Result<Option<(Tree, Unkept)>> {
+) -> io::Result<Option<(Tree, UnsavedOutput)>> {
     let RunFiles { shared, scope, .. } = run_files;
     let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
     run_files.first_checkpoint.get_or_init(|| root);
@@ -56,7 +56,7 @@ pub(super) fn read_checkpoint(
     }
     let notes = serde_json::from_slice(&text).unwrap_or_else(|_| {
         // An earlier release saved the checkpoint, so anything may be missing.
-        let mut unkept = Unkept { stdout: true, ..Unkept::default() };
+        let mut unkept = UnsavedOutput { stdout: true, ..UnsavedOutput::default() };
         outputs.iter().filter(|name| !run_files.is_in_checkpoint(name)).for_each(|name| unkept.add(name.to_string()));
         CheckpointNotes { unkept, only_for: None }
     });

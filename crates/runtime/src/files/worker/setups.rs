@@ -8,7 +8,7 @@ use mutirao_files::after::TakePattern;
 use mutirao_files::{Tree, TreeNode, TreePath, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::SetupJobFiles;
-use mutirao_wire::setup::Setup;
+use mutirao_wire::setup::SetupSpec;
 
 use super::RunFiles;
 
@@ -21,7 +21,7 @@ pub(super) fn to_paths<'n, Paths: FromIterator<PathBuf>>(names: impl IntoIterato
 pub(super) fn setup_inputs(
     run_files: &RunFiles,
     workspace: &Workspace,
-    setup: &Setup,
+    setup: &SetupSpec,
     all: &Tree,
     common: &Tree,
 ) -> io::Result<SetupJobFiles> {
@@ -44,7 +44,7 @@ pub(super) fn setup_inputs(
     Ok(setup_files)
 }
 
-fn select_tree(setup: &Setup, all: &Tree, common: &Tree, datasets: &[TreePath]) -> io::Result<Tree> {
+fn select_tree(setup: &SetupSpec, all: &Tree, common: &Tree, datasets: &[TreePath]) -> io::Result<Tree> {
     let mut tree = Tree::default();
     let mut pending = Vec::new();
     if let Some(paths) = &setup.inputs {

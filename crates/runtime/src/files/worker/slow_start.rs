@@ -12,7 +12,7 @@ use mutirao_state_machine::Outcome;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::{FETCHED, FETCHING, PREPARING, attempt_of};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Json, Progress};
+use mutirao_wire::{AttemptProgress, Json};
 
 use super::RunFiles;
 use crate::event_loop::subjects::Transfers;
@@ -58,7 +58,7 @@ impl StartWait {
 impl RunFiles {
     fn progress(&self, text: &str) -> Option<CoreInput> {
         let attempt = attempt_of(&self.instructions.folder)?;
-        Some(CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
+        Some(CoreInput::Progress(Box::new(AttemptProgress { attempt, result: Json::trusted(text) })))
     }
 
     /// Defers the start confirmation until after the setup, so that the job can still be reassigned during it. Returns

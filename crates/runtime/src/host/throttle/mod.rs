@@ -13,7 +13,7 @@ use mutirao_service::Report;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::RunId;
 use mutirao_wire::Attempt;
-use mutirao_wire::guests::starvation;
+use mutirao_wire::guests::starvation_report;
 
 use self::rules::{CpuDemand, CpuSample, ThrottleRules};
 use super::activity::{own_process_tree, runnable_threads, total_cpu_time};
@@ -54,7 +54,7 @@ impl GuestThrottle {
         if free != free_before {
             mailbox.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::FreeCores(free)));
         }
-        rules.starved().for_each(|run| mailbox.progress(starvation(guests[&run].0.clone())));
+        rules.starved().for_each(|run| mailbox.progress(starvation_report(guests[&run].0.clone())));
         self.rules = rules;
     }
 

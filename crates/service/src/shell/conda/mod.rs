@@ -86,7 +86,7 @@ impl ShellService {
         context: &Context,
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
-        if !spec.states_conda() {
+        if !spec.specifies_conda() {
             return work();
         }
         let Some(access @ SetupAccess { environment: Some(environment), .. }) = setup_access(context) else {

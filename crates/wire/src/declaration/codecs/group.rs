@@ -1,22 +1,24 @@
-//! Codecs for messages of groups, and for the entries of their ledgers.
+//! Codecs for consensus messages and ledger entries.
 
-use super::{AtMost, Count, Opaque};
-use crate::declaration::declare::{Codec, Declared, NAME, NAME_FORM, Name, Plain, Value, codec, maybe};
-use crate::declaration::parts::{Fault, Manner, Parts, string};
+use super::{AtMost, OpaqueJson, RaftNumber};
+use crate::declaration::declare::{
+    Codec, Declared, FieldValue, NAME_FORM, NAME_SCHEMA, NodeName, PlainCodec, codec, maybe,
+};
+use crate::declaration::parts::{FieldError, JsonParts, ParseMode, string};
 use crate::declaration::schema::{Schema, field};
-use crate::encode::Object;
+use crate::encode::ObjectWriter;
 use crate::{
     AGREE_BYTES, Address, ENTRIES_SHOWN, GroupId, Json, LedgerEntry, MAX_ENTRY_BYTES, MAX_LINE_BYTES, MAX_MEMBERS,
     MAX_QUOTE, MAX_SETTING_BYTES, MAX_SNAPSHOT_BYTES, MAX_TERM, Member, RaftId, ServerId, SettingName, ShownEntry,
     Status, VoterSets, Votes, quote,
 };
 
-/// Reserved for a sentence at the end of a line, in bytes.
-pub(crate) const REASON_ROOM: usize = 1024;
+/// Bytes reserved for the `REASON` text at the end of a line.
+pub(crate) const REASON_RESERVE: usize = 1024;
 
-/// Reserved after the list of voters, in bytes: one learner of less than 1 KiB, because a list always contains its
-/// first item, and the sentence that follows.
-pub(crate) const LEARNERS_ROOM: usize = 1024 + REASON_ROOM;
+/// Bytes reserved after the list of voters: for one learner of less than 1 KiB, because a list always includes its
+/// first item, and for the `REASON` that follows.
+pub(crate) const LEARNERS_RESERVE: usize = 1024 + REASON_RESERVE;
 
 codec! {
     /// `KIND` of a vote: `PRE_VOTE` is `true`, `VOTE` is `false`.
@@ -30,42 +32,42 @@ codec! {
 }
 
 /// A list of at most [`MAX_MEMBERS`] members. The ledger has the full list.
-pub(crate) type Members<const ROOM: usize> = AtMost<MAX_MEMBERS, ROOM>;
+pub(crate) type MemberList<const ROOM: usize> = AtMost<MAX_MEMBERS, ROOM>;
 
 /// A member, and whether it votes.
-impl Value for (Member, Votes) {
+impl FieldValue for (Member, Votes) {
     const FORM: &'static str = "a member";
     const SCHEMA: Schema =
         Schema::Object(&[field("", Schema::Flat(Member::FIELDS), ""), field("VOTES", Votes::SCHEMA, "")]);
 
     fn read_json(json: &str) -> Option<(Member, Votes)> {
-        let parts = Parts::read(json).ok()?;
+        let parts = JsonParts::read(json).ok()?;
         Some((Member::read(&parts).ok()?, Votes::read_json(parts.value("VOTES").ok()??)?))
     }
 
     fn write_json(&self, out: &mut Vec<u8>) {
-        self.0.write(Object::begin(out)).text("VOTES", self.1.as_str()).close();
+        self.0.write(ObjectWriter::begin(out)).text("VOTES", self.1.as_str()).close();
     }
 }
 
 codec! {
-    /// The leader as fields of the message itself. Their keys all begin with `LEADER`.
-    Leader for Option<Member> {
+    /// The leader, flattened into the message as fields whose keys begin with `LEADER`.
+    LeaderFields for Option<Member> {
         schema(Schema::Optional(&Schema::Flat(&[
             field("LEADER", ServerId::SCHEMA, "The id of the leader. Absent if the speaker knows of none."),
             field("LEADER_RAFT_ID", RaftId::SCHEMA, ""),
-            field("LEADER_NAME", NAME, ""),
+            field("LEADER_NAME", NAME_SCHEMA, ""),
             field("LEADER_ADDRESS", Address::SCHEMA, ""),
             field("LEADER_STATUS", Status::SCHEMA, ""),
         ])))
         read(parts, key) {
             let Some(server_id) = maybe(parts, key)? else { return Ok(None) };
             Ok(Some(Member {
-                raft_id: Plain::read(parts, "LEADER_RAFT_ID")?,
+                raft_id: PlainCodec::read(parts, "LEADER_RAFT_ID")?,
                 server_id,
-                name: Name::read(parts, "LEADER_NAME")?,
-                address: Plain::read(parts, "LEADER_ADDRESS")?,
-                status: Plain::read(parts, "LEADER_STATUS")?,
+                name: NodeName::read(parts, "LEADER_NAME")?,
+                address: PlainCodec::read(parts, "LEADER_ADDRESS")?,
+                status: PlainCodec::read(parts, "LEADER_STATUS")?,
             }))
         }
         write(leader, key, object) {
@@ -80,21 +82,22 @@ codec! {
     }
 }
 
-/// Ledger entries described for people. If the line is too short for all descriptions, each is cut to [`WORDS_ROOM`].
-pub(crate) struct Shown;
+/// Human-readable descriptions of ledger entries. If they do not all fit in the line, each is truncated to
+/// [`MAX_DESCRIPTION_BYTES`].
+pub(crate) struct ShownEntries;
 
-/// Longest `WORDS` of an entry in a line that had to be cut, in bytes of JSON.
-const WORDS_ROOM: usize = 2048;
-const _: () = assert!(ENTRIES_SHOWN * (WORDS_ROOM + 64) < MAX_LINE_BYTES - 1024);
+/// The size to which each entry's `WORDS` is truncated if the line is too long, in bytes of JSON.
+const MAX_DESCRIPTION_BYTES: usize = 2048;
+const _: () = assert!(ENTRIES_SHOWN * (MAX_DESCRIPTION_BYTES + 64) < MAX_LINE_BYTES - 1024);
 
-impl Codec<Vec<ShownEntry>> for Shown {
+impl Codec<Vec<ShownEntry>> for ShownEntries {
     const SCHEMA: Schema = Vec::<ShownEntry>::SCHEMA;
 
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<ShownEntry>, Fault> {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Vec<ShownEntry>, FieldError> {
         <AtMost<ENTRIES_SHOWN> as Codec<_>>::read(parts, key)
     }
 
-    fn write<'o>(entries: &Vec<ShownEntry>, key: &str, mut object: Object<'o>) -> Object<'o> {
+    fn write<'o>(entries: &Vec<ShownEntry>, key: &str, mut object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         let before = object.out().len();
         object = object.each(key, entries, ShownEntry::write_json);
         if object.length() < MAX_LINE_BYTES {
@@ -102,8 +105,8 @@ impl Codec<Vec<ShownEntry>> for Shown {
         }
         object.out().truncate(before);
         let write = |entry: &ShownEntry, out: &mut Vec<u8>| {
-            let line = Object::begin(out).number("INDEX", entry.index).number("TERM", entry.term);
-            line.cut_text("WORDS", &entry.words, WORDS_ROOM).close();
+            let line = ObjectWriter::begin(out).number("INDEX", entry.index).number("TERM", entry.term);
+            line.truncated_text("WORDS", &entry.words, MAX_DESCRIPTION_BYTES).close();
         };
         object.each(key, entries, write)
     }
@@ -135,37 +138,37 @@ codec! {
     }
 
     /// A string of at most `MOST` bytes.
-    Short<MOST: usize> for Option<String> {
+    BoundedString<MOST: usize> for Option<String> {
         read(parts, key) {
             let form = format!("a string of at most {MOST} bytes");
-            parts.maybe(key, &form, |text| (text.len() <= MOST).then(|| text.into_owned()))
+            parts.maybe_text(key, &form, |text| (text.len() <= MOST).then(|| text.into_owned()))
         }
         write(text, key, object) { object.maybe(key, text.as_deref()) }
     }
 
-    /// `DATA`: a piece of a snapshot.
-    Piece for String {
+    /// `DATA`: one chunk of a snapshot.
+    SnapshotChunk for String {
         read(parts, key) {
-            let data = Short::<AGREE_BYTES>::read(parts, key)?;
+            let data = BoundedString::<AGREE_BYTES>::read(parts, key)?;
             data.ok_or_else(|| parts.missing(key, &format!("a string of at most {AGREE_BYTES} bytes")))
         }
         write(data, key, object) { object.text(key, data) }
     }
 
-    /// `OFFSET`: where `DATA` begins. The whole snapshot has at most [`MAX_SNAPSHOT_BYTES`].
-    Offset for u64 {
+    /// `OFFSET` of a chunk in the snapshot. The chunk must end within [`MAX_SNAPSHOT_BYTES`].
+    SnapshotOffset for u64 {
         read(parts, key) {
-            let data: String = Piece::read(parts, "DATA")?;
+            let data: String = SnapshotChunk::read(parts, "DATA")?;
             parts.number(key, 0..=(MAX_SNAPSHOT_BYTES - data.len()) as u64)
         }
         write(offset, key, object) { object.number(key, *offset) }
     }
 
-    /// `HINT_INDEX` and `HINT_TERM`.
-    Hint for Option<(u64, u64)> {
+    /// `HINT_INDEX` and `HINT_TERM` in a rejected `APPEND`.
+    RejectHint for Option<(u64, u64)> {
         read(parts, key) {
-            let Some(index) = Count::read(parts, key)? else { return Ok(None) };
-            Ok(Some((index, Count::read(parts, "HINT_TERM")?)))
+            let Some(index) = RaftNumber::read(parts, key)? else { return Ok(None) };
+            Ok(Some((index, RaftNumber::read(parts, "HINT_TERM")?)))
         }
         write(hint, key, object) {
             match hint {
@@ -176,23 +179,23 @@ codec! {
     }
 }
 
-/// The entries of an `APPEND`, which continue the log: their indexes have no gaps, and their terms never fall or exceed
-/// that of the leader. Code that uses the entries need not check this again.
+/// The entries of an `APPEND`. Reading verifies that their indexes are consecutive, and that their terms never decrease
+/// or exceed the leader's, so callers can rely on this.
 ///
-/// Entries for which the line has no room are not written. The answer says which entries the receiver has, so the
-/// leader sends the others next.
-pub(crate) struct Entries;
+/// Entries that do not fit in the line are omitted. The answer reports which ones arrived, so the leader sends the rest
+/// next.
+pub(crate) struct AppendEntries;
 
-/// Most entries in one line: so many of the shortest possible entries fill it.
+/// The maximum number of entries in one line, reached when all have the shortest possible form.
 const MAX_ENTRIES: usize = MAX_LINE_BYTES / r#"{"INDEX":1,"TERM":1},"#.len();
 
-impl Codec<Vec<LedgerEntry>> for Entries {
-    fn read(parts: &Parts<'_>, key: &str) -> Result<Vec<LedgerEntry>, Fault> {
+impl Codec<Vec<LedgerEntry>> for AppendEntries {
+    fn read(parts: &JsonParts<'_>, key: &str) -> Result<Vec<LedgerEntry>, FieldError> {
         let texts = parts.maybe_list(key, MAX_ENTRIES)?.ok_or_else(|| parts.missing(key, "a list"))?;
-        let bad = |why: String| Fault::bad(key, why);
-        let most: u64 = Count::read(parts, "TERM")?;
-        let mut last: u64 = Count::read(parts, "PREV_LOG_INDEX")?;
-        let mut least: u64 = Count::read(parts, "PREV_LOG_TERM")?;
+        let bad = |why: String| FieldError::bad(key, why);
+        let max: u64 = RaftNumber::read(parts, "TERM")?;
+        let mut last: u64 = RaftNumber::read(parts, "PREV_LOG_INDEX")?;
+        let mut min: u64 = RaftNumber::read(parts, "PREV_LOG_TERM")?;
         let mut entries = Vec::with_capacity(texts.len());
         for text in texts {
             if text.len() > MAX_ENTRY_BYTES {
@@ -203,36 +206,36 @@ impl Codec<Vec<LedgerEntry>> for Entries {
             if index != last + 1 {
                 return Err(bad(format!("an entry has `INDEX` {index}; expected {}, without gaps", last + 1)));
             }
-            if !(least..=most).contains(&term) {
-                let expected = format!("expected {least}, as that before it, to {most}, the leader's");
+            if !(min..=max).contains(&term) {
+                let expected = format!("expected {min}, as that before it, to {max}, the leader's");
                 return Err(bad(format!("the entry of `INDEX` {index} has `TERM` {term}; {expected}")));
             }
             last = index;
-            least = term;
+            min = term;
             entries.push(entry);
         }
         Ok(entries)
     }
 
-    fn write<'o>(entries: &Vec<LedgerEntry>, key: &str, object: Object<'o>) -> Object<'o> {
+    fn write<'o>(entries: &Vec<LedgerEntry>, key: &str, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         const END: usize = "]}".len();
-        let write = |entry: &LedgerEntry, out: &mut Vec<u8>| entry.fields(Object::begin(out)).close();
+        let write = |entry: &LedgerEntry, out: &mut Vec<u8>| entry.fields(ObjectWriter::begin(out)).close();
         object.list(key, MAX_LINE_BYTES - END, entries, write).0
     }
 }
 
 codec! {
     /// A list of member numbers. Empty if absent. In messages it must be in ascending order.
-    Ids for Vec<RaftId> {
+    RaftIdList for Vec<RaftId> {
         read(parts, key) {
-            let is_stored = parts.is_by(Manner::Stored);
-            let (most, order) = if is_stored { (usize::MAX, "") } else { (MAX_MEMBERS, ", ascending") };
+            let is_stored = parts.has_mode(ParseMode::Stored);
+            let (max, order) = if is_stored { (usize::MAX, "") } else { (MAX_MEMBERS, ", ascending") };
             let mut ids: Vec<RaftId> = Vec::new();
-            for json in parts.maybe_list(key, most)?.unwrap_or_default() {
+            for json in parts.maybe_list(key, max)?.unwrap_or_default() {
                 let last = ids.last().filter(|_| !is_stored).map_or(0, |id| id.0);
                 match json.parse() {
                     Ok(number) if number > last && (is_stored || number <= MAX_TERM) => ids.push(RaftId(number)),
-                    _ => return Err(Fault::bad(key, format_args!("expected numbers of members, 1 or more{order}"))),
+                    _ => return Err(FieldError::bad(key, format_args!("expected numbers of members, 1 or more{order}"))),
                 }
             }
             Ok(ids)
@@ -240,36 +243,36 @@ codec! {
         write(ids, key, object) { object.each(key, ids, RaftId::write_json) }
     }
 
-    /// The voters and learners at the index of a snapshot, which must not contradict each other. Lists that only a
-    /// change of voters needs are left out if they are empty.
-    Sets for VoterSets {
+    /// A snapshot's voter and learner sets, checked for consistency. The lists that are only used during a voter change
+    /// are omitted if empty.
+    CheckedVoterSets for VoterSets {
         read(parts, _) {
             let sets = VoterSets::read(parts)?;
             let VoterSets { voters, learners, voters_outgoing, learners_next, auto_leave } = &sets;
-            let meet = |some: &[RaftId], others: &[RaftId]| some.iter().any(|id| others.contains(id));
+            let overlap = |some: &[RaftId], others: &[RaftId]| some.iter().any(|id| others.contains(id));
             if voters.is_empty() {
-                return Err(Fault::bad("VOTERS", "it is empty; expected one voter or more"));
+                return Err(FieldError::bad("VOTERS", "it is empty; expected one voter or more"));
             }
-            if meet(learners, voters) || meet(learners, voters_outgoing) {
-                return Err(Fault::bad("LEARNERS", "one of them votes; expected members that do not"));
+            if overlap(learners, voters) || overlap(learners, voters_outgoing) {
+                return Err(FieldError::bad("LEARNERS", "one of them votes; expected members that do not"));
             }
-            if meet(learners_next, voters) || learners_next.iter().any(|id| !voters_outgoing.contains(id)) {
+            if overlap(learners_next, voters) || learners_next.iter().any(|id| !voters_outgoing.contains(id)) {
                 let why = "expected only members of `VOTERS_OUTGOING` that are not of `VOTERS`";
-                return Err(Fault::bad("LEARNERS_NEXT", why));
+                return Err(FieldError::bad("LEARNERS_NEXT", why));
             }
             if *auto_leave && voters_outgoing.is_empty() {
-                return Err(Fault::bad("AUTO_LEAVE", "it is true without `VOTERS_OUTGOING`; expected both or neither"));
+                return Err(FieldError::bad("AUTO_LEAVE", "it is true without `VOTERS_OUTGOING`; expected both or neither"));
             }
             Ok(sets)
         }
         write(sets, _, object) {
-            let mut object = Ids::write(&sets.learners, "LEARNERS", Ids::write(&sets.voters, "VOTERS", object));
+            let mut object = RaftIdList::write(&sets.learners, "LEARNERS", RaftIdList::write(&sets.voters, "VOTERS", object));
             for (key, ids) in [("VOTERS_OUTGOING", &sets.voters_outgoing), ("LEARNERS_NEXT", &sets.learners_next)] {
                 if !ids.is_empty() {
-                    object = Ids::write(ids, key, object);
+                    object = RaftIdList::write(ids, key, object);
                 }
             }
-            object.mark("AUTO_LEAVE", sets.auto_leave)
+            object.flag_if_set("AUTO_LEAVE", sets.auto_leave)
         }
     }
 
@@ -284,14 +287,14 @@ codec! {
             ]), ""),
         ]))
         read(parts, key) {
-            let Some(value) = <Opaque<MAX_SETTING_BYTES> as Codec<Option<Json>>>::read(parts, key)? else {
+            let Some(value) = <OpaqueJson<MAX_SETTING_BYTES> as Codec<Option<Json>>>::read(parts, key)? else {
                 return Ok(None);
             };
-            let name: Option<String> = Name::read(parts, "NAME")?;
+            let name: Option<String> = NodeName::read(parts, "NAME")?;
             let name = name.ok_or_else(|| parts.missing("NAME", NAME_FORM))?;
             let number = SettingName::parse(&name).and_then(|name| name.with_unit(&string(value.as_str())?));
             Ok(Some(number.unwrap_or(value)))
         }
-        write(value, key, object) { Opaque::<MAX_SETTING_BYTES>::write(value, key, object) }
+        write(value, key, object) { OpaqueJson::<MAX_SETTING_BYTES>::write(value, key, object) }
     }
 }

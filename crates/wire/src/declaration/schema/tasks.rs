@@ -1,40 +1,41 @@
-//! The requests and answers of each task that HTTP offers: those that do not belong to a connection.
+//! The request and answer schemas of the tasks offered over HTTP, which are those that do not depend on a connection.
 
 use std::sync::LazyLock;
 
 use super::Schema::{Any, Flat, Word};
-use super::{Field, Form, Schema, field};
-use crate::cause::Facts;
-use crate::declaration::declare::{Declared, Value};
-use crate::declaration::tasks::Task;
+use super::{FieldSchema, ObjectForm, Schema, field};
+use crate::cause::CauseCodes;
+use crate::declaration::declare::{Declared, FieldValue};
+use crate::declaration::tasks::TaskDeclaration;
 use crate::message::TASKS;
 use crate::{Body, JobAnswer, JobTask, Permission, Redirect, ServerId, decode};
 
 /// Requests that need no permission, but only make sense on a connection between nodes.
 const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
 
-/// Answers that only nodes get.
-const FOR_NODES: [&str; 6] = ["FleetOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
+/// Answers that are only sent to other nodes.
+const NODE_ONLY_ANSWERS: [&str; 6] = ["FleetOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
 
-const USAGE: &[Field] =
+const USAGE: &[FieldSchema] =
     &[field("USAGE", Schema::TEXT, "How the task is used."), field("EXAMPLE", Schema::TEXT, "A line to type.")];
 
-/// A task as HTTP offers it.
+/// The schema of a task that is available over HTTP.
 #[derive(Debug)]
 pub struct TaskSchema {
     pub name: &'static str,
-    /// The forms of its requests without `TASK`, each with the permission that it needs.
-    pub requests: Vec<(Form, Permission)>,
-    /// The forms of its answers, except errors and redirects to a less busy node. Each title names one type of answer.
-    pub answers: Vec<Form>,
+    /// The forms of the task's requests without `TASK`, each with its required permission.
+    pub requests: Vec<(ObjectForm, Permission)>,
+    /// The forms of the task's answers, except errors and redirects to a less busy node. Each title names one answer
+    /// type.
+    pub answers: Vec<ObjectForm>,
 }
 
-/// The names of all tasks, also of those without a route.
+/// The names of all tasks, including those without an HTTP route.
 pub fn task_names() -> impl Iterator<Item = &'static str> {
     TASKS.iter().map(|task| task.name)
 }
 
-/// Every task that has a route.
+/// All tasks that have an HTTP route.
 pub fn http_tasks() -> &'static [TaskSchema] {
     static ALL: LazyLock<Vec<TaskSchema>> = LazyLock::new(|| {
         let all =
@@ -48,19 +49,19 @@ fn find(name: &str) -> Option<&'static TaskSchema> {
     http_tasks().iter().find(|task| task.name.eq_ignore_ascii_case(name))
 }
 
-/// The official name of a task that has a route, for its name in any letter case.
+/// Looks up a task with an HTTP route case-insensitively, and returns its canonical name.
 pub fn http_task(name: &str) -> Option<&'static str> {
     find(name).map(|task| task.name)
 }
 
-/// Whether the value of a query parameter is a string as it stands, and not JSON. Both names may have any letter case.
-/// True for unknown keys.
+/// Whether a query parameter's value is a literal string rather than JSON. `task` and `key` are case-insensitive. True
+/// for unknown keys.
 pub fn is_text_field(task: &str, key: &str) -> bool {
     let mut fields = find(task).into_iter().flat_map(|task| &task.requests).flat_map(|(form, _)| &form.fields);
     fields.find(|field| field.key.eq_ignore_ascii_case(key)).is_none_or(|field| field.schema.example().is_string())
 }
 
-fn requests(task: &Task) -> Vec<(Form, Permission)> {
+fn requests(task: &TaskDeclaration) -> Vec<(ObjectForm, Permission)> {
     // See `decode::request` for the messages that have no declaration.
     let undeclared = match task.name {
         "HEARTBEAT" => Some((field("", Flat(&[]), ""), Permission::Public)),
@@ -69,9 +70,9 @@ fn requests(task: &Task) -> Vec<(Form, Permission)> {
     };
     let mut requests = Vec::new();
     for (request, declared) in task.requests.iter().copied().chain(undeclared) {
-        for form in Form::all(&[request]) {
-            // Some forms need more than their declaration says. Only the message itself knows that.
-            let permission = decoded(task.name, &form).map_or(declared, |body| body.permission());
+        for form in ObjectForm::all(&[request]) {
+            // Some forms need a higher permission than the declared one, which only the decoded message can tell.
+            let permission = decode_example(task.name, &form).map_or(declared, |body| body.permission());
             if !matches!(permission, Permission::Work | Permission::Node)
                 && !HANDSHAKE.contains(&(task.name, form.title))
             {
@@ -82,31 +83,32 @@ fn requests(task: &Task) -> Vec<(Form, Permission)> {
     requests
 }
 
-/// The example of a request, as a node reads it.
-fn decoded(task: &str, form: &Form) -> Option<Body> {
+/// Decodes the example request of `form`.
+fn decode_example(task: &str, form: &ObjectForm) -> Option<Body> {
     let mut line = form.example();
     line["TASK"] = task.into();
     decode(line.to_string().as_bytes()).ok().map(|message| message.body)
 }
 
-const ABOUT_JOB: &[Field] = &[field("", Flat(JobAnswer::FIELDS), ""), field("", Flat(Facts::FIELDS), "")];
+const JOB_ANSWER_FIELDS: &[FieldSchema] =
+    &[field("", Flat(JobAnswer::FIELDS), ""), field("", Flat(CauseCodes::FIELDS), "")];
 
-fn answers(task: &Task) -> Vec<Form> {
+fn answers(task: &TaskDeclaration) -> Vec<ObjectForm> {
     let mut answers = Vec::new();
     let mut add = |title, response, content| {
         let fields =
             [content, field("TASK", Schema::TEXT, "The name of the task."), field("RESPONSE", Word(response), "")];
-        answers.extend(Form::all(&fields).into_iter().map(|form| Form { title, ..form }));
+        answers.extend(ObjectForm::all(&fields).into_iter().map(|form| ObjectForm { title, ..form }));
     };
     let flat = |fields| field("", Flat(fields), "");
-    for answer in task.answers.iter().filter(|answer| !FOR_NODES.contains(&answer.key)) {
+    for answer in task.answers.iter().filter(|answer| !NODE_ONLY_ANSWERS.contains(&answer.key)) {
         add(answer.key, "OK", *answer);
     }
     match task.name {
         "HEARTBEAT" => add("HeartbeatAnswer", "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),
-        "QUERY" => add("JobAnswer", "OK", flat(ABOUT_JOB)),
+        "QUERY" => add("JobAnswer", "OK", flat(JOB_ANSWER_FIELDS)),
         name if JobTask::parse(name).is_some() => {
-            add("JobAnswer", "OK", flat(ABOUT_JOB));
+            add("JobAnswer", "OK", flat(JOB_ANSWER_FIELDS));
             add("UsageAnswer", "OK", flat(USAGE));
         }
         _ => {}
@@ -140,7 +142,7 @@ mod tests {
             assert!(!format!("{task:?}").contains("schema: Unknown"), "a codec of {} needs a schema", task.name);
             assert!(!task.answers.is_empty(), "{}", task.name);
             for (form, _) in &task.requests {
-                assert!(decoded(task.name, form).is_some(), "{} {}", task.name, form.example());
+                assert!(decode_example(task.name, form).is_some(), "{} {}", task.name, form.example());
             }
         }
     }
@@ -160,7 +162,7 @@ mod tests {
     #[test]
     fn ranges_defaults_and_descriptions_come_from_the_declaration() {
         let schema = find("CALL").unwrap().requests[0].0.json();
-        let description = "How long the asker waits for the result. Default 30 s, at most 1 h.";
+        let description = "How long the requester waits for the result. Default 30 s, at most 1 h.";
         let expected = json!({"type": "integer", "minimum": 1, "maximum": 3_600_000, "default": 30_000, "description": description});
         assert_eq!((&schema["properties"]["TIMEOUT_MS"], &schema["required"]), (&expected, &json!(["SERVICE"])));
     }

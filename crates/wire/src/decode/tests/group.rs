@@ -1,4 +1,4 @@
-//! Lines of a group that are not what they should be.
+//! Tests for decoding malformed consensus messages.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const APPEND: &str = r#""KIND":"APPEND","PREV_LOG_INDEX":11,"PREV_LOG_TERM":3,"L
 const SNAPSHOT: &str = r#""KIND":"SNAPSHOT","LAST_INCLUDED_INDEX":11,"LAST_INCLUDED_TERM":3,"OFFSET":0,"DONE":true"#;
 
 #[test]
-fn a_task_of_the_group_without_known_fields_is_a_question() {
+fn a_group_task_without_known_fields_is_a_status_query() {
     for extra in ["", r#","ID":"7""#, r#","COLOUR":"red""#, r#","KIND":null,"ACTION":null"#] {
         let asked = |task: &str| body(&format!(r#"{{"TASK":"{task}"{extra}}}"#));
         assert_eq!(asked("ELECT"), Body::ElectQuestion);
@@ -125,7 +125,7 @@ fn errors_name_the_field_of_the_group_and_what_was_expected() {
 }
 
 #[test]
-fn a_field_of_the_group_that_stands_twice_is_refused() {
+fn a_duplicate_group_field_is_refused() {
     for line in [
         format!(r#"{{"TASK":"ELECT",{ENVELOPE},{VOTE},"FROM":1}}"#),
         r#"{"TASK":"LEASE","ACTION":"RELEASE","NAME":"n","HOLDER":"h","FENCE":1,"FENCE":2}"#.to_owned(),
@@ -138,7 +138,7 @@ fn a_field_of_the_group_that_stands_twice_is_refused() {
 }
 
 #[test]
-fn answers_of_a_group_that_are_not_whole_are_never_answered() {
+fn incomplete_group_answers_get_no_reply() {
     for line in [
         r#"{"TASK":"ELECT","RESPONSE":"OK"}"#,
         r#"{"TASK":"ELECT","RESPONSE":"NO"}"#,
@@ -165,15 +165,15 @@ fn answers_of_a_group_that_are_not_whole_are_never_answered() {
 }
 
 #[test]
-fn what_a_heartbeat_says_wrongly_of_the_group_counts_as_not_said() {
+fn invalid_group_fields_in_a_heartbeat_count_as_absent() {
     let heartbeat = |extra: &str| match body(&format!(r#"{{"TASK":"HEARTBEAT",{NATIVE},{extra}}}"#)) {
         Body::Heartbeat(Heartbeat { presence: Some(presence), .. }) => presence.group_presence,
         other => panic!("{other:?}"),
     };
     let all = heartbeat(r#""GROUP_ID":"00000000","TERM":3,"LEADER":"L","FOUNDER":"F","SEES":2"#);
-    let said =
+    let sent =
         GroupPresence { group_id: GroupId::new("00000000"), term: 3, leader: id("L"), founder: id("F"), sees: 2 };
-    assert_eq!(all, said);
+    assert_eq!(all, sent);
     let wrong = r#""GROUP_ID":"!","TERM":9007199254740992,"LEADER":5,"FOUNDER":"","SEES":-1"#;
     assert_eq!(heartbeat(wrong), GroupPresence::default());
 }
@@ -183,9 +183,9 @@ proptest! {
     fn hostile_lines_of_a_group_never_panic(
         task in prop::sample::select(vec!["ELECT", "AGREE", "MEMBERS", "SETTINGS", "LEASE", "HELLO"]),
         answer in any::<bool>(),
-        picked in prop::collection::vec((0..WORDS.len(), 0..VALUES.len()), 0..14),
+        picked in prop::collection::vec((0..KEYS.len(), 0..VALUES.len()), 0..14),
     ) {
-        let fields = picked.iter().map(|(word, value)| format!(",\"{}\":{}", WORDS[*word], VALUES[*value]));
+        let fields = picked.iter().map(|(word, value)| format!(",\"{}\":{}", KEYS[*word], VALUES[*value]));
         let response = if answer { ",\"RESPONSE\":\"OK\"" } else { "" };
         let line = format!("{{\"TASK\":\"{task}\"{response}{}}}", fields.collect::<String>());
         match decode(line.as_bytes()) {
@@ -200,7 +200,7 @@ proptest! {
     }
 }
 
-const WORDS: [&str; 50] = [
+const KEYS: [&str; 50] = [
     "KIND",
     "GROUP_ID",
     "FROM",

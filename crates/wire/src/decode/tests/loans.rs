@@ -1,4 +1,4 @@
-//! Lines about loans: of every generation, in every variant that is known, hostile ones, and the recorded ones.
+//! Tests for decoding loan messages: every generation and known variant, hostile input, and recorded traffic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn offers(ids: &[(&str, Option<&str>)]) -> Vec<OfferedWorker> {
     ids.iter().map(offer).collect()
 }
 
-fn asked(master: Option<&str>, address: Option<Address>, load: u64, capacity: u64, needed: u32) -> LoanRequest {
+fn loan_request(master: Option<&str>, address: Option<Address>, load: u64, capacity: u64, needed: u32) -> LoanRequest {
     let master = master.map(sid);
     LoanRequest { master, name: None, address, port: None, load, capacity, needed, dialect: None, native: None }
 }
@@ -84,77 +84,77 @@ fn ack(worker: Option<&str>) -> Body {
     Body::StatusAck(Box::new(StatusAck { worker: worker.map(sid), attempt: None }))
 }
 
+use LineShape::{Draft, Envelope, Gen2025, Upper, UpperEnvelope};
 use MoveKind::{Redirect as Lend, Return as Back};
-use Shape::{Draft, Envelope, Older, Upper, UpperEnvelope};
 
-/// Lines, what they say, with which mark, and in which form.
-fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
+/// Test cases: a line with its expected request id, body and shape.
+fn table() -> Vec<(&'static str, Option<&'static str>, Body, LineShape)> {
     let older = |asked: LoanRequest| request(LoanRequest { dialect: Some(LoanForm::Older), ..asked });
     let a = || addr("10.0.0.1:8000");
     vec![
-        // 2025/2, as its document has it.
+        // Generation 2025/2, as specified.
         (
             r#"{"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": {"ip": "127.0.0.1", "port": 21201}}"#,
             None,
-            older(asked(None, addr("127.0.0.1:21201"), 0, 0, 1)),
-            Older,
+            older(loan_request(None, addr("127.0.0.1:21201"), 0, 0, 1)),
+            Gen2025,
         ),
         (
             r#"{"SERVER_UUID": "SERVER_2", "RESPONSE": "AVAILABLE", "WORKERS_UUID": ["W-B2"]}"#,
             None,
             accepted(Some("SERVER_2"), 1, offers(&[("W-B2", None)]), true),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"SERVER_UUID": "SERVER_B", "RESPONSE": "UNAVAILABLE"}"#,
             None,
             rejected(Some("SERVER_B"), "UNAVAILABLE"),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"TASK": "REDIRECT", "SERVER_REDIRECT": {"ip": "127.0.0.1", "port": 20902}}"#,
             None,
             moved(Lend, Some("127.0.0.1:20902"), None, true),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"TASK": "RETURN", "SERVER_RETURN": {"ip": "127.0.0.2", "port": 20902}}"#,
             None,
             moved(Back, Some("127.0.0.2:20902"), None, true),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"SERVER_UUID": "SERVER_1", "TASK": "COMMAND_RELEASE", "WORKERS_UUID": ["W-B2"]}"#,
             None,
             release(Some("SERVER_1"), &["W-B2"]),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"SERVER_UUID": "SERVER_2", "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": ["W-B2"]}"#,
             None,
             released("SERVER_2", &["W-B2"], false),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"SERVER_UUID": "SERVER_2", "RESPONSE": "RELEASE_COMPLETED", "WORKERS_UUID": ["W-B2"]}"#,
             None,
             released("SERVER_2", &["W-B2"], true),
-            Older,
+            Gen2025,
         ),
-        // Its variants and drafts.
+        // Variants and drafts of 2025/2.
         (
             r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":{"ip":"127.0.0.1","port":"20902","needed":"3"}}"#,
             None,
-            older(asked(None, addr("127.0.0.1:20902"), 0, 0, 3)),
-            Older,
+            older(loan_request(None, addr("127.0.0.1:20902"), 0, 0, 3)),
+            Gen2025,
         ),
         (
             r#"{"TASK":"WORKER_REQUEST","SERVER_UUID":"A","REQUESTOR_INFO":{"port":20902,"needed":900}}"#,
             None,
-            older(LoanRequest { port: Some(20902), ..asked(Some("A"), None, 0, 0, MAX_WORKERS_NEEDED) }),
-            Older,
+            older(LoanRequest { port: Some(20902), ..loan_request(Some("A"), None, 0, 0, MAX_WORKERS_NEEDED) }),
+            Gen2025,
         ),
-        (r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":5}"#, None, older(asked(None, None, 0, 0, 5)), Draft),
+        (r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":5}"#, None, older(loan_request(None, None, 0, 0, 5)), Draft),
         (
             r#"{"TASK":"WORKER_RESPONSE","STATUS":"ACK","MASTER_UUID":"M","WORKERS":["W1",{"WORKER_UUID":"W2"}]}"#,
             None,
@@ -166,22 +166,22 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
             r#"{"TASK":"REDIRECT","TARGET_MASTER":{"IP":"10.0.0.1","PORT":8000},"HOME_MASTER":{"IP":"10.0.0.2","PORT":1},"FAILOVER_LIST":[]}"#,
             None,
             moved(Lend, Some("10.0.0.1:8000"), None, true),
-            Older,
+            Gen2025,
         ),
         (
             r#"{"TASK":"REDIRECT","SERVER_REDIRECT":"10.0.0.1:8000"}"#,
             None,
             moved(Lend, Some("10.0.0.1:8000"), None, true),
-            Older,
+            Gen2025,
         ),
-        (r#"{"TASK":"RETURN"}"#, None, moved(Back, None, None, true), Older),
-        (r#"{"TASK":"return","SERVER_RETURN":null}"#, None, moved(Back, None, None, true), Older),
-        (r#"{"TASK":"COMMAND_RELEASE","WORKERS_UUID":[]}"#, None, release(None, &[]), Older),
-        // 2026/1, as its document has it.
+        (r#"{"TASK":"RETURN"}"#, None, moved(Back, None, None, true), Gen2025),
+        (r#"{"TASK":"return","SERVER_RETURN":null}"#, None, moved(Back, None, None, true), Gen2025),
+        (r#"{"TASK":"COMMAND_RELEASE","WORKERS_UUID":[]}"#, None, release(None, &[]), Gen2025),
+        // Generation 2026/1, as specified.
         (
             r#"{"type":"request_help","request_id":"9af1-x","payload":{"master_id":"A","current_load":150,"capacity":100,"workers_needed":2}}"#,
             Some("9af1-x"),
-            request(asked(Some("A"), None, 150, 100, 2)),
+            request(loan_request(Some("A"), None, 150, 100, 2)),
             Envelope,
         ),
         (
@@ -224,85 +224,85 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
         (r#"{"type":"ack"}"#, None, ack(None), Envelope),
         (r#"{"STATUS":"ACK","request_id":"r"}"#, Some("r"), ack(None), Upper),
         (r#"{"STATUS":"ACK","WORKER_UUID":"B1","REQUEST_ID":7}"#, Some("7"), ack(Some("B1")), Upper),
-        // Where the requester is.
+        // Ways of giving the requester's address.
         (
             r#"{"type":"request_help","payload":{"master_id":"A","master_address":"10.0.0.1:8000","master_host":"x","master_port":1}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","master_address":"nowhere","master_host":"10.0.0.1","master_port":"8000"}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","host":"10.0.0.1","port":8000}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","target_host":"10.0.0.1","target_port":8000}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","reply_address":"10.0.0.1:8000"}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","port":8000}}"#,
             None,
-            request(LoanRequest { port: Some(8000), ..asked(Some("A"), None, 0, 0, 1) }),
+            request(LoanRequest { port: Some(8000), ..loan_request(Some("A"), None, 0, 0, 1) }),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","master_address":"10.0.0.1:7","worker_address":"10.0.0.1:8000"}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","payload":{"master_id":"A","master_address":"10.0.0.1:7","worker_port":8000}}"#,
             None,
-            request(asked(Some("A"), a(), 0, 0, 1)),
+            request(loan_request(Some("A"), a(), 0, 0, 1)),
             Envelope,
         ),
-        // Numbers as strings, ids as numbers, marks of every kind, fields that nobody knows.
+        // Numbers as strings, ids as numbers, request ids of every type, and unknown fields.
         (
             r#"{"type":"request_help","request_id":7,"payload":{"master_id":5,"current_load":"150","capacity":100.0,"workers_needed":" 2 "}}"#,
             Some("7"),
-            request(asked(Some("5"), None, 150, 100, 2)),
+            request(loan_request(Some("5"), None, 150, 100, 2)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","request_id":null,"payload":{"master_id":"A","workers_needed":0,"colour":["red"]},"x":{}}"#,
             None,
-            request(asked(Some("A"), None, 0, 0, 1)),
+            request(loan_request(Some("A"), None, 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","request_id":["r"],"payload":{"master_id":"A"}}"#,
             None,
-            request(asked(Some("A"), None, 0, 0, 1)),
+            request(loan_request(Some("A"), None, 0, 0, 1)),
             Envelope,
         ),
         (
             r#"{"type":"request_help","request_id":"","payload":{"master_id":"A"}}"#,
             Some(""),
-            request(asked(Some("A"), None, 0, 0, 1)),
+            request(loan_request(Some("A"), None, 0, 0, 1)),
             Envelope,
         ),
-        // Own keys of one family.
+        // Keys specific to one family of programs.
         (
             r#"{"type":"request_help","request_id":"r","payload":{"master_uuid":"A","master_name":"ana","master_host":"10.0.0.1","master_port":8000,"current_load":9,"saturation_threshold":5,"release_threshold":3}}"#,
             Some("r"),
-            request(LoanRequest { name: Some("ana".to_owned()), ..asked(Some("A"), a(), 9, 5, 1) }),
+            request(LoanRequest { name: Some("ana".to_owned()), ..loan_request(Some("A"), a(), 9, 5, 1) }),
             Envelope,
         ),
         (
@@ -337,7 +337,7 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
             Envelope,
         ),
         (r#"{"type":"notify_worker_returned","payload":{"worker_uuid":"B1"}}"#, None, returned("B1"), Envelope),
-        // Flat, in upper case.
+        // Upper-case fields at the top level, without a payload object.
         (
             r#"{"type":"register_temporary_worker","request_id":"r","WORKER_UUID":"B1","ORIGINAL_MASTER_UUID":"B","ORIGINAL_MASTER_HOST":"10.0.0.2","ORIGINAL_MASTER_PORT":8000}"#,
             Some("r"),
@@ -354,7 +354,7 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
         (
             r#"{"TYPE":"REQUEST_HELP","REQUEST_ID":"r","PAYLOAD":{"MASTER_ID":"A","CURRENT_LOAD":150,"CAPACITY":100,"WORKERS_NEEDED":2,"MASTER_ADDRESS":"10.0.0.1:8000"}}"#,
             Some("r"),
-            request(asked(Some("A"), a(), 150, 100, 2)),
+            request(loan_request(Some("A"), a(), 150, 100, 2)),
             UpperEnvelope,
         ),
         (
@@ -404,7 +404,7 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
 }
 
 #[test]
-fn every_line_about_loans_reads_in_every_generation_and_variant() {
+fn every_loan_message_decodes_in_every_generation_and_variant() {
     for (line, mark, body, shape) in table() {
         let (message, found) = read(line.as_bytes()).unwrap_or_else(|error| panic!("{line}: {error:?}"));
         assert_eq!((&message.body, message.id.as_ref().map(RequestId::as_str), found), (&body, mark, shape), "{line}");
@@ -415,7 +415,7 @@ fn every_line_about_loans_reads_in_every_generation_and_variant() {
 }
 
 #[test]
-fn each_of_them_reads_alike_wherever_it_is_cut() {
+fn loan_lines_decode_alike_wherever_they_are_split() {
     use crate::{Decoded, Edge, Prepared};
     let prepared = Prepared::new(&sid("ME"));
     for (line, ..) in table() {
@@ -423,13 +423,13 @@ fn each_of_them_reads_alike_wherever_it_is_cut() {
         let hear = |pieces: &[&str]| {
             let mut edge = Edge::inbound();
             let mut out = Vec::new();
-            let mut heard = Vec::<Decoded>::new();
+            let mut received = Vec::<Decoded>::new();
             for piece in pieces {
                 let mut input = piece.as_bytes();
-                heard.extend(std::iter::from_fn(|| edge.poll(&prepared, &mut input, Time::ZERO, &mut out)));
+                received.extend(std::iter::from_fn(|| edge.poll(&prepared, &mut input, Time::ZERO, &mut out)));
             }
-            heard.extend(std::iter::from_fn(|| edge.finish(&prepared, Time::ZERO, &mut out)));
-            (heard, out)
+            received.extend(std::iter::from_fn(|| edge.finish(&prepared, Time::ZERO, &mut out)));
+            (received, out)
         };
         let expected = hear(&[&whole]);
         assert!(expected.1.is_empty(), "{line}: nothing is answered here");
@@ -440,7 +440,7 @@ fn each_of_them_reads_alike_wherever_it_is_cut() {
 }
 
 #[test]
-fn what_is_not_whole_is_ignored_and_the_reason_names_the_field() {
+fn incomplete_lines_are_ignored_and_the_reason_names_the_field() {
     for (line, field) in [
         (r#"{"type":"request_help"}"#, "master_id"),
         (r#"{"type":"request_help","request_id":"1","payload":{}}"#, "master_id"),
@@ -524,7 +524,7 @@ fn a_result_that_is_neither_ok_nor_nok_is_a_failure() {
 }
 
 #[test]
-fn a_list_that_never_ends_is_cut_and_an_envelope_that_is_not_known_stays_so() {
+fn overlong_lists_are_truncated_and_unknown_envelopes_are_ignored() {
     let many = vec![r#"{"id":"B1"}"#; 1000].join(",");
     let line = format!(
         r#"{{"type":"response_accepted","payload":{{"workers_offered":99999999999,"worker_details":[{many}]}}}}"#
@@ -542,7 +542,7 @@ fn a_list_that_never_ends_is_cut_and_an_envelope_that_is_not_known_stays_so() {
 }
 
 #[test]
-fn native_fields_stand_beside_the_payload() {
+fn native_fields_are_outside_the_payload() {
     let epoch = Epoch { generation: 1, counter: 12 };
     let loan = LoanId::new("3fa9c1d2-12").unwrap();
     let line = r#"{"type":"command_redirect","request_id":"r","SERVER_ID":"A","OWNER":"B","EPOCH":[1,12],"LOAN_ID":"3fa9c1d2-12","LEASE_MS":30000,"STAY_MS":600000,"payload":{"new_master_address":"10.0.0.1:8000"}}"#;
@@ -558,12 +558,12 @@ fn native_fields_stand_beside_the_payload() {
     let Body::WorkerAlive(alive) = body(alive) else { panic!() };
     let native = alive.native.unwrap();
     assert_eq!((native.epoch, native.loan_id), (Some(epoch), Some(loan)));
-    let foreign = r#"{"WORKER":"ALIVE","WORKER_UUID":"W","EPOCH":"stone age","LOAN_ID":5}"#;
+    let third_party = r#"{"WORKER":"ALIVE","WORKER_UUID":"W","EPOCH":"stone age","LOAN_ID":5}"#;
     assert!(
-        matches!(body(foreign), Body::WorkerAlive(alive) if alive.native.is_none()),
+        matches!(body(third_party), Body::WorkerAlive(alive) if alive.native.is_none()),
         "who is not native may say so"
     );
-    // The welcome has terms only where OWNER and EPOCH are valid.
+    // A welcome message has loan terms only if OWNER and EPOCH are valid.
     let terms = |fields: &str| {
         let line = format!(r#"{{"TASK":"WORKER","RESPONSE":"OK","SERVER_ID":"M","NAME":"m","TIMEOUT_MS":1{fields}}}"#);
         let Body::WorkerWelcome(welcome) = body(&line) else { panic!("{line}") };
@@ -578,7 +578,7 @@ fn native_fields_stand_beside_the_payload() {
 }
 
 #[test]
-fn where_a_foreign_worker_listens_is_read_in_all_its_forms() {
+fn a_third_party_workers_address_is_read_in_all_its_forms() {
     let listens = |fields: &str| match body(&format!(r#"{{"WORKER":"ALIVE","WORKER_UUID":"W"{fields}}}"#)) {
         Body::WorkerAlive(alive) => alive.listens.map(|at| (at.host.map(|host| host.to_string()), at.port)),
         other => panic!("{other:?}"),
@@ -655,7 +655,7 @@ fn errors_of_loans_name_the_field_and_what_was_expected() {
     }
 }
 
-/// Every word of 2025/2 in lower case says what it does in upper case.
+/// Every 2025/2 message means the same in lower case as in upper case.
 #[test]
 fn the_lines_of_2025_2_are_read_in_either_letter_case() {
     for line in [
@@ -676,18 +676,18 @@ fn the_lines_of_2025_2_are_read_in_either_letter_case() {
         let (found, lower_shape) = read(lower.as_bytes()).unwrap_or_else(|error| panic!("{lower}: {error:?}"));
         assert_eq!(found, upper, "{lower}");
         let lowered = match shape {
-            Older => Shape::LowerOlder,
-            Draft => Shape::LowerDraft,
+            Gen2025 => LineShape::LowerGen2025,
+            Draft => LineShape::LowerDraft,
             other => panic!("{line}: {other:?}"),
         };
         assert_eq!(lower_shape, lowered, "{lower}");
     }
-    // A bare one is no order, in neither.
+    // A bare REDIRECT is not a move command in either case.
     assert_eq!(read(br#"{"task":"redirect"}"#).unwrap().0.body, Body::WhereTo { hops: 0 });
 }
 
-/// The conversations of loans in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line,
-/// with what repeats on a connection left out.
+/// The loan exchanges in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line, without
+/// repeats on a connection.
 const RECORDED: &str = include_str!("../../../../../tests/fixtures/loans.ndjson");
 
 #[test]
@@ -701,8 +701,8 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
         let raw = record["raw"].as_str().unwrap();
         let place = record["recording"].as_str().unwrap().to_owned();
         let (message, _) = read(raw.trim_end().as_bytes()).unwrap_or_else(|error| panic!("{raw}: {error:?}"));
-        let said: serde_json::Value = serde_json::from_str(raw).unwrap();
-        let word = |key: &str| said[key].as_str().unwrap_or_default().to_owned();
+        let sent: serde_json::Value = serde_json::from_str(raw).unwrap();
+        let word = |key: &str| sent[key].as_str().unwrap_or_default().to_owned();
         let expected = match (word("type").as_str(), word("TASK").as_str(), word("RESPONSE").as_str()) {
             ("request_help", ..) | (_, "WORKER_REQUEST", _) => "LoanRequest",
             ("response_accepted" | "response_rejected", ..) | (.., "AVAILABLE" | "UNAVAILABLE") => "LoanAnswer",
@@ -716,10 +716,11 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
         let kind = format!("{:?}", message.body);
         let kind = kind.split(['(', ' ']).next().unwrap().to_owned();
         assert!(expected.is_empty() || kind == expected, "{raw}: {kind}");
-        assert_eq!(message.id.as_ref().map(RequestId::as_str), said["request_id"].as_str(), "{raw}");
+        assert_eq!(message.id.as_ref().map(RequestId::as_str), sent["request_id"].as_str(), "{raw}");
         *kinds.entry(kind).or_default() += 1;
 
-        // Who opened the connection said it to one of our edges, and hears on another.
+        // Each connection needs two codecs: one reads the lines from the side that opened it, the other reads the
+        // replies.
         let links = links.entry((place, record["conn"].as_u64().unwrap()));
         let (theirs, ours) = links.or_insert_with(|| (Edge::inbound(), Edge::outbound(None)));
         let mut input = raw.as_bytes();
@@ -732,7 +733,7 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
             false => ours,
         };
         let first = hearer.poll(&prepared, &mut input, Time::ZERO, &mut out);
-        let first = first.or_else(|| hearer.expire(&prepared, REGISTER_WAIT_IS_OVER, &mut out));
+        let first = first.or_else(|| hearer.expire(&prepared, AFTER_REGISTER_WAIT, &mut out));
         assert!(first == Some(Decoded::Message(message)) && out.is_empty(), "{raw}: {first:?}");
     }
     for kind in ["LoanRequest", "LoanAnswer", "Move", "Register", "Returned", "Release", "ReleaseAnswer", "StatusAck"] {
@@ -740,4 +741,4 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
     }
 }
 
-const REGISTER_WAIT_IS_OVER: Time = Time::from_micros(1_000_000);
+const AFTER_REGISTER_WAIT: Time = Time::from_micros(1_000_000);

@@ -1,10 +1,10 @@
-//! The tables of fields in the manual are compared with the declared messages: the names of the fields, which of them
-//! are required, and their types.
+//! Checks the manual's field tables against the message declarations: field names, types, and whether they are
+//! required.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::declaration::declare::Declared;
-use crate::declaration::parts::{Fault, Parts};
+use crate::declaration::parts::{FieldError, JsonParts};
 use crate::*;
 
 const PROTOCOL: &str = include_str!("../../../../../protocol.md");
@@ -20,26 +20,26 @@ const CONTROL: &str = include_str!("../../../../../docs/protocol/control.md");
 const VALUES: &str = include_str!("../../../../../docs/protocol/values.md");
 const OUTPUT: &str = include_str!("../../../../../docs/protocol/output.md");
 
-/// A declared message.
+/// The keys and the reader of a declared message type.
 struct Message {
     keys: &'static [&'static str],
-    read: fn(&Parts<'_>) -> Result<(), Fault>,
+    read: fn(&JsonParts<'_>) -> Result<(), FieldError>,
 }
 
 const fn of<T: Declared>() -> Message {
     Message { keys: T::KEYS, read: |parts| T::read(parts).map(drop) }
 }
 
-/// A table: the heading above it, and its number there. Then what it describes, and the keys that it leaves out or has
-/// besides.
-type Table = (&'static str, usize, &'static [Message], &'static [&'static str]);
+/// A table in the manual: its heading, its index under that heading, the messages that it describes, and the keys that
+/// it may omit or add.
+type ManualTable = (&'static str, usize, &'static [Message], &'static [&'static str]);
 
-const OF_PROTOCOL: &[Table] = &[
+const PROTOCOL_TABLES: &[ManualTable] = &[
     ("### SUBMIT", 0, &[of::<Submit>()], &[]),
     (
         "### SUBMIT",
         1,
-        &[of::<JobAnswer>(), of::<JobView>(), of::<cause::Facts>()],
+        &[of::<JobAnswer>(), of::<JobView>(), of::<cause::CauseCodes>()],
         &["TASK", "SERVICE", "METHOD", "AGE_MS"],
     ),
     ("### STATS", 0, &[of::<StatsAnswer>()], &[]),
@@ -57,7 +57,7 @@ const OF_PROTOCOL: &[Table] = &[
     ("### WHY", 0, &[of::<WhyQuery>()], &[]),
 ];
 
-const OF_AGREEMENT: &[Table] = &[
+const AGREEMENT_TABLES: &[ManualTable] = &[
     ("## In HEARTBEAT and HELLO", 0, &[of::<GroupPresence>()], &[]),
     ("## The proof of the key", 0, &[of::<Proof>()], &["PROVED"]),
     ("## The head of messages between members", 0, &[of::<Envelope>()], &[]),
@@ -79,13 +79,13 @@ const OF_AGREEMENT: &[Table] = &[
     ("## LEASE", 1, &[of::<LeaseAction>()], &["ACTION", "NAME"]),
 ];
 
-const OF_BATCHES: &[Table] = &[
+const BATCHES_TABLES: &[ManualTable] = &[
     ("## More fields of SUBMIT", 0, &[of::<JobOptions>()], &[]),
     ("## RECORDS", 0, &[of::<RecordsQuery>()], &[]),
     (
         "## RECORDS",
         1,
-        &[of::<JobRecord>(), of::<JobOptions>(), of::<traffic::Traffic>()],
+        &[of::<JobRecord>(), of::<JobOptions>(), of::<traffic::TransferProgress>()],
         &["RESULT", "FILES", "VARIABLES"],
     ),
     ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
@@ -96,12 +96,12 @@ const OF_BATCHES: &[Table] = &[
     ("## TIMELINE", 1, &[of::<crate::timeline::TimelineAnswer>()], &[]),
     ("## TIMELINE", 2, &[of::<crate::timeline::AttemptKind>()], &[]),
 ];
-const OF_DOCTOR: &[Table] = &[
+const DOCTOR_TABLES: &[ManualTable] = &[
     ("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[]),
     ("## Messages", 1, &[of::<doctor::DiskAnswer>()], &[]),
-    ("## Messages", 2, &[of::<crate::expiry::Lifetime>()], &[]),
+    ("## Messages", 2, &[of::<crate::expiry::CredentialLifetime>()], &[]),
 ];
-const OF_GOSSIP: &[Table] = &[
+const GOSSIP_TABLES: &[ManualTable] = &[
     ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
     ("## Rumors", 1, &[of::<gossip::Profile>(), of::<LoadReport>()], &[]),
     ("## Packets", 0, &[of::<gossip::Packet>()], &[]),
@@ -109,43 +109,43 @@ const OF_GOSSIP: &[Table] = &[
     ("## Pulling the member list", 1, &[of::<gossip::MemberPage>()], &[]),
 ];
 
-const OF_LOANS: &[Table] = &[
+const LOANS_TABLES: &[ManualTable] = &[
     ("### The offer and the refusal", 1, &[of::<OfferTerms>()], &["WORKER_UUID"]),
     ("### Orders to a worker", 1, &[of::<NativeMove>()], &["SERVER_ID", "REGISTER"]),
     ("## LOANS", 0, &[of::<LoansAnswer>()], &[]),
     ("## LOANS", 1, &[of::<LoanView>()], &[]),
-    ("## The account of favours", 0, &[of::<crate::favours::TotalsAnswer>()], &[]),
-    ("## The account of favours", 1, &[of::<crate::favours::Favours>()], &[]),
+    ("## The account of favours", 0, &[of::<crate::credit::TotalsAnswer>()], &[]),
+    ("## The account of favours", 1, &[of::<crate::credit::CreditTotals>()], &[]),
 ];
 
-const OF_SLOTS: &[Table] = &[
-    ("## HELLO", 0, &[of::<slots::Hello>()], &[]),
+const SLOTS_TABLES: &[ManualTable] = &[
+    ("## HELLO", 0, &[of::<slots::SlotHello>()], &[]),
     ("## Neighbours and their jobs", 0, &[of::<crate::guests::GuestsAnswer>()], &[]),
     ("## Neighbours and their jobs", 1, &[of::<crate::guests::NeighbourView>()], &[]),
     ("## Neighbours and their jobs", 2, &[of::<crate::guests::GuestView>(), of::<crate::Attempt>()], &[]),
 ];
 
-const OF_BROADCAST: &[Table] = &[
+const BROADCAST_TABLES: &[ManualTable] = &[
     ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),
     ("# BROADCAST", 1, &[of::<BroadcastAnswer>()], &[]),
     ("# BROADCAST", 2, &[of::<BroadcastResult>()], &[]),
 ];
 
-const OF_HISTORY: &[Table] = &[
+const HISTORY_TABLES: &[ManualTable] = &[
     ("# HISTORY", 0, &[of::<HistoryQuery>()], &[]),
     ("# HISTORY", 1, &[of::<HistoryAnswer>()], &[]),
     ("# HISTORY", 2, &[of::<HistoryEntry>()], &[]),
 ];
-const OF_CONTROL: &[Table] =
+const CONTROL_TABLES: &[ManualTable] =
     &[("# CONTROL", 0, &[of::<Control>()], &[]), ("# CONTROL", 1, &[of::<ControlAnswer>()], &[])];
 
-const OF_VALUES: &[Table] = &[
+const VALUES_TABLES: &[ManualTable] = &[
     ("## PUBLISH", 0, &[of::<shared::Publish>()], &["VALUE"]),
     ("## READ", 0, &[of::<shared::Entry>()], &[]),
     ("## KEYS", 0, &[of::<shared::Keys>()], &[]),
 ];
 
-const OF_OUTPUT: &[Table] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
+const OUTPUT_TABLES: &[ManualTable] = &[("# What jobs print", 0, &[of::<JobOutput>()], &["TASK", "EVENT", "ID"])];
 
 /// The rows of the tables below a heading, up to the next heading of any level.
 fn tables<'a>(page: &'a str, heading: &str) -> Vec<Vec<Vec<&'a str>>> {
@@ -170,7 +170,7 @@ fn tables<'a>(page: &'a str, heading: &str) -> Vec<Vec<Vec<&'a str>>> {
     tables
 }
 
-/// The keys in backticks.
+/// Extracts the keys in backticks from a table cell.
 fn keys(cell: &str) -> impl Iterator<Item = &str> {
     let is_key = |word: &&str| {
         !word.is_empty() && word.bytes().all(|byte| byte == b'_' || byte.is_ascii_uppercase() || byte.is_ascii_digit())
@@ -178,30 +178,30 @@ fn keys(cell: &str) -> impl Iterator<Item = &str> {
     cell.split('`').skip(1).step_by(2).filter(is_key)
 }
 
-/// What a table says of a field: its type, and whether it is required.
-type Said<'a> = BTreeMap<&'a str, (&'a str, Option<&'a str>)>;
+/// The fields in a table, each with its type and whether it is required.
+type DocumentedFields<'a> = BTreeMap<&'a str, (&'a str, Option<&'a str>)>;
 
-fn said<'a>(table: &[Vec<&'a str>]) -> Said<'a> {
+fn documented_fields<'a>(table: &[Vec<&'a str>]) -> DocumentedFields<'a> {
     let header = &table[0];
     let column = |name: &str| header.iter().position(|title| title.starts_with(name));
     let field = column("field").unwrap_or(0);
-    let of_type = column("type");
+    let field_type = column("type");
     let required = column("required");
-    let mut said = Said::new();
+    let mut documented = DocumentedFields::new();
     for row in &table[2..] {
         let cell = |at: Option<usize>| at.and_then(|at| row.get(at).copied());
         for key in keys(row[field]) {
-            said.insert(key, (cell(of_type).unwrap_or_default(), cell(required)));
+            documented.insert(key, (cell(field_type).unwrap_or_default(), cell(required)));
         }
-        // Where `WAIT_MS` is described, `"WAIT":true` is too.
-        if row[field].contains("`WAIT_MS`") && cell(of_type).is_some_and(|text| text.contains("\"WAIT\"")) {
-            said.insert("WAIT", ("boolean", None));
+        // The row for `WAIT_MS` also documents `"WAIT":true`.
+        if row[field].contains("`WAIT_MS`") && cell(field_type).is_some_and(|text| text.contains("\"WAIT\"")) {
+            documented.insert("WAIT", ("boolean", None));
         }
     }
-    said
+    documented
 }
 
-/// A valid value for a field of which an error says this.
+/// A valid value for a field, given the "expected" part of its error message.
 fn example(expected: &str) -> &'static str {
     match expected {
         _ if expected.contains("a whole number") => "1000",
@@ -219,28 +219,29 @@ fn example(expected: &str) -> &'static str {
     }
 }
 
-/// The required fields of a message, with valid values where one of them could be found.
+/// Discovers a message's required fields from its error messages, and guesses a valid value for each.
 fn required(message: &Message) -> BTreeMap<String, &'static str> {
     let mut fields: BTreeMap<String, &'static str> = BTreeMap::new();
     loop {
-        let Err(fault) = read(message, &fields) else { return fields };
-        let Some((key, expected)) = fault.detail[1..].split_once("` is missing; expected ") else { return fields };
+        let Err(error) = read(message, &fields) else { return fields };
+        let Some((key, expected)) = error.detail[1..].split_once("` is missing; expected ") else { return fields };
         fields.insert(key.to_owned(), example(expected));
     }
 }
 
-fn read(message: &Message, fields: &BTreeMap<String, &'static str>) -> Result<(), Fault> {
+fn read(message: &Message, fields: &BTreeMap<String, &'static str>) -> Result<(), FieldError> {
     let fields: Vec<String> = fields.iter().map(|(key, value)| format!("\"{key}\":{value}")).collect();
     let text = format!("{{{}}}", fields.join(","));
-    (message.read)(&Parts::read(&text).unwrap())
+    (message.read)(&JsonParts::read(&text).unwrap())
 }
 
-/// The type of a field as the manual names it, found out by a wrong value. `None` if that is not refused.
+/// The manual's name for a field's type, inferred from the error for an invalid value. `None` if that value is
+/// accepted.
 fn type_of(message: &Message, key: &str) -> Option<&'static str> {
     let mut fields = required(message);
     fields.insert(key.to_owned(), "{}");
-    let fault = read(message, &fields).err()?;
-    let expected = fault.detail.strip_prefix(&format!("`{key}` is an object, {{}}; expected "))?;
+    let error = read(message, &fields).err()?;
+    let expected = error.detail.strip_prefix(&format!("`{key}` is an object, {{}}; expected "))?;
     Some(match expected {
         _ if expected.starts_with("a whole number") => "integer",
         _ if expected.starts_with("true or false") => "boolean",
@@ -254,18 +255,18 @@ fn type_of(message: &Message, key: &str) -> Option<&'static str> {
 #[test]
 fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
     let pages = [
-        (PROTOCOL, OF_PROTOCOL),
-        (GOSSIP, OF_GOSSIP),
-        (AGREEMENT, OF_AGREEMENT),
-        (BATCHES, OF_BATCHES),
-        (DOCTOR, OF_DOCTOR),
-        (LOANS, OF_LOANS),
-        (OUTPUT, OF_OUTPUT),
-        (SLOTS, OF_SLOTS),
-        (BROADCAST, OF_BROADCAST),
-        (VALUES, OF_VALUES),
-        (HISTORY, OF_HISTORY),
-        (CONTROL, OF_CONTROL),
+        (PROTOCOL, PROTOCOL_TABLES),
+        (GOSSIP, GOSSIP_TABLES),
+        (AGREEMENT, AGREEMENT_TABLES),
+        (BATCHES, BATCHES_TABLES),
+        (DOCTOR, DOCTOR_TABLES),
+        (LOANS, LOANS_TABLES),
+        (OUTPUT, OUTPUT_TABLES),
+        (SLOTS, SLOTS_TABLES),
+        (BROADCAST, BROADCAST_TABLES),
+        (VALUES, VALUES_TABLES),
+        (HISTORY, HISTORY_TABLES),
+        (CONTROL, CONTROL_TABLES),
     ];
     let mut types = 0;
     let mut needs = 0;
@@ -273,20 +274,20 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         for (heading, nth, messages, except) in expected {
             let tables = tables(page, heading);
             let table = tables.get(*nth).unwrap_or_else(|| panic!("{heading} has no table {nth}"));
-            let said = said(table);
+            let documented = documented_fields(table);
             let here = format!("{heading}, table {nth}");
-            let listed: BTreeSet<&str> = said.keys().copied().filter(|key| !except.contains(key)).collect();
+            let listed: BTreeSet<&str> = documented.keys().copied().filter(|key| !except.contains(key)).collect();
             let all = messages.iter().flat_map(|message| message.keys.iter().copied());
             let declared: BTreeSet<&str> = all.filter(|key| !key.is_empty() && !except.contains(key)).collect();
             assert_eq!(listed, declared, "{here}: the manual, and what is declared");
             for message in *messages {
                 let must = required(message);
                 for key in message.keys.iter().filter(|key| listed.contains(**key)) {
-                    let (of_type, need) = said[key];
+                    let (field_type, need) = documented[key];
                     let words = ["integer", "boolean", "list", "number", "string"];
                     // Some rows describe fields of several types.
-                    let mut types_here = of_type.split([',', ';']).map(str::trim_start);
-                    let mut word = words.into_iter().find(|word| of_type.starts_with(word));
+                    let mut types_here = field_type.split([',', ';']).map(str::trim_start);
+                    let mut word = words.into_iter().find(|word| field_type.starts_with(word));
                     if types_here.by_ref().skip(1).any(|more| words.iter().any(|word| more.starts_with(word))) {
                         word = None;
                     }

@@ -1,4 +1,4 @@
-//! One link, as bytes come and go.
+//! Tests for the codec of one link, at the level of bytes.
 
 use std::time::Duration;
 
@@ -30,49 +30,49 @@ fn presence() -> Box<Presence> {
     })
 }
 
-/// An edge, its time, and what it has shown.
-struct Link {
+/// A codec with a virtual clock, and the bytes and results that it has produced.
+struct EdgeHarness {
     edge: Edge,
     now: Time,
     out: Vec<u8>,
     decoded: Vec<Decoded>,
 }
 
-impl Link {
-    fn new(edge: Edge) -> Link {
-        Link { edge, now: Time::ZERO, out: Vec::new(), decoded: Vec::new() }
+impl EdgeHarness {
+    fn new(edge: Edge) -> EdgeHarness {
+        EdgeHarness { edge, now: Time::ZERO, out: Vec::new(), decoded: Vec::new() }
     }
 
-    fn inbound() -> Link {
-        Link::new(Edge::inbound())
+    fn inbound() -> EdgeHarness {
+        EdgeHarness::new(Edge::inbound())
     }
 
-    fn feed(&mut self, bytes: impl AsRef<[u8]>) -> &mut Link {
+    fn feed(&mut self, bytes: impl AsRef<[u8]>) -> &mut EdgeHarness {
         let mut input = bytes.as_ref();
         while let Some(decoded) = self.edge.poll(&Prepared::new(&me()), &mut input, self.now, &mut self.out) {
-            self.act(decoded);
+            self.handle(decoded);
         }
         assert!(input.is_empty());
         self
     }
 
-    fn wait(&mut self, time: Duration) -> &mut Link {
+    fn wait(&mut self, time: Duration) -> &mut EdgeHarness {
         self.now = self.now + time;
         while let Some(decoded) = self.edge.expire(&Prepared::new(&me()), self.now, &mut self.out) {
-            self.act(decoded);
+            self.handle(decoded);
         }
         self
     }
 
-    fn finish(&mut self) -> &mut Link {
+    fn finish(&mut self) -> &mut EdgeHarness {
         while let Some(decoded) = self.edge.finish(&Prepared::new(&me()), self.now, &mut self.out) {
-            self.act(decoded);
+            self.handle(decoded);
         }
         self
     }
 
-    /// Answers heartbeats, with all that a core could say.
-    fn act(&mut self, decoded: Decoded) {
+    /// Records a decoded result, and answers heartbeats with a full native answer, as the core would.
+    fn handle(&mut self, decoded: Decoded) {
         if let Decoded::Message(Message { id, body: Body::Heartbeat(_) }) = &decoded {
             let answer = HeartbeatAnswer { server_id: me(), presence: Some(presence()) };
             self.edge.render(&Message { id: id.clone(), body: Body::HeartbeatAnswer(answer) }, &mut self.out);
@@ -80,7 +80,7 @@ impl Link {
         self.decoded.push(decoded);
     }
 
-    fn said(&mut self) -> String {
+    fn take_output(&mut self) -> String {
         String::from_utf8(std::mem::take(&mut self.out)).unwrap()
     }
 
@@ -96,48 +96,48 @@ impl Link {
 
     /// The codes of the error answers that were queued.
     fn errors(&mut self) -> Vec<ErrorCode> {
-        let said = self.said();
+        let output = self.take_output();
         let code = |line: &str| match crate::decode(line.as_bytes()).unwrap().body {
             Body::Error(error) => error.code,
             other => panic!("{other:?}"),
         };
-        said.lines().map(code).collect()
+        output.lines().map(code).collect()
     }
 }
 
 #[test]
 fn an_idle_edge_is_small_and_owns_no_memory() {
     assert!(size_of::<Edge>() <= 96, "{}", size_of::<Edge>());
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed("\r\n {\"TASK\":\"LO").feed("AD\"}\n\n ");
     assert_eq!(link.bodies(), [&Body::Load]);
     assert_eq!((link.edge.heap_bytes(), link.edge.deadline()), (0, None));
 }
 
 #[test]
-fn the_bare_heartbeat_is_answered_here_and_counted_however_it_comes() {
+fn the_codec_answers_and_counts_bare_heartbeats_in_any_framing() {
     let spaced = "{\"TASK\": \"HEARTBEAT\"}\n";
     for text in [BARE, spaced, "{\"TASK\":\"HEARTBEAT\"}\r\n", " {\"TASK\":\"HEARTBEAT\"} \n"] {
-        let mut link = Link::inbound();
+        let mut link = EdgeHarness::inbound();
         link.feed(text).feed(text.repeat(3));
         for byte in text.as_bytes() {
             link.feed([*byte]);
         }
-        assert_eq!((link.said(), link.bodies().len()), (ALIVE.repeat(5), 0), "{text:?}");
+        assert_eq!((link.take_output(), link.bodies().len()), (ALIVE.repeat(5), 0), "{text:?}");
         assert_eq!((link.edge.take_heartbeats(), link.edge.take_heartbeats()), (5, 0));
     }
-    let mut link = Link::inbound();
-    assert_eq!(link.feed(BARE.trim()).finish().finish().said(), ALIVE, "at the end of the stream");
-    let mut link = Link::inbound();
-    assert_eq!(link.feed(BARE.trim()).wait(SILENCE_ENDS_LINE).said(), ALIVE, "after silence");
+    let mut link = EdgeHarness::inbound();
+    assert_eq!(link.feed(BARE.trim()).finish().finish().take_output(), ALIVE, "at the end of the stream");
+    let mut link = EdgeHarness::inbound();
+    assert_eq!(link.feed(BARE.trim()).wait(SILENCE_ENDS_LINE).take_output(), ALIVE, "after silence");
 }
 
 #[test]
-fn answers_given_here_keep_their_place_among_those_of_the_core() {
-    let mut link = Link::inbound();
+fn codec_answers_and_core_answers_stay_in_order() {
+    let mut link = EdgeHarness::inbound();
     link.feed(format!("{BARE}{{\"TASK\":\"HEARTBEAT\",\"ID\":\"1\"}}\n{BARE}x\n{BARE}"));
-    let said = link.said();
-    let lines: Vec<&str> = said.lines().collect();
+    let output = link.take_output();
+    let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines.len(), 5);
     assert_eq!(lines[1], r#"{"TASK":"HEARTBEAT","RESPONSE":"ALIVE","ID":"1","SERVER_ID":"ME"}"#);
     assert!(lines[3].contains("BAD_JSON"));
@@ -150,7 +150,7 @@ fn answers_given_here_keep_their_place_among_those_of_the_core() {
 fn a_heartbeat_is_answered_in_the_form_of_the_question() {
     let uuid = "{\"SERVER_UUID\":\"ME\",\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\"}\n".to_owned();
     let native = format!("{{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",{NATIVE}}}\n");
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     for (question, answer, spoken) in [
         ("{\"TASK\":\"HEARTBEAT\",\"x\":1}\n".to_owned(), ALIVE.to_owned(), None),
         ("{\"TASK\":\"LOAD\"}\n".to_owned(), String::new(), None),
@@ -159,9 +159,9 @@ fn a_heartbeat_is_answered_in_the_form_of_the_question() {
         (format!("{{\"TASK\":\"HEARTBEAT\",\"SERVER_UUID\":\"U\",{NATIVE}}}\n"), native, Some(Dialect::Native)),
         ("{\"TASK\":\"HEARTBEAT\",\"x\":1}\n".to_owned(), ALIVE.to_owned(), Some(Dialect::Native)),
     ] {
-        assert_eq!((link.feed(&question).said(), link.edge.spoken()), (answer, spoken), "{question}");
+        assert_eq!((link.feed(&question).take_output(), link.edge.spoken()), (answer, spoken), "{question}");
     }
-    let id = Link::inbound().feed("{\"SERVER_UUID\":\"U\",\"TASK\":\"HEARTBEAT\",\"ID\":\"7\"}\n").said();
+    let id = EdgeHarness::inbound().feed("{\"SERVER_UUID\":\"U\",\"TASK\":\"HEARTBEAT\",\"ID\":\"7\"}\n").take_output();
     assert_eq!(id, "{\"SERVER_UUID\":\"ME\",\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"ID\":\"7\"}\n");
 }
 
@@ -171,9 +171,9 @@ fn our_heartbeat_has_the_form_of_the_dialect_and_then_that_of_the_answer() {
         id: RequestId::new("1"),
         body: Body::Heartbeat(Heartbeat { sender: None, presence: Some(presence()), listens: None }),
     };
-    let say = |link: &mut Link| {
+    let say = |link: &mut EdgeHarness| {
         link.edge.render(&heartbeat, &mut link.out);
-        link.said()
+        link.take_output()
     };
     let universal = format!("{{\"TASK\":\"HEARTBEAT\",\"ID\":\"1\",\"SERVER_UUID\":\"ME\",{NATIVE}}}\n");
     let native = format!("{{\"TASK\":\"HEARTBEAT\",\"ID\":\"1\",{NATIVE}}}\n");
@@ -185,36 +185,36 @@ fn our_heartbeat_has_the_form_of_the_dialect_and_then_that_of_the_answer() {
         (Some(Dialect::Gen2025_2), uuid),
         (Some(Dialect::Gen2026_1), uuid),
     ] {
-        assert_eq!(say(&mut Link::new(Edge::outbound(dialect))), form, "{dialect:?}");
+        assert_eq!(say(&mut EdgeHarness::new(Edge::outbound(dialect))), form, "{dialect:?}");
     }
     for (answer, spoken, form) in [
         ("\"SERVER_ID\":\"S\"".to_owned(), Dialect::Seed, BARE),
         ("\"SERVER_UUID\":\"S\"".to_owned(), Dialect::Gen2026_1, uuid),
         (NATIVE.to_owned(), Dialect::Native, &native),
     ] {
-        let mut link = Link::new(Edge::outbound(None));
+        let mut link = EdgeHarness::new(Edge::outbound(None));
         link.feed(format!("{{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",{answer}}}\n"));
         assert_eq!((link.edge.spoken(), say(&mut link).as_str()), (Some(spoken), form), "{answer}");
     }
-    let mut told = Link::new(Edge::outbound(Some(Dialect::Gen2025_2)));
-    told.feed("{\"SERVER_UUID\":\"S\",\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\"}\n");
-    assert_eq!(told.edge.spoken(), Some(Dialect::Gen2025_2));
+    let mut configured = EdgeHarness::new(Edge::outbound(Some(Dialect::Gen2025_2)));
+    configured.feed("{\"SERVER_UUID\":\"S\",\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\"}\n");
+    assert_eq!(configured.edge.spoken(), Some(Dialect::Gen2025_2));
 }
 
 #[test]
-fn our_first_heartbeat_is_native_to_another_edge_of_ours() {
-    let mut ours = Link::new(Edge::outbound(None));
+fn our_first_heartbeat_is_recognised_as_native() {
+    let mut ours = EdgeHarness::new(Edge::outbound(None));
     let body = Body::Heartbeat(Heartbeat { sender: None, presence: Some(presence()), listens: None });
     ours.edge.render(&Message::plain(body), &mut ours.out);
-    let mut theirs = Link::inbound();
-    let answer = theirs.feed(ours.said()).said();
+    let mut theirs = EdgeHarness::inbound();
+    let answer = theirs.feed(ours.take_output()).take_output();
     assert_eq!((theirs.edge.spoken(), answer.contains("SERVER_UUID")), (Some(Dialect::Native), false));
     ours.feed(answer);
     assert_eq!(ours.edge.spoken(), Some(Dialect::Native));
 }
 
 #[test]
-fn our_first_heartbeat_is_one_read_of_a_classroom_program() {
+fn our_first_heartbeat_fits_in_one_read_of_a_classroom_program() {
     let offer = |nth: u32| crate::ServiceOffer {
         name: crate::ServiceName::new(format!("service-{nth}")).unwrap(),
         methods: vec![crate::ServiceName::run()],
@@ -235,21 +235,21 @@ fn our_first_heartbeat_is_one_read_of_a_classroom_program() {
         group_presence,
         ..*presence()
     });
-    let mut ours = Link::new(Edge::outbound(None));
+    let mut ours = EdgeHarness::new(Edge::outbound(None));
     let body = || Body::Heartbeat(Heartbeat { sender: None, presence: Some(presence.clone()), listens: None });
     ours.edge.render(&Message::plain(body()), &mut ours.out);
-    let first = ours.said();
+    let first = ours.take_output();
     assert!(first.len() <= 1024 && !first.contains("service-") && !first.contains("LEADER"), "{first}");
-    let mut theirs = Link::inbound();
-    let answer = theirs.feed(first).said();
+    let mut theirs = EdgeHarness::inbound();
+    let answer = theirs.feed(first).take_output();
     ours.feed(answer);
     ours.edge.render(&Message::plain(body()), &mut ours.out);
-    let second = ours.said();
+    let second = ours.take_output();
     assert!(second.contains("service-99") && second.contains("LEADER"), "a native node is told all");
 }
 
 #[test]
-fn what_members_say_and_answer_reaches_the_core_and_no_answer_of_theirs_is_answered() {
+fn group_messages_reach_the_core_and_their_answers_get_no_reply() {
     const HEAD: &str = r#""GROUP_ID":"5f0e9a34-aa","FROM":2,"TO":1,"TERM":4"#;
     let whole = [
         format!(
@@ -262,15 +262,15 @@ fn what_members_say_and_answer_reaches_the_core_and_no_answer_of_theirs_is_answe
     let edges = [|| Edge::outbound(None), || Edge::outbound(Some(Dialect::Native)), Edge::inbound];
     for edge in edges {
         for answer in &whole {
-            let mut link = Link::new(edge());
+            let mut link = EdgeHarness::new(edge());
             link.feed(format!("{answer}\n"));
-            assert_eq!((link.bodies().len(), link.said().as_str()), (1, ""), "{answer}");
-            let mut cut = Link::new(edge());
+            assert_eq!((link.bodies().len(), link.take_output().as_str()), (1, ""), "{answer}");
+            let mut cut = EdgeHarness::new(edge());
             cut.feed(format!("{}\n", answer.replace("\"OK\"", "\"OK\",\"TERM\":-1,\"TERM\":4")));
-            assert_eq!(cut.said(), "", "{answer}");
+            assert_eq!(cut.take_output(), "", "{answer}");
         }
     }
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed(format!("{{\"TASK\":\"ELECT\",\"KIND\":\"NOW\",{HEAD}}}\n"));
     assert!(matches!(link.bodies()[..], [Body::Elect(_)]));
     link.feed(format!("{{\"TASK\":\"AGREE\",{HEAD}}}\n"));
@@ -285,37 +285,37 @@ fn http_is_answered_501_and_nothing_in_it_is_a_task() {
         format!("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n{BARE}"),
     ] {
         for cut in 0..request.len() {
-            let mut link = Link::inbound();
+            let mut link = EdgeHarness::inbound();
             link.feed(&request[..cut]).feed(&request[cut..]).feed(BARE).finish();
             assert_eq!(link.decoded, [Decoded::Close(CloseReason::Http)]);
-            let said = link.said();
-            let (head, body) = said.split_once("\r\n\r\n").unwrap();
+            let output = link.take_output();
+            let (head, body) = output.split_once("\r\n\r\n").unwrap();
             assert!(head.starts_with("HTTP/1.1 501 Not Implemented\r\n") && head.contains("Connection: close"));
             assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
         }
     }
-    let said = Link::inbound().feed("HEAD / HTTP/1.1\r\n\r\n").said();
-    assert!(said.ends_with("\r\n\r\n"), "an answer to HEAD has no body");
+    let output = EdgeHarness::inbound().feed("HEAD / HTTP/1.1\r\n\r\n").take_output();
+    assert!(output.ends_with("\r\n\r\n"), "an answer to HEAD has no body");
 }
 
 #[test]
 fn tls_is_told_that_lines_are_plain_text_and_closed() {
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed(b"\x16\x03\x01").feed(BARE);
     assert_eq!(link.decoded, [Decoded::Close(CloseReason::Tls)]);
-    assert!(link.said().contains("connect without TLS"));
+    assert!(link.take_output().contains("connect without TLS"));
 }
 
 #[test]
-fn a_server_that_answers_in_another_protocol_is_left_with_its_name() {
+fn a_link_to_a_server_of_another_protocol_closes_with_that_reason() {
     for (answer, reason) in [
         ("HTTP/1.1 400 Bad Request\r\nServer: x\r\n\r\n<html>\n", CloseReason::Http),
         ("\x15\x03\x03\0\x02\x02F", CloseReason::Tls),
     ] {
-        let mut link = Link::new(Edge::outbound(None));
+        let mut link = EdgeHarness::new(Edge::outbound(None));
         link.feed(answer).finish();
         assert_eq!(link.decoded, [Decoded::Close(reason)]);
-        assert_eq!(link.said(), "");
+        assert_eq!(link.take_output(), "");
     }
 }
 
@@ -331,19 +331,19 @@ fn each_object_is_answered_however_programs_send_it() {
         (format!("20        {bare}20        {bare}"), 2),
         (pretty.repeat(3), 3),
     ] {
-        let mut link = Link::inbound();
+        let mut link = EdgeHarness::inbound();
         link.feed(&stream).wait(SILENCE_ENDS_LINE);
-        assert_eq!(link.said(), ALIVE.repeat(answers), "{stream:?}");
-        let mut cut = Link::inbound();
+        assert_eq!(link.take_output(), ALIVE.repeat(answers), "{stream:?}");
+        let mut cut = EdgeHarness::inbound();
         for byte in stream.bytes() {
             cut.feed([byte]);
         }
-        assert_eq!(cut.wait(SILENCE_ENDS_LINE).said(), ALIVE.repeat(answers), "{stream:?}");
+        assert_eq!(cut.wait(SILENCE_ENDS_LINE).take_output(), ALIVE.repeat(answers), "{stream:?}");
     }
 }
 
 #[test]
-fn what_is_no_json_is_refused_once_and_by_its_cause() {
+fn invalid_json_is_refused_once_with_its_cause() {
     let utf16 = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
     for (stream, cause) in [
         (b"{'TASK': 'HEARTBEAT'}".to_vec(), "single quotes"),
@@ -358,50 +358,50 @@ fn what_is_no_json_is_refused_once_and_by_its_cause() {
         (b"{\"TASK\":\"caf\xe9\"}\n".to_vec(), "Latin-1"),
     ] {
         let text = String::from_utf8_lossy(&stream).into_owned();
-        let mut link = Link::inbound();
+        let mut link = EdgeHarness::inbound();
         link.feed(&stream).wait(crate::OBJECT_PAUSE);
-        let said = link.said();
-        assert!(said.lines().count() == 1 && said.contains(cause), "{text}: {said}");
-        assert_eq!(link.feed(BARE).said(), ALIVE, "{text}");
+        let output = link.take_output();
+        assert!(output.lines().count() == 1 && output.contains(cause), "{text}: {output}");
+        assert_eq!(link.feed(BARE).take_output(), ALIVE, "{text}");
     }
 }
 
 #[test]
-fn what_may_become_http_waits_and_then_is_closed() {
-    let mut link = Link::inbound();
+fn an_incomplete_http_method_times_out() {
+    let mut link = EdgeHarness::inbound();
     link.feed("PO").wait(HEAD_DEADLINE - Duration::from_millis(1));
     assert_eq!(link.decoded, []);
     link.wait(Duration::from_millis(1));
     assert_eq!(link.decoded, [Decoded::Close(CloseReason::HeadTooSlow)]);
-    assert_eq!(link.feed(BARE).said(), "");
+    assert_eq!(link.feed(BARE).take_output(), "");
 }
 
 #[test]
-fn once_lines_are_spoken_http_is_a_bad_line() {
-    let mut link = Link::inbound();
+fn http_after_the_line_protocol_is_a_bad_line() {
+    let mut link = EdgeHarness::inbound();
     link.feed(BARE).feed("GET / HTTP/1.1\r\n").feed(BARE);
-    assert!(link.said().contains("BAD_JSON"));
+    assert!(link.take_output().contains("BAD_JSON"));
     assert_eq!(link.edge.take_heartbeats(), 2);
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     assert_eq!(link.feed("GETTING\nPO").finish().errors(), [ErrorCode::BadJson, ErrorCode::BadJson]);
-    let mut link = Link::new(Edge::outbound(None));
+    let mut link = EdgeHarness::new(Edge::outbound(None));
     link.feed("GET / HTTP/1.1\r\n").feed(b"\x16\n");
-    assert_eq!((link.decoded.len(), link.said(), link.edge.take_ignored()), (2, String::new(), 2));
+    assert_eq!((link.decoded.len(), link.take_output(), link.edge.take_ignored()), (2, String::new(), 2));
     assert!(link.decoded.iter().all(|decoded| matches!(decoded, Decoded::Stray { .. })));
 }
 
 #[test]
 fn malformed_lines_are_answered_and_the_connection_kept() {
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed("{\n[]\n{\"TASK\":\"NOPE\"}\n{}\n\n \r\n");
     let codes = [ErrorCode::BadJson, ErrorCode::NotAnObject, ErrorCode::UnknownTask, ErrorCode::MissingField];
     assert_eq!((link.errors().as_slice(), link.decoded.len()), (&codes[..], 0));
-    assert_eq!(link.feed(BARE).said(), ALIVE);
+    assert_eq!(link.feed(BARE).take_output(), ALIVE);
 }
 
 #[test]
 fn an_object_without_newline_counts_after_silence_and_half_an_object_does_not() {
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed("{\"TASK\":\"LOAD\"}").wait(SILENCE_ENDS_LINE - Duration::from_micros(1));
     assert_eq!(link.bodies().len(), 0);
     link.wait(Duration::from_micros(1));
@@ -413,14 +413,14 @@ fn an_object_without_newline_counts_after_silence_and_half_an_object_does_not() 
 
 #[test]
 fn endless_and_slow_lines_are_answered_and_closed() {
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed(vec![b'{'; MAX_LINE_BYTES]);
     assert_eq!(link.decoded, []);
     link.feed("{").feed(format!("\n{BARE}")).finish();
     assert_eq!(link.decoded, [Decoded::Close(CloseReason::LineTooLong)]);
     assert_eq!((link.errors(), link.edge.heap_bytes()), (vec![ErrorCode::LineTooLong], 0));
 
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed("{\"");
     for _ in 0..59 {
         link.wait(Duration::from_secs(1)).feed("x");
@@ -433,7 +433,7 @@ fn endless_and_slow_lines_are_answered_and_closed() {
 
 #[test]
 fn after_close_nothing_is_rendered() {
-    let mut link = Link::inbound();
+    let mut link = EdgeHarness::inbound();
     link.feed("GET / HTTP/1.1\r\n");
     let before = link.out.clone();
     link.edge.render(&Message::plain(Body::Hello), &mut link.out);
@@ -443,8 +443,8 @@ fn after_close_nothing_is_rendered() {
 #[test]
 fn only_a_native_peer_is_told_its_errors_on_a_link_that_we_opened() {
     let wrong = "OK\n{\"TASK\":\"DANCE\"}\n{\"status\":\"alive\"}\n";
-    let mut link = Link::new(Edge::outbound(None));
-    assert_eq!((link.feed(wrong).said(), link.edge.take_ignored()), (String::new(), 3));
+    let mut link = EdgeHarness::new(Edge::outbound(None));
+    assert_eq!((link.feed(wrong).take_output(), link.edge.take_ignored()), (String::new(), 3));
     let shown = |(line, wrong): (&str, _)| Decoded::Stray { line: line.to_owned(), wrong };
     let why = [Some("it is no JSON object"), None, None];
     let shown: Vec<Decoded> = wrong.lines().zip(why).map(shown).collect();
@@ -454,8 +454,8 @@ fn only_a_native_peer_is_told_its_errors_on_a_link_that_we_opened() {
 }
 
 #[test]
-fn an_ignored_line_is_handed_on_with_what_is_wrong_with_it() {
-    let mut link = Link::inbound();
+fn an_ignored_line_is_reported_with_the_reason() {
+    let mut link = EdgeHarness::inbound();
     link.feed("{\"worker\":\"alive\"}\n{\"type\":\"x\"}\n{\"STATUS\":\"PONG\"}\n");
     let wrong: Vec<(&str, &str)> = (link.decoded.iter())
         .filter_map(|decoded| match decoded {
@@ -468,11 +468,11 @@ fn an_ignored_line_is_handed_on_with_what_is_wrong_with_it() {
     };
     assert!(first.contains("WORKER_UUID") && second.contains("`type`"), "{wrong:?}");
     assert_eq!((link.errors().len(), link.edge.take_ignored()), (2, 2));
-    assert_eq!(link.feed("{\"type\":\"x\"}\n").said(), "", "the PONG has shown a program of the classroom");
+    assert_eq!(link.feed("{\"type\":\"x\"}\n").take_output(), "", "the PONG has shown a program of the classroom");
 }
 
 #[test]
-fn two_edges_that_answer_each_other_fall_silent() {
+fn two_edges_do_not_exchange_errors_for_ever() {
     for line in [
         "x\n",
         "{}\n",
@@ -490,16 +490,16 @@ fn two_edges_that_answer_each_other_fall_silent() {
         "{\"STATUS\":\"OK\",\"WORKER_UUID\":5.5}\n",
         "{\"server_uuid\":\"x\",\"task\":\"heartbeat\"}\n",
     ] {
-        for mut two in [Link::inbound(), Link::new(Edge::outbound(None)), worker()] {
-            let answer = Link::inbound().feed(line).said();
-            assert_eq!(two.feed(answer).said(), "", "{line}");
+        for mut two in [EdgeHarness::inbound(), EdgeHarness::new(Edge::outbound(None)), worker()] {
+            let answer = EdgeHarness::inbound().feed(line).take_output();
+            assert_eq!(two.feed(answer).take_output(), "", "{line}");
         }
     }
 }
 
-/// A link on which this node has spoken as a worker.
-fn worker() -> Link {
-    let mut link = Link::new(Edge::outbound(None));
+/// A link on which this node has acted as a worker.
+fn worker() -> EdgeHarness {
+    let mut link = EdgeHarness::new(Edge::outbound(None));
     let alive = crate::WorkerAlive { worker: me(), owner: None, listens: None, native: None };
     link.edge.render(&Message::plain(Body::WorkerAlive(Box::new(alive))), &mut link.out);
     link.out.clear();
@@ -507,23 +507,23 @@ fn worker() -> Link {
 }
 
 #[test]
-fn orders_of_a_master_count_only_on_the_link_that_a_worker_opened() {
+fn master_commands_count_only_on_the_link_that_a_worker_opened() {
     let orders = "{\"TASK\":\"QUERY\",\"USER\":1}\n{\"TASK\":\"NO_TASK\"}\n{\"STATUS\":\"ACK\"}\n\
                   {\"TASK\":\"KEEPALIVE\"}\n{\"TASK\":\"STOP\",\"JOB_ID\":\"j\",\"ATTEMPT\":1}\n";
     let mut working = worker();
     working.feed(orders);
-    assert_eq!((working.bodies().len(), working.said()), (5, String::new()));
-    let foreign = "{\"TASK\":\"REDIRECT\"}\n{\"TASK\":\"REDIRECT\",\"SERVER_REDIRECT\":{}}\n{\"TASK\":\"DANCE\"}\n";
-    working.feed(foreign).feed("{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\"}\n");
-    assert_eq!((working.bodies().len(), working.said(), working.edge.take_ignored()), (5, String::new(), 4));
+    assert_eq!((working.bodies().len(), working.take_output()), (5, String::new()));
+    let third_party = "{\"TASK\":\"REDIRECT\"}\n{\"TASK\":\"REDIRECT\",\"SERVER_REDIRECT\":{}}\n{\"TASK\":\"DANCE\"}\n";
+    working.feed(third_party).feed("{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\"}\n");
+    assert_eq!((working.bodies().len(), working.take_output(), working.edge.take_ignored()), (5, String::new(), 4));
 
-    let mut asking = Link::new(Edge::outbound(None));
+    let mut asking = EdgeHarness::new(Edge::outbound(None));
     asking.feed(orders);
-    assert_eq!((asking.bodies().len(), asking.said(), asking.edge.take_ignored()), (2, String::new(), 3));
+    assert_eq!((asking.bodies().len(), asking.take_output(), asking.edge.take_ignored()), (2, String::new(), 3));
     let strays = asking.decoded.iter().filter(|decoded| matches!(decoded, Decoded::Stray { .. }));
     assert_eq!(strays.count(), 3, "people are told; QUERY and KEEPALIVE may come beside heartbeats");
 
-    let mut accepted = Link::inbound();
+    let mut accepted = EdgeHarness::inbound();
     accepted.feed(orders);
     assert_eq!(accepted.bodies().len(), 1, "a QUERY is a client's job there");
     assert_eq!(accepted.edge.take_ignored(), 2);
@@ -533,7 +533,7 @@ fn orders_of_a_master_count_only_on_the_link_that_a_worker_opened() {
 #[test]
 fn answers_are_at_most_eighty_times_the_input() {
     for line in ["x\n", "5\n", "{}\n", "\u{1}\n", "[\n", BARE, "{\"TASK\":\"\"}\n"] {
-        let mut link = Link::inbound();
+        let mut link = EdgeHarness::inbound();
         link.feed(line.repeat(100));
         assert!(link.out.len() <= 80 * 100 * line.len(), "{line:?}: {}", link.out.len());
     }
@@ -547,7 +547,7 @@ fn dialects_have_names() {
     assert_eq!(Dialect::parse("Native"), None);
 }
 
-/// Pieces that streams are made of: lines, parts of lines, blanks, other protocols, noise.
+/// Generates stream fragments: whole and partial lines, whitespace, other protocols and noise.
 fn piece() -> impl Strategy<Value = Vec<u8>> {
     let texts = [
         BARE,
@@ -589,14 +589,14 @@ fn piece() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
     #[test]
-    fn cuts_make_no_difference(
+    fn packet_boundaries_make_no_difference(
         who in 0..3,
         pieces in proptest::collection::vec(piece(), 0..12),
         cuts in proptest::collection::vec(any::<prop::sample::Index>(), 0..30),
     ) {
         let link = || match who {
-            0 => Link::inbound(),
-            1 => Link::new(Edge::outbound(None)),
+            0 => EdgeHarness::inbound(),
+            1 => EdgeHarness::new(Edge::outbound(None)),
             _ => worker(),
         };
         let stream = pieces.concat();
@@ -622,8 +622,8 @@ const SUBMIT: &str = "{\"TASK\":\"SUBMIT\",\"ID\":\"é\",\"SERVICE\":\"a\",\"PAR
 const STATUS: &str =
     "{\"STATUS\":\"OK\",\"TASK\":\"JOB\",\"WORKER_UUID\":\"w\",\"JOB_ID\":\"j\",\"ATTEMPT\":1,\"RESULT\":{ }}\n";
 
-/// Links on which a native worker has reported, in each state that may follow.
-fn links_of_workers() -> impl Iterator<Item = Link> {
+/// Links that have received a native worker's STATUS, followed by various other input.
+fn worker_links() -> impl Iterator<Item = EdgeHarness> {
     let others = [
         "",
         "{\"a\":",
@@ -632,7 +632,7 @@ fn links_of_workers() -> impl Iterator<Item = Link> {
         "{\"type\":\"register_temporary_worker\",\"request_id\":\"r\",\"payload\":{\"worker_id\":\"w\",\"original_master_address\":\"a:1\"}}\n",
     ];
     others.into_iter().flat_map(|other| {
-        [Link::inbound(), Link::new(Edge::outbound(None))].map(|mut link| {
+        [EdgeHarness::inbound(), EdgeHarness::new(Edge::outbound(None))].map(|mut link| {
             link.feed(STATUS).feed(other);
             link
         })
@@ -640,21 +640,21 @@ fn links_of_workers() -> impl Iterator<Item = Link> {
 }
 
 #[test]
-fn the_shortcut_reads_jobs_as_polling_does() {
-    assert!(links_of_workers().any(|link| link.edge.held.is_some()));
+fn the_fast_path_reads_jobs_like_poll() {
+    assert!(worker_links().any(|link| link.edge.held.is_some()));
     for line in [SUBMIT, STATUS] {
-        assert!(Link::inbound().feed(STATUS).edge.poll_job(&mut &*line).is_some());
+        assert!(EdgeHarness::inbound().feed(STATUS).edge.poll_job(&mut &*line).is_some());
         for (at, _) in line.char_indices() {
             for added in ["", "\n", "\r", " ", "}", "x"] {
                 let text = format!("{}{added}{}{line}", &line[..at], &line[at..]);
-                for Link { mut edge, mut out, .. } in links_of_workers() {
+                for EdgeHarness { mut edge, mut out, .. } in worker_links() {
                     let mut rest = text.as_str();
                     let mut bytes = text.as_bytes();
                     if let Some(message) = edge.poll_job(&mut rest) {
-                        let before = (edge.form, edge.usual_id.clone(), out.len());
+                        let before = (edge.form, edge.cached_id.clone(), out.len());
                         let polled = edge.poll(&Prepared::new(&me()), &mut bytes, Time::ZERO, &mut out);
                         assert_eq!(polled, Some(Decoded::Message(message)), "{text}");
-                        assert_eq!((edge.form, edge.usual_id, out.len()), before, "{text}");
+                        assert_eq!((edge.form, edge.cached_id, out.len()), before, "{text}");
                     }
                     assert_eq!(rest.as_bytes(), bytes, "{text}");
                 }
@@ -664,7 +664,7 @@ fn the_shortcut_reads_jobs_as_polling_does() {
 }
 
 #[test]
-fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
+fn the_fast_path_writes_jobs_in_the_form_of_the_link() {
     for line in [
         r#"{"TASK":"JOB","JOB_ID":"j","ATTEMPT":1,"SERVICE":"a","TIMEOUT_MS":9}"#,
         r#"{"TASK":"SUBMIT","RESPONSE":"OK","ID":"7","JOB_ID":"j","STATUS":"OK"}"#,
@@ -672,7 +672,7 @@ fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
         r#"{"STATUS":"ACK","ID":"7","WORKER_UUID":"w"}"#,
     ] {
         let message = crate::decode(line.as_bytes()).unwrap();
-        for Link { mut edge, .. } in links_of_workers() {
+        for EdgeHarness { mut edge, .. } in worker_links() {
             let mut short = Vec::new();
             let mut long = Vec::new();
             edge.render(&message, &mut short);
@@ -683,7 +683,7 @@ fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
 }
 
 #[test]
-fn the_ack_of_a_registration_does_not_take_the_native_fields_from_the_next_alive() {
+fn the_alive_after_a_registration_ack_keeps_its_native_fields() {
     let registration = br#"{"type":"register_temporary_worker","request_id":"r","payload":{"worker_id":"W"}}"#;
     let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"W","SLOTS":2,"SERVICES":["render"]}"#;
     let prepared = Prepared::new(&ServerId::new("W").unwrap());

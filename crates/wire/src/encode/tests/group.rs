@@ -1,4 +1,4 @@
-//! Every message of a group, and how each looks.
+//! Generators for the consensus messages, and tests of their wire format.
 
 use super::*;
 
@@ -64,7 +64,7 @@ fn elect() -> impl Strategy<Value = Elect> {
         .prop_map(|(envelope, kind)| Elect { envelope, kind })
 }
 
-/// Numbers of members, ascending, and sets of them that can stand beside each other.
+/// Generates mutually consistent voter and learner sets, each in ascending order.
 fn voter_sets() -> impl Strategy<Value = VoterSets> {
     let places = proptest::collection::btree_map(raft_id(), 0..6u8, 0..8);
     (raft_id(), places, any::<bool>()).prop_map(|(voter, places, leave)| {
@@ -100,7 +100,7 @@ fn item() -> impl Strategy<Value = LedgerItem> {
     ]
 }
 
-/// Entries that follow `previous` as those of a log do, of its term.
+/// Generates an `APPEND` with consecutive indexes and non-decreasing terms.
 fn append() -> impl Strategy<Value = Agree> {
     let previous = (0..MAX_TERM - 9, 0..MAX_TERM - 9);
     (envelope(), previous, vec((item(), 0..2u64), 0..4), count()).prop_map(|(envelope, previous, items, commit)| {
@@ -178,11 +178,11 @@ fn proof() -> impl Strategy<Value = Proof> {
 fn elect_answer() -> impl Strategy<Value = ElectAnswer> {
     let state =
         select(vec![GroupRole::Leader, GroupRole::Follower, GroupRole::Candidate, GroupRole::Learner, GroupRole::None]);
-    let who = (server_id(), name(), of(group_id()), of(raft_id()), state, count());
+    let identity = (server_id(), name(), of(group_id()), of(raft_id()), state, count());
     let members = (of(member()), vec(member(), 0..4), vec(member(), 0..3));
-    (who, members, any::<bool>(), count(), of(text())).prop_map(
-        |(who, (leader, voters, learners), quorum, spare, reason)| {
-            let (server_id, group, group_id, raft_id, state, term) = who;
+    (identity, members, any::<bool>(), count(), of(text())).prop_map(
+        |(identity, (leader, voters, learners), quorum, spare, reason)| {
+            let (server_id, group, group_id, raft_id, state, term) = identity;
             ElectAnswer {
                 server_id,
                 group,
@@ -203,8 +203,8 @@ fn elect_answer() -> impl Strategy<Value = ElectAnswer> {
 
 fn ledger_answer() -> impl Strategy<Value = LedgerAnswer> {
     let shown = (count(), count(), text()).prop_map(|(index, term, words)| ShownEntry { index, term, words });
-    let figures = (count(), count(), count(), count(), count());
-    (server_id(), of(group_id()), figures, vec(shown, 0..5)).prop_map(
+    let numbers = (count(), count(), count(), count(), count());
+    (server_id(), of(group_id()), numbers, vec(shown, 0..5)).prop_map(
         |(server_id, group_id, (term, applied, committed, last, snapshot), entries)| LedgerAnswer {
             server_id,
             group_id,
@@ -302,7 +302,7 @@ fn lease_body() -> impl Strategy<Value = Body> {
     ]
 }
 
-/// What masters of a group say to each other and of their group.
+/// Generates every kind of consensus message.
 pub(super) fn group_body() -> impl Strategy<Value = Body> {
     prop_oneof![
         1 => Just(Body::ElectQuestion),
@@ -345,7 +345,8 @@ fn beta() -> Member {
     }
 }
 
-/// Asserts that the body is this line, and the line this body. `GROUP` and `BETA` stand for their fields.
+/// Asserts that the body encodes to this line and decodes from it. `<GROUP>` and `<BETA>` are placeholders for their
+/// fields.
 fn assert_line(body: Body, expected: &str) {
     let beta = r#""RAFT_ID":2,"SERVER_ID":"B","NAME":"beta","ADDRESS":"10.0.0.2:9101","STATUS":"ALIVE""#;
     let expected = expected.replace("<GROUP>", &format!(r#""GROUP_ID":"{}""#, group())).replace("<BETA>", beta);
@@ -355,7 +356,7 @@ fn assert_line(body: Body, expected: &str) {
 }
 
 #[test]
-fn elections_read_as_the_paper_says() {
+fn election_messages_have_the_documented_format() {
     let vote = |pre, transfer| ElectKind::Vote {
         pre,
         last_log_index: 12,
@@ -417,7 +418,7 @@ fn elections_read_as_the_paper_says() {
 }
 
 #[test]
-fn the_log_reads_as_the_paper_says() {
+fn log_messages_have_the_documented_format() {
     let agree = |kind| Body::Agree(Box::new(Agree { envelope: head(1, 2, 4), kind }));
     let release = Command::Release { name: "backup".to_owned(), fence: 7 };
     let entries = vec![
@@ -550,7 +551,7 @@ fn the_proof_of_the_key_is_four_lines() {
 }
 
 #[test]
-fn members_are_taken_in_and_let_go_by_lines() {
+fn membership_changes_have_the_expected_lines() {
     let id = || server("B");
     let admit = Admit {
         server_id: id(),
@@ -670,12 +671,12 @@ fn settings_and_leases_read_as_protocol_md_shows_them() {
 }
 
 #[test]
-fn what_a_heartbeat_says_of_the_group_is_left_out_where_there_is_none() {
+fn a_heartbeat_omits_the_group_fields_without_a_group() {
     let mut presence =
         Presence { group: "g".to_owned(), group_presence: GroupPresence::default(), ..longest_presence() };
     let written = |presence: &Presence| {
         let mut out = Vec::new();
-        Object::begin(&mut out).all(presence).end();
+        ObjectWriter::begin(&mut out).flatten(presence).end();
         String::from_utf8(out).unwrap()
     };
     assert!(written(&presence).contains(r#""GROUP":"g","CPU""#));

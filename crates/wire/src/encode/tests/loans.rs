@@ -1,4 +1,4 @@
-//! What is said of loans.
+//! Generators for the loan messages, and a test of their maximum size.
 
 use super::*;
 
@@ -11,8 +11,8 @@ pub(super) fn loan_id() -> impl Strategy<Value = LoanId> {
     "[!-~]{1,64}".prop_map(|text| LoanId::new(text).unwrap())
 }
 
-/// Of a lease or a grace.
-fn term() -> impl Strategy<Value = Duration> {
+/// Generates the duration of a lease or a grace period.
+fn lease_duration() -> impl Strategy<Value = Duration> {
     (0..=MAX_LEASE.as_millis() as u64).prop_map(Duration::from_millis)
 }
 
@@ -21,12 +21,12 @@ fn owner() -> impl Strategy<Value = String> {
 }
 
 pub(super) fn terms() -> impl Strategy<Value = Terms> {
-    (server_id(), of(address()), epoch(), of(loan_id()), of(term()))
+    (server_id(), of(address()), epoch(), of(loan_id()), of(lease_duration()))
         .prop_map(|(owner, owner_address, epoch, loan_id, lease)| Terms { owner, owner_address, epoch, loan_id, lease })
 }
 
-/// Where a master can be called, as it says.
-fn place() -> impl Strategy<Value = (Option<Address>, Option<u16>)> {
+/// Generates a master's advertised location: an address, only a port, or nothing.
+fn master_address() -> impl Strategy<Value = (Option<Address>, Option<u16>)> {
     prop_oneof![
         Just((None, None)),
         address().prop_map(|address| (Some(address), None)),
@@ -37,8 +37,8 @@ fn place() -> impl Strategy<Value = (Option<Address>, Option<u16>)> {
 fn loan_request() -> impl Strategy<Value = LoanRequest> {
     let services = vec(service_name(), 0..4);
     let native = (services, name()).prop_map(|(services, group)| NativeLoanRequest { services, group });
-    let who = (server_id(), of(name()), place());
-    let envelope = (who, any::<u64>(), any::<u64>(), 1..=MAX_WORKERS_NEEDED, of(native)).prop_map(
+    let identity = (server_id(), of(name()), master_address());
+    let envelope = (identity, any::<u64>(), any::<u64>(), 1..=MAX_WORKERS_NEEDED, of(native)).prop_map(
         |((master, name, (address, port)), load, capacity, needed, native)| LoanRequest {
             master: Some(master),
             name,
@@ -52,27 +52,25 @@ fn loan_request() -> impl Strategy<Value = LoanRequest> {
         },
     );
     let older =
-        (of(server_id()), place(), 1..=MAX_WORKERS_NEEDED).prop_map(|(master, (address, port), needed)| LoanRequest {
-            master,
-            name: None,
-            address,
-            port,
-            load: 0,
-            capacity: 0,
-            needed,
-            dialect: Some(LoanForm::Older),
-            native: None,
+        (of(server_id()), master_address(), 1..=MAX_WORKERS_NEEDED).prop_map(|(master, (address, port), needed)| {
+            LoanRequest {
+                master,
+                name: None,
+                address,
+                port,
+                load: 0,
+                capacity: 0,
+                needed,
+                dialect: Some(LoanForm::Older),
+                native: None,
+            }
         });
     prop_oneof![envelope, older]
 }
 
 fn offered() -> impl Strategy<Value = OfferedWorker> {
-    let terms = (loan_id(), epoch(), term(), any::<bool>()).prop_map(|(loan_id, epoch, lease, agreed)| OfferTerms {
-        loan_id,
-        epoch,
-        lease,
-        agreed,
-    });
+    let terms = (loan_id(), epoch(), lease_duration(), any::<bool>())
+        .prop_map(|(loan_id, epoch, lease, agreed)| OfferTerms { loan_id, epoch, lease, agreed });
     (server_id(), of(address()), of(terms)).prop_map(|(worker, address, terms)| OfferedWorker {
         worker,
         address,
@@ -82,7 +80,7 @@ fn offered() -> impl Strategy<Value = OfferedWorker> {
 
 fn loan_answer() -> impl Strategy<Value = LoanAnswer> {
     let accepted = (of(server_id()), any::<u32>(), vec(offered(), 0..4)).prop_map(|(master, offered, mut workers)| {
-        // Two workers of one id have one loan between them.
+        // Two workers with the same id would share one loan, so remove duplicates.
         let mut seen = std::collections::BTreeSet::new();
         workers.retain(|offered| seen.insert(offered.worker.clone()));
         LoanAnswer::Accepted { master, offered, workers, dialect: None }
@@ -99,9 +97,16 @@ fn loan_answer() -> impl Strategy<Value = LoanAnswer> {
 }
 
 pub(crate) fn worker_move() -> impl Strategy<Value = WorkerMove> {
-    let native = (server_id(), epoch(), of(loan_id()), of(term()), of(term()), of(term())).prop_map(
-        |(owner, epoch, loan_id, lease, stay, grace)| NativeMove { owner, epoch, loan_id, lease, stay, grace },
-    );
+    let native =
+        (server_id(), epoch(), of(loan_id()), of(lease_duration()), of(lease_duration()), of(lease_duration()))
+            .prop_map(|(owner, epoch, loan_id, lease, stay, grace)| NativeMove {
+                owner,
+                epoch,
+                loan_id,
+                lease,
+                stay,
+                grace,
+            });
     let to = prop_oneof![
         address().prop_map(|address| (MoveKind::Redirect, Some(address))),
         of(address()).prop_map(|address| (MoveKind::Return, address)),
@@ -139,7 +144,7 @@ pub(crate) fn registration() -> impl Strategy<Value = Registration> {
 }
 
 fn loan_action() -> impl Strategy<Value = LoanAction> {
-    let lent = (loan_id(), server_id(), server_id(), server_id(), epoch(), term()).prop_map(
+    let lent = (loan_id(), server_id(), server_id(), server_id(), epoch(), lease_duration()).prop_map(
         |(loan_id, worker, owner, borrower, epoch, lease)| LentWorker {
             loan_id,
             worker,
@@ -156,12 +161,8 @@ fn loan_action() -> impl Strategy<Value = LoanAction> {
     });
     prop_oneof![
         vec(loan_id(), 0..4).prop_map(|loans| LoanAction::Renew { loans }),
-        (loan_id(), server_id(), epoch(), term()).prop_map(|(loan_id, worker, epoch, grace)| LoanAction::Recall {
-            loan_id,
-            worker,
-            epoch,
-            grace
-        }),
+        (loan_id(), server_id(), epoch(), lease_duration())
+            .prop_map(|(loan_id, worker, epoch, grace)| LoanAction::Recall { loan_id, worker, epoch, grace }),
         lent.prop_map(|lent| LoanAction::Record(LoanRecord::Lend(lent))),
         (loan_id(), any::<String>())
             .prop_map(|(loan_id, reason)| LoanAction::Record(LoanRecord::End { loan_id, reason })),
@@ -170,8 +171,8 @@ fn loan_action() -> impl Strategy<Value = LoanAction> {
 }
 
 fn loan_view() -> impl Strategy<Value = LoanView> {
-    let who = (loan_id(), server_id(), any::<bool>(), any::<String>(), select(LoanState::ALL.to_vec()));
-    (who, of(epoch()), of(millis()), any::<bool>(), millis(), any::<u64>(), any::<String>()).prop_map(
+    let identity = (loan_id(), server_id(), any::<bool>(), any::<String>(), select(LoanState::ALL.to_vec()));
+    (identity, of(epoch()), of(millis()), any::<bool>(), millis(), any::<u64>(), any::<String>()).prop_map(
         |((loan_id, worker, out, peer, status), epoch, lease, agreed, age, done, reason)| LoanView {
             loan_id,
             worker,
@@ -188,7 +189,7 @@ fn loan_view() -> impl Strategy<Value = LoanView> {
     )
 }
 
-/// What masters and workers say of loans.
+/// Generates every kind of loan message.
 pub(super) fn loan_body() -> impl Strategy<Value = Body> {
     let counts = (any::<u64>(), any::<u64>(), any::<u64>());
     let answer = (server_id(), counts, any::<String>(), vec(loan_view(), 0..3), any::<bool>());
@@ -224,18 +225,18 @@ fn longest_loan() -> LoanId {
     LoanId::new("\\".repeat(64)).unwrap()
 }
 
-/// The message as it reads after it was written, in a line that is not too long.
-fn said(body: Body) -> Body {
+/// Encodes the message, checks the length of the line, and decodes it again.
+fn round_trip(body: Body) -> Body {
     let sent = line(&Message { id: RequestId::new("\u{1}".repeat(MAX_ID_BYTES)), body });
     assert!(sent.len() <= MAX_LINE_BYTES, "{}", sent.len());
     decode(sent.as_bytes()).unwrap_or_else(|error| panic!("{error:?}: {sent}")).body
 }
 
 #[test]
-fn whatever_is_said_of_loans_fits_a_line_at_its_longest() {
+fn the_longest_loan_messages_fit_a_line() {
     let address: Address = format!("{}:65535", "a".repeat(MAX_HOST_BYTES)).parse().unwrap();
     let epoch = Epoch { generation: MAX_TERM, counter: MAX_TERM };
-    let most = MAX_WORKERS_NEEDED as usize;
+    let max = MAX_WORKERS_NEEDED as usize;
     let terms = OfferTerms { loan_id: longest_loan(), epoch, lease: MAX_LEASE, agreed: false };
     let offered = |nth: usize| OfferedWorker {
         worker: ServerId::new(format!("{nth:03}{}", "\"".repeat(MAX_ID_BYTES - 3))).unwrap(),
@@ -243,9 +244,9 @@ fn whatever_is_said_of_loans_fits_a_line_at_its_longest() {
         terms: Some(terms.clone()),
     };
     let master = Some(longest_id());
-    let workers = (0..most).map(offered).collect();
+    let workers = (0..max).map(offered).collect();
     let accepted = LoanAnswer::Accepted { master: master.clone(), offered: u32::MAX, workers, dialect: None };
-    let Body::LoanAnswer(read) = said(Body::LoanAnswer(Box::new(accepted))) else { panic!() };
+    let Body::LoanAnswer(read) = round_trip(Body::LoanAnswer(Box::new(accepted))) else { panic!() };
     let LoanAnswer::Accepted { workers, .. } = *read else { panic!() };
     let with_terms = workers.iter().filter(|offered| offered.terms.is_some()).count();
     assert!(workers.len() > 30 && with_terms > 30, "{} {with_terms}", workers.len());
@@ -263,23 +264,27 @@ fn whatever_is_said_of_loans_fits_a_line_at_its_longest() {
         dialect: None,
         native: Some(native),
     };
-    assert_eq!(said(Body::LoanRequest(Box::new(asked.clone()))), Body::LoanRequest(Box::new(asked)), "nothing is cut");
+    assert_eq!(
+        round_trip(Body::LoanRequest(Box::new(asked.clone()))),
+        Body::LoanRequest(Box::new(asked)),
+        "nothing is cut"
+    );
     let orphan = Orphan { worker: longest_id(), owner: longest_id(), generation: MAX_TERM };
     for whole in [
-        LoanAction::Renew { loans: vec![longest_loan(); most] },
+        LoanAction::Renew { loans: vec![longest_loan(); max] },
         LoanAction::Adopt { master: longest_id(), workers: vec![orphan; MAX_ADOPTED] },
     ] {
-        assert_eq!(said(Body::LoanAction(Box::new(whole.clone()))), Body::LoanAction(Box::new(whole)));
+        assert_eq!(round_trip(Body::LoanAction(Box::new(whole.clone()))), Body::LoanAction(Box::new(whole)));
     }
-    let renewed = vec![(longest_loan(), Duration::from_millis(u64::MAX)); most];
+    let renewed = vec![(longest_loan(), Duration::from_millis(u64::MAX)); max];
     let done = LoanDone { action: "RENEW".to_owned(), index: Some(MAX_TERM), renewed };
-    assert_eq!(said(Body::LoanDone(Box::new(done.clone()))), Body::LoanDone(Box::new(done)));
+    assert_eq!(round_trip(Body::LoanDone(Box::new(done.clone()))), Body::LoanDone(Box::new(done)));
     let reason = "\u{1}".repeat(100_000);
-    said(Body::LoanAnswer(Box::new(LoanAnswer::Rejected { master: None, reason: reason.clone() })));
+    round_trip(Body::LoanAnswer(Box::new(LoanAnswer::Rejected { master: None, reason: reason.clone() })));
     let end = LoanRecord::End { loan_id: longest_loan(), reason: reason.clone() };
-    said(Body::LoanAction(Box::new(LoanAction::Record(end))));
+    round_trip(Body::LoanAction(Box::new(LoanAction::Record(end))));
     let released = Release { master: None, workers: vec![longest_id(); 1000] };
-    let Body::Release(read) = said(Body::Release(Box::new(released))) else { panic!() };
+    let Body::Release(read) = round_trip(Body::Release(Box::new(released))) else { panic!() };
     assert!(read.workers.len() > 200, "{}", read.workers.len());
 
     let loan = LoanView {
@@ -304,6 +309,6 @@ fn whatever_is_said_of_loans_fits_a_line_at_its_longest() {
         loans: vec![loan; LOANS_PAGE],
         more: false,
     };
-    let Body::LoansAnswer(read) = said(Body::LoansAnswer(Box::new(answer))) else { panic!() };
+    let Body::LoansAnswer(read) = round_trip(Body::LoansAnswer(Box::new(answer))) else { panic!() };
     assert!(read.more && read.loans.len() > 15 && read.loans.len() < LOANS_PAGE, "{}", read.loans.len());
 }

@@ -1,19 +1,19 @@
-//! The example lines of docs/protocol/agreement.md and docs/protocol/loans.md are what a node reads and writes, to the
-//! byte.
+//! Checks that the examples in docs/protocol/agreement.md and docs/protocol/loans.md match what a node reads and
+//! writes, byte for byte.
 
 use super::*;
 
 const AGREEMENT: &str = include_str!("../../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../../docs/protocol/loans.md");
 
-/// The lines of the blocks of a page that begin so.
+/// The lines of the page's code blocks whose info string is `fence`.
 fn examples(page: &'static str, fence: &str) -> Vec<&'static str> {
     let fence = format!("\n```{fence}\n");
     let blocks = page.split(fence.as_str()).skip(1);
     blocks.flat_map(|block| block.split_once("\n```").expect("a block ends").0.lines()).collect()
 }
 
-/// Which message it is: its variant, and the kind within.
+/// Names a message by its variant and sub-kind.
 fn kind(body: &Body) -> String {
     let word = |debug: String| debug.split([' ', '(', '{']).next().unwrap_or_default().to_owned();
     let kind = match body {
@@ -34,14 +34,15 @@ fn kind(body: &Body) -> String {
 }
 
 #[test]
-fn the_examples_of_agreement_in_the_manual_are_lines_of_a_node() {
+fn the_consensus_examples_in_the_manual_match_the_codec() {
     let mut kinds = std::collections::BTreeSet::new();
     for example in examples(AGREEMENT, "json") {
         let message = decode(example.as_bytes()).unwrap_or_else(|error| panic!("{example}: {error:?}"));
         assert_eq!(line(&message), example);
         kinds.insert(kind(&message.body));
     }
-    // What has one form, and then 2 kinds of Elect, 3 of Agree and of its answer, 4 of Proof, 6 of Members, 4 of Lease.
+    // The messages with a single form, plus 2 kinds of Elect, 3 each of Agree and its answer, 4 of Proof, 6 of Members
+    // and 4 of Lease.
     let questions = ["ElectQuestion ", "LedgerQuestion ", "MembersQuestion ", "LeaseQuestion ", "Settings "];
     let answers = [
         "ElectAnswer ",
@@ -59,7 +60,7 @@ fn the_examples_of_agreement_in_the_manual_are_lines_of_a_node() {
 }
 
 #[test]
-fn the_examples_of_loans_in_the_manual_are_lines_of_a_node_and_of_others() {
+fn the_loan_examples_in_the_manual_match_the_codec() {
     let mut kinds = std::collections::BTreeSet::new();
     for example in examples(LOANS, "json") {
         let message = decode(example.as_bytes()).unwrap_or_else(|error| panic!("{example}: {error:?}"));
@@ -99,7 +100,7 @@ fn the_examples_of_loans_in_the_manual_are_lines_of_a_node_and_of_others() {
         let forms: &mut Vec<bool> = kinds.entry(kind(&message.body)).or_default();
         forms.push(example.contains("\"type\""));
     }
-    // What has a form in both generations is shown in both.
+    // A message that exists in both generations must have an example in both.
     for both in ["LoanRequest ", "LoanAnswer Accepted", "LoanAnswer Rejected", "Move Redirect", "Move Return"] {
         assert_eq!(kinds.remove(both), Some(vec![true, false]), "{both}");
     }

@@ -1,24 +1,24 @@
-//! Finds the mistakes in the `PARAMS` that a [`CommandSpec`] was parsed from. Later changes of its fields do not count.
-//! An error is a sentence that names the member.
+//! Validates the `PARAMS` from which a [`CommandSpec`] was parsed. Later changes to its fields are not checked. Each
+//! error message names the invalid member.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{CommandSpec, Resident};
+use super::{CommandSpec, ResidentRequest};
 use crate::conda::BUNDLE;
-use crate::setup::Setup;
+use crate::setup::SetupSpec;
 
-/// The members that are checked together, by serde.
+/// The setup-related members, deserialised only to get serde's error message.
 #[derive(Deserialize)]
 #[expect(dead_code, reason = "only the error is used")]
-struct Preparation {
-    setup: Option<Setup>,
-    resident: Option<Resident>,
+struct SetupMembers {
+    setup: Option<SetupSpec>,
+    resident: Option<ResidentRequest>,
     python: Option<String>,
 }
 
 impl CommandSpec {
-    /// Whether the `PARAMS` are an object. Anything else describes no command.
+    /// Whether `PARAMS` is an object, as it must be to describe a command.
     pub fn is_object(&self) -> bool {
         self.source.is_object()
     }
@@ -29,37 +29,38 @@ impl CommandSpec {
     }
 
     /// Whether the `PARAMS` have a `dir`, even an invalid one.
-    pub fn states_dir(&self) -> bool {
-        self.states("dir")
+    pub fn specifies_dir(&self) -> bool {
+        self.specifies("dir")
     }
 
-    /// Whether they have a `conda`, even an invalid one.
-    pub fn states_conda(&self) -> bool {
-        self.states("conda")
+    /// Whether the `PARAMS` have a `conda`, even an invalid one.
+    pub fn specifies_conda(&self) -> bool {
+        self.specifies("conda")
     }
 
-    /// Whether they have a `setup` or a `resident`, even an invalid one.
-    pub fn states_preparation(&self) -> bool {
-        self.states("setup") || self.states("resident")
+    /// Whether the `PARAMS` have a `setup` or a `resident`, even an invalid one.
+    pub fn specifies_setup_or_resident(&self) -> bool {
+        self.specifies("setup") || self.specifies("resident")
     }
 
-    /// Whether they list a dataset that the command sees, even an invalid one. It does not see its conda bundle.
-    pub fn states_visible_datasets(&self) -> bool {
-        let is_visible = |name: &Value| name != BUNDLE || !self.states_conda();
+    /// Whether the `PARAMS` list a dataset that is visible to the command, even an invalid one. The conda bundle is not
+    /// visible.
+    pub fn specifies_visible_datasets(&self) -> bool {
+        let is_visible = |name: &Value| name != BUNDLE || !self.specifies_conda();
         self.source["datasets"].as_array().is_some_and(|names| names.iter().any(is_visible))
     }
 
-    fn states(&self, key: &str) -> bool {
+    fn specifies(&self, key: &str) -> bool {
         !self.source[key].is_null()
     }
 
-    /// Checks `command`, `line`, `env`, `dir` and `stdin`. After that, exactly one of the first two is set.
+    /// Validates `command`, `line`, `env`, `dir` and `stdin`. On success, exactly one of `command` and `line` is set.
     pub fn check(&self) -> Result<(), String> {
         let Value::Object(members) = &self.source else {
-            return Err(format!("PARAMS is {}; expected an object with `command` or `line`", kind(&self.source)));
+            return Err(format!("PARAMS is {}; expected an object with `command` or `line`", type_name(&self.source)));
         };
         let wrong = |key: &str, expected: &str| {
-            Err(format!("PARAMS `{key}` is {}; expected {expected}", kind(&self.source[key])))
+            Err(format!("PARAMS `{key}` is {}; expected {expected}", type_name(&self.source[key])))
         };
         match (members.get("command"), members.get("line")) {
             (Some(_), None) if self.command.first().is_some_and(|program| !program.is_empty()) => {}
@@ -74,29 +75,31 @@ impl CommandSpec {
             Value::Object(variables) => variables.iter().try_for_each(|(name, value)| check_variable(name, value))?,
             _ => return wrong("env", "an object of texts"),
         }
-        match ["dir", "stdin"].into_iter().find(|key| self.states(key) && !self.source[key].is_string()) {
+        match ["dir", "stdin"].into_iter().find(|key| self.specifies(key) && !self.source[key].is_string()) {
             Some(key) => wrong(key, "a text"),
             None => Ok(()),
         }
     }
 
-    /// Checks `setup`, `resident` and `python` of a spec that [states them](Self::states_preparation). Returns the setup.
-    pub fn check_preparation(&self) -> Result<&Setup, String> {
+    /// Validates `setup`, `resident` and `python`, and returns the setup. Only for specs with
+    /// [`Self::specifies_setup_or_resident`].
+    pub fn check_setup(&self) -> Result<&SetupSpec, String> {
         let parsed =
             [("setup", self.setup.is_some()), ("resident", self.resident.is_some()), ("python", self.python.is_some())];
-        if parsed.iter().any(|(key, is_parsed)| self.states(key) && !is_parsed) {
-            Preparation::deserialize(&self.source).map_err(|error| format!("PARAMS is wrong: {error}"))?;
+        if parsed.iter().any(|(key, is_parsed)| self.specifies(key) && !is_parsed) {
+            SetupMembers::deserialize(&self.source).map_err(|error| format!("PARAMS is wrong: {error}"))?;
         }
         self.setup.as_ref().ok_or_else(|| "PARAMS has `resident` without `setup`; expected both".to_owned())
     }
 
-    /// The setup as a command of its own, which can be checked. It has the variables of this one, and runs in `dir`.
-    pub fn for_setup(&self, setup: &Setup, dir: Option<&str>) -> CommandSpec {
+    /// Builds a separate spec for the setup, so that it can be validated. It has this command's environment variables
+    /// and runs in `dir`.
+    pub fn for_setup(&self, setup: &SetupSpec, dir: Option<&str>) -> CommandSpec {
         CommandSpec::from(json!({"command": setup.command, "env": self.env, "dir": dir}))
     }
 }
 
-/// The operating system does not allow other names and values.
+/// Checks that the operating system allows this name and value for an environment variable.
 fn check_variable(name: &str, value: &Value) -> Result<(), String> {
     let is_name = !name.is_empty() && !name.contains(['=', '\0']);
     if is_name && value.as_str().is_some_and(|text| !text.contains('\0')) {
@@ -105,8 +108,8 @@ fn check_variable(name: &str, value: &Value) -> Result<(), String> {
     Err(format!("PARAMS `env` has {name:?} = {value}; expected a name and a text"))
 }
 
-/// The type of a JSON value, for people.
-fn kind(value: &Value) -> &'static str {
+/// The type of a JSON value, for error messages.
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "true or false",

@@ -1,7 +1,7 @@
-//! Encodings that are fixed because releases mix in one lab, and because stored digests must keep their values.
+//! Encodings that must not change, because a lab may run several releases at once and stored digests must remain valid.
 //!
-//! The Python package sends a call's time limit inside another member, and up to release 0.4.0 also its directory.
-//! Nothing but this module knows where; everything else reads the fields of [`CommandSpec`].
+//! The Python package embeds a call's time limit in another member and, up to release 0.4.0, its directory too. This
+//! module extracts them; all other code reads the fields of [`CommandSpec`].
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 
 use super::CommandSpec;
 use crate::Json;
-use crate::setup::Setup;
+use crate::setup::SetupSpec;
 
 /// The member of `env` that has the time limit, in seconds.
 pub(super) const TIME_LIMIT_VARIABLE: &str = "MUTIRAO_TIME_LIMIT";
 
-/// The bytes of a pickle before its first value: the protocol and the length of the first frame.
+/// The size of a pickle's header: the protocol version and the length of the first frame.
 const PICKLE_HEADER: usize = 11;
 
 /// Parses the value of [`TIME_LIMIT_VARIABLE`].
@@ -24,8 +24,8 @@ pub(super) fn time_limit(seconds: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.parse().ok()?).ok()
 }
 
-/// Only for callers up to release 0.4.0, which send no `caller_dir`. Their request is a pickle in Base64, whose first
-/// value is the directory.
+/// Extracts the working directory for callers up to release 0.4.0, which send no `caller_dir`. Their request is a
+/// Base64 pickle whose first value is the directory.
 pub(super) fn caller_dir(request: &str) -> Option<String> {
     let first_bytes = |count: usize| {
         let end = request.len().min(count.div_ceil(3) * 4);
@@ -40,8 +40,8 @@ pub(super) fn caller_dir(request: &str) -> Option<String> {
 }
 
 impl CommandSpec {
-    /// Splits the parsed `PARAMS` for the identity of a job, in which the versions of datasets count as files. Returns
-    /// the rest and the versions, or `None` if there is nothing to split off.
+    /// Separates the dataset versions from the rest of `PARAMS`, because a job's identity treats them as files. Returns
+    /// the rest and the versions, or `None` if there is nothing to separate.
     pub fn split_versions(&self) -> Option<(Json, String)> {
         let mut members = self.source.as_object()?.clone();
         // The files of a conda bundle are among the inputs, so its digest adds nothing.
@@ -50,8 +50,9 @@ impl CommandSpec {
         Some((Json::of(&members.into()), versions.to_string()))
     }
 
-    /// What the name of a setup's directory takes from the parsed `PARAMS`. An empty `env` differs from a missing one.
-    pub fn setup_key(&self, setup: &Setup) -> String {
+    /// The part of the parsed `PARAMS` that goes into the name of a setup's directory. An empty `env` differs from a
+    /// missing one.
+    pub fn setup_key(&self, setup: &SetupSpec) -> String {
         json!([self.source["env"], self.source["dir"], setup.inputs]).to_string()
             + self.inherited.as_deref().unwrap_or_default()
     }

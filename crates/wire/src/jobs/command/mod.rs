@@ -1,12 +1,12 @@
 //! [`CommandSpec`], the typed form of the `PARAMS` of `shell.run`. No other module knows their keys; `tidy` checks that.
 //!
 //! Messages and logs carry `PARAMS` as the text that was submitted. The client builds a spec in `engine/command.rs`, a
-//! worker parses it once for each attempt, and a master reads only a [`Summary`].
+//! worker parses it once for each attempt, and a master reads only a [`CommandSummary`].
 //!
 //! ```text
-//!   check     what a worker refuses, and in which words
-//!   summary   what a master reads from the text, and what it adds to an order
-//!   legacy    facts that have no key of their own, and texts that stored digests depend on
+//!   check     validation on the worker, and its error messages
+//!   summary   the members that a master reads, and those that it adds to an assignment
+//!   legacy    values embedded in other members, and encodings that stored digests depend on
 //! ```
 //!
 //! Parsing never fails. A member of the wrong type leaves its field empty, and [`CommandSpec::check`] reports it.
@@ -15,7 +15,7 @@
 //! To add a member, declare its field and read it in `from`. It must not be written while it is empty, because the
 //! identity of a job is a digest of this text. If older workers would ignore it, add a name to the needs of the job.
 //!
-//! Whether a command is confined is not part of its spec. The worker decides that, and sets [`CONFINED_VARIABLE`].
+//! Whether a command is sandboxed is not part of its spec. The worker decides that, and sets [`SANDBOXED_VARIABLE`].
 
 mod check;
 mod legacy;
@@ -31,38 +31,39 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 pub use summary::{
-    Summary, has_room_for_files, may_be_resident, may_have_conda, may_have_datasets, may_have_setup,
+    CommandSummary, has_space_for_files, may_be_resident, may_have_conda, may_have_datasets, may_have_setup,
     with_default_locale, with_locale, with_one_thread, with_terminal, without_terminal,
 };
 
-use super::conda::Conda;
-use super::setup::Setup;
-use super::terminal::Terminal;
+use super::conda::CondaEnvironment;
+use super::setup::SetupSpec;
+use super::terminal::TerminalSnapshot;
 use crate::Json;
 
-/// The environment variable that tells a command whether it is confined: `1` or `0`. A job cannot override it.
-pub const CONFINED_VARIABLE: &str = "JOB_CONFINED";
+/// The environment variable that tells a command whether it is sandboxed: `1` or `0`. A job cannot override it.
+pub const SANDBOXED_VARIABLE: &str = "JOB_CONFINED";
 
 /// A command with its files and software. Each field has the name of its key in `PARAMS`.
 ///
-/// Paths in the directory of the job are escaped as in a listing, except those of `checkpoints`.
+/// Paths within the job's directory are escaped as in a file listing, except for `checkpoints`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct CommandSpec {
     /// The program and its arguments. A valid command has either this or `line`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// A line for the worker's shell.
+    /// A command line for the worker's shell.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<String>,
     /// Environment variables, which are added to those of the worker.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// A keyed digest of the variables of `--inherit-env`. The worker must fetch them from its master.
+    /// A keyed digest of the variables passed with `--inherit-env`. The worker must fetch the variables from its
+    /// master.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inherited: Option<String>,
-    /// What the command would find in the terminal of its user.
+    /// A description of the environment that the command would have in the user's terminal.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub terminal: Option<Terminal>,
+    pub terminal: Option<TerminalSnapshot>,
     /// The working directory on the worker. By default, a job with files runs in its private directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dir: Option<String>,
@@ -73,7 +74,7 @@ pub struct CommandSpec {
     /// The outputs that the command must write.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub outputs: Vec<String>,
-    /// The outputs that it may write.
+    /// The outputs that the command may write.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub optional_outputs: Vec<String>,
     /// The outputs that may also be inputs which the command leaves unchanged.
@@ -82,36 +83,37 @@ pub struct CommandSpec {
     /// The outputs whose parent directories the worker does not create.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub without_directories: Vec<String>,
-    /// The paths of the checkpoint after the first, which is an option of the job.
+    /// The checkpoint's additional paths. The first path is an option of the job.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub checkpoints: Vec<String>,
     /// The inputs that are datasets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub datasets: Vec<String>,
-    /// The version of each dataset that is not sent, by its absolute path.
+    /// The version of each dataset that is used in place rather than transferred, keyed by absolute path.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub datasets_in_place: BTreeMap<String, String>,
 
-    /// What runs first, once on each worker.
+    /// The setup command, which runs once per worker before this command.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub setup: Option<Setup>,
+    pub setup: Option<SetupSpec>,
     /// The conda environment of the command and its setup.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub conda: Option<Conda>,
-    /// A version such as `3.11`. The programs of the command and of its setup are then Pythons of that version.
+    pub conda: Option<CondaEnvironment>,
+    /// A Python version such as `3.11`. If set, the command and its setup run with an interpreter of that version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub python: Option<String>,
-    /// Keeps the process for further jobs. It requires a `setup`.
+    /// Keeps the process alive to serve further jobs. Requires a `setup`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub resident: Option<Resident>,
+    pub resident: Option<ResidentRequest>,
 
-    /// How many threads numeric libraries start. The master adds it for a job that states one slot.
+    /// The number of threads that numeric libraries should start. The master sets it for a job that explicitly requests
+    /// one slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<u64>,
-    /// The variables for the master's time zone and locale. The master adds them for a job that runs at a neighbour.
+    /// The master's time zone and locale variables. The master adds them for a job that runs in a neighbour's cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locale: Option<BTreeMap<String, String>>,
-    /// The same for the workers of its own lab, where `up --env` takes precedence.
+    /// Like `locale`, but for the workers of the master's own lab, where `up --env` takes precedence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_locale: Option<BTreeMap<String, String>>,
 
@@ -119,46 +121,47 @@ pub struct CommandSpec {
     /// Read-only: it has no key, and is derived from `env`.
     #[serde(skip)]
     pub time_limit: Option<Duration>,
-    /// The working directory of the Python program that has made this call. A confined process may try to enter it.
+    /// The working directory of the Python program that has made this call. A sandboxed process may try to enter it.
     /// Read-only: it has no key, and is derived from `resident`.
     #[serde(skip)]
     pub caller_dir: Option<String>,
 
-    /// What was parsed, including unknown keys and members of the wrong type.
+    /// The original JSON, including unknown keys and members of the wrong type.
     #[serde(skip)]
     source: Value,
 }
 
-/// A job for a process that serves one job after the other. `docs/protocol/setup.md` describes its streams.
+/// A job for a *resident* process, which stays alive and serves one job after another. `docs/protocol/setup.md`
+/// describes its streams.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
-pub struct Resident {
+pub struct ResidentRequest {
     /// Jobs with the same key may be served by the same process.
     pub key: String,
-    /// What the process is asked.
+    /// The request to pass to the process.
     pub request: String,
-    /// The working directory of the caller, which a confined process may try to enter.
+    /// The working directory of the caller, which a sandboxed process may try to enter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caller_dir: Option<String>,
-    /// Whether the job has inputs beside those of its setup.
+    /// Whether the job has inputs in addition to those of its setup.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_inputs: bool,
-    /// Whether the process may write among these inputs, and finds the datasets there.
+    /// Whether the process may write to the directory of the job's inputs, and finds the datasets there.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub has_outputs: bool,
-    /// How long the process then waits for another job, in milliseconds, if not for the usual time.
+    /// How long the process waits for another job afterwards, in milliseconds. `None` means the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_ms: Option<u64>,
-    /// If the worker has this path, an unconfined process waits until that is gone instead.
+    /// If this path exists on the worker, an unsandboxed process waits until it disappears, instead of for `idle_ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub while_exists: Option<String>,
-    /// Whether the job starts again in a new process if a used one is killed for its memory.
+    /// Whether the job restarts in a new process if a reused process is killed for its memory use.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub may_repeat: bool,
 }
 
 impl From<Value> for CommandSpec {
     fn from(source: Value) -> CommandSpec {
-        let resident: Option<Resident> = read(&source["resident"]);
+        let resident: Option<ResidentRequest> = read(&source["resident"]);
         let text_of = |(name, value): (&String, &Value)| Some((name.clone(), value.as_str()?.to_owned()));
         CommandSpec {
             command: read(&source["command"]),
@@ -203,7 +206,7 @@ impl CommandSpec {
         CommandSpec { command, ..CommandSpec::default() }
     }
 
-    /// Reads `PARAMS`. All fields are empty unless they are an object.
+    /// Parses `PARAMS`. If it is not an object, all fields are empty.
     pub fn parse(params: &Json) -> CommandSpec {
         CommandSpec::from(params.value())
     }
@@ -213,7 +216,7 @@ impl CommandSpec {
         Json::of(&self.to_value())
     }
 
-    /// Like [`CommandSpec::to_params`], as a value.
+    /// Like [`CommandSpec::to_params`], but returns a parsed JSON value.
     pub fn to_value(&self) -> Value {
         let fields = |spec: &CommandSpec| serde_json::to_value(spec).expect("all its maps have strings as keys");
         if self.source.as_object().is_some_and(Map::is_empty) {
@@ -227,24 +230,24 @@ impl CommandSpec {
     }
 
     /// Replaces the setup, including any unknown keys in it.
-    pub fn set_setup(&mut self, setup: Setup) {
-        self.forget("setup");
+    pub fn set_setup(&mut self, setup: SetupSpec) {
+        self.remove_source_key("setup");
         self.setup = Some(setup);
     }
 
     /// Replaces the conda environment, including any unknown keys in it.
-    pub fn set_conda(&mut self, conda: Conda) {
-        self.forget("conda");
+    pub fn set_conda(&mut self, conda: CondaEnvironment) {
+        self.remove_source_key("conda");
         self.conda = Some(conda);
     }
 
-    fn forget(&mut self, key: &str) {
+    fn remove_source_key(&mut self, key: &str) {
         if let Some(members) = self.source.as_object_mut() {
             members.remove(key);
         }
     }
 
-    /// The arguments and the line, as far as it has them.
+    /// The command's arguments and shell line, whichever are set.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         self.command.iter().chain(&self.line).map(String::as_str)
     }
@@ -269,13 +272,13 @@ impl CommandSpec {
     }
 }
 
-/// The default if the member is missing, `null` or of another type.
+/// Deserialises a member, falling back to the default if it is missing, `null` or of the wrong type.
 fn read<T: DeserializeOwned + Default>(member: &Value) -> T {
     // Most members are missing, and making an error for each would be slow.
     if member.is_null() { T::default() } else { T::deserialize(member).unwrap_or_default() }
 }
 
-/// The members of an object. A value that is not a string keeps its name, and appears as JSON text.
+/// Converts an object to a string map. Non-string values are kept as their JSON text.
 fn string_map(member: &Value) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     member.as_object().into_iter().flatten().map(|(name, value)| (name.clone(), text(value))).collect()

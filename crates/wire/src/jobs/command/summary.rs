@@ -1,5 +1,6 @@
-//! What a master does with the `PARAMS` of a command. It handles many small jobs, so it borrows from their text and
-//! never rewrites it. The `may_have` functions only search that text: `false` is certain, and `true` is not.
+//! A master's cheap access to the `PARAMS` of a command. A master handles many small jobs, so it borrows from the text
+//! and never re-serialises it. The `may_have` functions only search the text, so they can give false positives but no
+//! false negatives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,24 +9,25 @@ use serde_json::value::RawValue;
 
 use super::legacy;
 use crate::Json;
-use crate::terminal::Terminal;
+use crate::terminal::TerminalSnapshot;
 
 /// The members of a [`super::CommandSpec`] that decide where its job may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Summary<'a> {
-    /// See [`super::CommandSpec::states_dir`].
-    pub states_dir: bool,
+pub struct CommandSummary<'a> {
+    /// See [`super::CommandSpec::specifies_dir`].
+    pub specifies_dir: bool,
     /// See [`super::CommandSpec::time_limit`].
     pub time_limit: Option<Duration>,
     /// The JSON text of [`super::CommandSpec::datasets_in_place`].
     pub datasets_in_place: Option<&'a str>,
-    /// The JSON texts of the variables and programs that the command requires, of what it inherits, and of its directory.
+    /// The raw JSON of the command's required variables, required programs, inherited variables and directory.
     pub environment: [Option<&'a str>; 4],
 }
 
-impl Summary<'_> {
-    /// It is empty unless the parameters are an object. If a key occurs twice, the last member counts.
-    pub fn of(params: &Json) -> Summary<'_> {
+impl CommandSummary<'_> {
+    /// Extracts the summary, which is empty unless the parameters are an object. If a key occurs twice, the last one
+    /// wins.
+    pub fn of(params: &Json) -> CommandSummary<'_> {
         let members = members_of(params.as_str());
         let time_limit = || {
             let variables = members_of(members.get("env")?.get());
@@ -35,9 +37,9 @@ impl Summary<'_> {
         let terminal = members.get("terminal").map(|terminal| members_of(terminal.get())).unwrap_or_default();
         let needed =
             [terminal.get("required"), terminal.get("required_programs"), members.get("inherited"), members.get("dir")];
-        Summary {
+        CommandSummary {
             environment: needed.map(|member| member.map(|text| text.get())),
-            states_dir: members.get("dir").is_some_and(|dir| dir.get() != "null"),
+            specifies_dir: members.get("dir").is_some_and(|dir| dir.get() != "null"),
             time_limit: time_limit(),
             datasets_in_place: members.get("datasets_in_place").map(|versions| versions.get()),
         }
@@ -53,60 +55,60 @@ pub fn may_have_setup(params: &Json) -> bool {
     params.as_str().contains("\"setup\"")
 }
 
-/// Whether it may have datasets of either kind.
+/// Whether the command may have datasets, either sent or in place.
 pub fn may_have_datasets(params: &Json) -> bool {
     params.as_str().contains("\"datasets")
 }
 
-/// Whether it may have a conda environment.
+/// Whether the command may have a conda environment.
 pub fn may_have_conda(params: &Json) -> bool {
     params.as_str().contains("\"conda\"")
 }
 
-/// Whether it may be resident. It assumes that no blank precedes the colon, as in calls from Python.
+/// Whether the command may be resident. Assumes that no blank precedes the colon, as in calls from Python.
 pub fn may_be_resident(params: &Json) -> bool {
     params.as_str().contains("\"resident\":")
 }
 
-/// The parameters with [`super::CommandSpec::threads`] set to 1. `None` unless they are an object with members.
+/// Returns `params` with [`super::CommandSpec::threads`] defaulting to 1. `None` unless it is a non-empty object.
 pub fn with_one_thread(params: &Json) -> Option<Json> {
     with_default(params, "threads", "1")
 }
 
-/// The parameters with [`super::CommandSpec::locale`]. `None` unless they are an object with members.
+/// Returns `params` with [`super::CommandSpec::locale`] added. `None` unless it is a non-empty object.
 pub fn with_locale(params: &Json, locale: &Json) -> Option<Json> {
     with_default(params, "locale", locale.as_str())
 }
 
-/// The parameters with [`super::CommandSpec::default_locale`]. `None` unless they are an object with members.
+/// Returns `params` with [`super::CommandSpec::default_locale`] added. `None` unless it is a non-empty object.
 pub fn with_default_locale(params: &Json, locale: &Json) -> Option<Json> {
     with_default(params, "default_locale", locale.as_str())
 }
 
-/// Whether masters can still add the description of a job's files to these parameters.
-pub fn has_room_for_files(params: &Json) -> bool {
+/// Whether `params` is small enough for a master to add the job's file instructions.
+pub fn has_space_for_files(params: &Json) -> bool {
     params.as_str().len() + 4096 <= crate::MAX_JSON_BYTES
 }
 
-const BEFORE_TERMINAL: &str = ",\"terminal\":";
+const TERMINAL_KEY: &str = ",\"terminal\":";
 
-/// The parameters with [`super::CommandSpec::terminal`] at their end. `None` unless they are an object with members.
-pub fn with_terminal(params: &Json, terminal: &Terminal) -> Option<Json> {
+/// Returns `params` with [`super::CommandSpec::terminal`] appended. `None` unless it is a non-empty object.
+pub fn with_terminal(params: &Json, terminal: &TerminalSnapshot) -> Option<Json> {
     let members = params.as_str().trim_end().strip_suffix('}')?;
-    Json::new(format!("{members}{BEFORE_TERMINAL}{}}}", serde_json::to_string(terminal).ok()?))
+    Json::new(format!("{members}{TERMINAL_KEY}{}}}", serde_json::to_string(terminal).ok()?))
 }
 
 /// The inverse of [`with_terminal`]. Any other parameters are unchanged.
 pub fn without_terminal(params: &Json) -> Json {
     let strip = || {
-        let (before, rest) = params.as_str().rsplit_once(BEFORE_TERMINAL)?;
+        let (before, rest) = params.as_str().rsplit_once(TERMINAL_KEY)?;
         let after = rest.strip_prefix(members_of(params.as_str()).get("terminal")?.get())?;
         Json::new([before, after].concat())
     };
     strip().unwrap_or_else(|| params.clone())
 }
 
-/// The member comes first, so one that the job has itself takes precedence.
+/// Adds a default member. It is put first, so that the job's own member of that name takes precedence.
 fn with_default(params: &Json, key: &str, value: &str) -> Option<Json> {
     let members = params.as_str().trim_start().strip_prefix('{')?;
     Json::new(format!("{{\"{key}\":{value},{members}"))

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 
 /// Parameters in which every field is set.
-fn complete() -> Value {
+fn complete_params() -> Value {
     json!({
         "command": ["fit", "1"], "line": "fit 1", "env": {"A": "b"}, "dir": "/a", "stdin": "text",
         "outputs": ["o"], "optional_outputs": ["p"], "in_place": ["q"], "without_directories": ["r/s"],
@@ -18,8 +18,8 @@ fn complete() -> Value {
 
 #[test]
 fn every_field_is_read_and_written_under_its_own_key() {
-    let spec = CommandSpec { source: json!({}), ..CommandSpec::from(complete()) };
-    assert_eq!(spec.to_value(), complete());
+    let spec = CommandSpec { source: json!({}), ..CommandSpec::from(complete_params()) };
+    assert_eq!(spec.to_value(), complete_params());
     assert_eq!(CommandSpec::new(vec!["ls".into()]).to_params().as_str(), r#"{"command":["ls"]}"#);
 }
 
@@ -37,12 +37,12 @@ fn a_change_keeps_unknown_keys_and_stated_defaults() {
     );
     assert_eq!(spec.to_params().as_str(), expected);
 
-    spec.set_setup(Setup { command: vec!["true".into()], ..Setup::default() });
+    spec.set_setup(SetupSpec { command: vec!["true".into()], ..SetupSpec::default() });
     assert_eq!(spec.to_value()["setup"], json!({"command": ["true"], "name": ""}));
 }
 
 #[test]
-fn a_wrong_member_is_named() {
+fn the_error_names_the_invalid_member() {
     for (params, part) in [
         (json!("ls"), "PARAMS is a text; expected an object"),
         (json!({}), "neither `command` nor `line`"),
@@ -67,7 +67,7 @@ fn a_wrong_member_is_named() {
 }
 
 #[test]
-fn a_wrong_setup_or_resident_is_named() {
+fn the_error_names_an_invalid_setup_or_resident() {
     let setup = json!({"command": ["make"]});
     for (params, expected) in [
         (json!({"setup": {}}), "PARAMS is wrong: missing field `command`"),
@@ -76,8 +76,8 @@ fn a_wrong_setup_or_resident_is_named() {
         (json!({"resident": {"key": "k", "request": ""}}), "PARAMS has `resident` without `setup`; expected both"),
     ] {
         let spec = CommandSpec::from(params);
-        assert!(spec.states_preparation());
-        assert_eq!(spec.check_preparation().unwrap_err(), expected);
+        assert!(spec.specifies_setup_or_resident());
+        assert_eq!(spec.check_setup().unwrap_err(), expected);
     }
 }
 
@@ -85,7 +85,7 @@ fn a_wrong_setup_or_resident_is_named() {
 fn the_time_limit_and_the_directory_of_a_python_call_are_fields() {
     let long = "/d".repeat(150);
     for (opcode, dir) in [(&[0x8c, 9][..], "/home/ana"), (&[b'X', 44, 1, 0, 0], &long)] {
-        // Each length of the rest gives Base64 another padding.
+        // Each length of the suffix gives a different Base64 padding.
         for rest in ["", ".", "N.", "NN."] {
             let pickle = [&[0x80, 5, 0x95][..], &[0; 8], opcode, dir.as_bytes(), rest.as_bytes()].concat();
             let resident = json!({"key": "k", "request": BASE64_STANDARD.encode(pickle)});
@@ -93,7 +93,7 @@ fn the_time_limit_and_the_directory_of_a_python_call_are_fields() {
             let spec = CommandSpec::parse(&params);
             assert_eq!(spec.caller_dir.as_deref(), Some(dir));
             assert_eq!(spec.time_limit, Some(Duration::from_millis(59_500)));
-            assert_eq!(Summary::of(&params).time_limit, spec.time_limit);
+            assert_eq!(CommandSummary::of(&params).time_limit, spec.time_limit);
         }
     }
     let stated = CommandSpec::from(json!({"resident": {"key": "k", "request": "", "caller_dir": "/a"}}));
@@ -111,7 +111,7 @@ fn the_versions_of_datasets_and_the_bundle_are_split_from_the_command() {
 }
 
 #[test]
-fn what_a_master_adds_keeps_the_text_and_yields_to_the_job() {
+fn defaults_from_the_master_keep_the_text_and_yield_to_the_job() {
     let params = Json::new(r#"{"threads": 4, "line": "ls"}"#).unwrap();
     let order = with_one_thread(&params).unwrap();
     assert_eq!(order.as_str(), r#"{"threads":1,"threads": 4, "line": "ls"}"#);
@@ -119,9 +119,9 @@ fn what_a_master_adds_keeps_the_text_and_yields_to_the_job() {
     assert_eq!(with_locale(&Json::null(), &Json::of(&json!({}))), None);
 }
 
-/// Objects whose keys are mostly known, with valid values and with values of any other shape.
+/// Generates objects with mostly known keys, and a mix of valid and arbitrary values.
 fn any_params() -> impl Strategy<Value = Value> {
-    let valid = Vec::from_iter(complete().as_object().unwrap().clone());
+    let valid = Vec::from_iter(complete_params().as_object().unwrap().clone());
     let others = ["future", "name", "id", "key", "request", "once", "MUTIRAO_TIME_LIMIT"].map(str::to_owned);
     let key = prop::sample::select(Vec::from_iter(valid.iter().map(|(key, _)| key.clone()).chain(others)));
     let leaf = prop::sample::select(vec![json!(null), json!(false), json!(1), json!(0.5), json!(""), json!("2")]);
@@ -145,8 +145,8 @@ proptest! {
             prop_assert_eq!(spec.command.is_empty(), spec.line.is_some());
         }
 
-        let summary = Summary::of(&params);
-        prop_assert_eq!((summary.states_dir, summary.time_limit), (spec.states_dir(), spec.time_limit));
+        let summary = CommandSummary::of(&params);
+        prop_assert_eq!((summary.specifies_dir, summary.time_limit), (spec.specifies_dir(), spec.time_limit));
         prop_assert!(may_have_setup(&params) || spec.setup.is_none());
         prop_assert!(may_have_conda(&params) || spec.conda.is_none());
         prop_assert!(may_have_datasets(&params) || spec.datasets.is_empty() && spec.datasets_in_place.is_empty());

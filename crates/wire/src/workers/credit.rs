@@ -1,19 +1,20 @@
-//! `LOANS` with `TOTALS`: the account of favours, which each master keeps for itself.
+//! `LOANS` with `TOTALS`: the lending credit (slot time lent and borrowed), which each master tracks for itself.
 
 use std::time::Duration;
 
 use crate::ServerId;
-use crate::declaration::codecs::Count;
-use crate::declaration::declare::{More, Page, Sentence, declare};
+use crate::declaration::codecs::RaftNumber;
+use crate::declaration::declare::{MessageText, MoreFlag, PagedList, declare};
 
-/// The largest total: the largest number of milliseconds that other programs read exactly.
+/// The maximum total: the largest number of milliseconds that other programs can parse exactly.
 pub const MAX_TOTAL: Duration = Duration::from_millis((1 << 53) - 1);
 
-/// The most bytes of JSON for the name of a partner. A foreign master may be named by its id or its address.
+/// The maximum number of bytes of JSON for the name of a partner. A third-party master may be named by its id or its
+/// address.
 const NAME_BYTES: usize = 1024;
 
 declare! {
-    /// `LOANS` with `TOTALS`.
+    /// A `LOANS` request for the lending credit.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct TotalsQuery {
         /// `TOTALS`: true asks for the slot time that this master has lent to and borrowed from each other master.
@@ -26,28 +27,28 @@ declare! {
     /// The answer to `LOANS` with `TOTALS`: at most [`crate::LOANS_PAGE`] partners, sorted by id.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct TotalsAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// `TOTALS`: one entry for each master that the speaker has lent to or borrowed from.
-        pub totals: Vec<Favours> = "TOTALS" as Page,
+        /// `TOTALS`: one entry for each master that the responding node has lent to or borrowed from.
+        pub totals: Vec<CreditTotals> = "TOTALS" as PagedList,
         /// `MORE`: whether more entries follow. To get them, ask again with the last `PEER` as `AFTER`.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 
-    /// What a master and one partner have done for each other.
+    /// The slot time that a master has lent to and borrowed from one partner.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-    pub struct Favours {
+    pub struct CreditTotals {
         /// `PEER`: the id of the partner, or the address of a borrower that was not known as a peer.
         pub peer: ServerId = "PEER",
-        /// `NAME` that the partner had last.
-        pub name: String = "NAME" as Sentence<NAME_BYTES>,
-        /// `LENT_MS`: slot time on the workers of this master. Two slots for an hour are two hours.
-        pub lent: Duration = "LENT_MS" as Count,
-        /// `BORROWED_MS`: slot time on the workers of the partner.
-        pub borrowed: Duration = "BORROWED_MS" as Count,
+        /// `NAME`: the partner's most recent name.
+        pub name: String = "NAME" as MessageText<NAME_BYTES>,
+        /// `LENT_MS`: the slot time lent to the partner. Two slots for one hour count as two hours.
+        pub lent: Duration = "LENT_MS" as RaftNumber,
+        /// `BORROWED_MS`: the slot time borrowed from the partner.
+        pub borrowed: Duration = "BORROWED_MS" as RaftNumber,
         /// `LENT_SLOTS`: how many slots are lent now, those of whole workers included.
         pub lent_slots: u32 = "LENT_SLOTS",
-        /// `BORROWED_SLOTS`: how many are borrowed now.
+        /// `BORROWED_SLOTS`: how many slots are borrowed now.
         pub borrowed_slots: u32 = "BORROWED_SLOTS",
     }
 }
@@ -59,8 +60,8 @@ impl TotalsQuery {
     }
 }
 
-impl Favours {
-    /// The slot time of both directions.
+impl CreditTotals {
+    /// The sum of the slot time lent and borrowed.
     pub fn exchanged(&self) -> Duration {
         self.lent.saturating_add(self.borrowed)
     }

@@ -1,5 +1,5 @@
-//! Identities and labels. A node whose name is a label, such as `grupo_07_master_01`, uses it; others get one from
-//! their id.
+//! Node identities in the course protocol. A node whose name is a valid label, such as `grupo_07_master_01`, uses it;
+//! other nodes derive a label from their id.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::{Address, Host, MAX_NAME_BYTES, ServerId};
 /// The group of a master that has no label.
 const DEFAULT_GROUP: &str = "grupo_99";
 
-/// `node_role`.
+/// A node's `node_role` in the course protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -29,25 +29,25 @@ pub enum Role {
 /// The identity of a node. Labels have 1 to 64 bytes and no control characters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Party {
-    /// Such as `grupo_07`.
+    /// The team's label, such as `grupo_07`.
     #[serde(deserialize_with = "label")]
     pub group_label: String,
     /// Identifies the node.
     pub node_id: Uuid,
-    /// Such as `grupo_07_master_01_worker_02`.
+    /// The node's label, such as `grupo_07_master_01_worker_02`.
     #[serde(deserialize_with = "label")]
     pub node_label: String,
-    /// What the node is.
+    /// The node's role.
     pub node_role: Role,
 }
 
 /// A master or the collector, with its address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Master {
-    /// Who it is.
+    /// The node's identity.
     #[serde(flatten)]
     pub party: Party,
-    /// Kept as it was written, because other programs compare it as text.
+    /// The host, exactly as written, because other programs compare it as text.
     #[serde(deserialize_with = "host")]
     pub host: String,
     /// The TCP port.
@@ -59,20 +59,20 @@ impl Party {
         Party { group_label: group.to_owned(), node_id, node_label, node_role }
     }
 
-    /// A valid `destination` for a node that has not said who it is.
+    /// A placeholder `destination` for a node that has not identified itself.
     pub fn unknown() -> Party {
         let id = uuid::uuid!("00000000-0000-4000-8000-000000000000");
         Party::new("grupo_00", id, "grupo_00_master_01".to_owned(), Role::Master)
     }
 
-    /// The collector of the course.
+    /// The identity of the course's telemetry collector.
     pub fn collector() -> Party {
         let id = uuid::uuid!("c011ec70-0000-4000-8000-000000000001");
         Party::new("grupo_00", id, "grupo_00_collector_01".to_owned(), Role::Collector)
     }
 
-    /// The node with this label. `None` unless that has the form `grupo_NN_master_NN` or
-    /// `grupo_NN_master_NN_worker_NN`.
+    /// Builds an identity from a label of the form `grupo_NN_master_NN` or `grupo_NN_master_NN_worker_NN`. Returns
+    /// `None` for any other label.
     pub fn labelled(node_id: Uuid, label: &str) -> Option<Party> {
         let (group, role) = match label.split('_').collect::<Vec<_>>()[..] {
             ["grupo", group, "master", master] if is_number(master) => (group, Role::Master),
@@ -84,29 +84,29 @@ impl Party {
         is_number(group).then(|| Party::new(&format!("grupo_{group}"), node_id, label.to_owned(), role))
     }
 
-    /// The native master with this id and name.
+    /// The identity of a native master with this id and name.
     pub fn master(id: &ServerId, name: &str) -> Party {
-        let id = id_of(id);
+        let id = node_id_of(id);
         Party::labelled(id, name).filter(|it| it.node_role == Role::Master).unwrap_or_else(|| {
-            Party::new(DEFAULT_GROUP, id, format!("{DEFAULT_GROUP}_master_{}", number(id, 0)), Role::Master)
+            Party::new(DEFAULT_GROUP, id, format!("{DEFAULT_GROUP}_master_{}", label_number(id, 0)), Role::Master)
         })
     }
 
-    /// A native worker of this master. A name that ends in `worker_NN` gives its number. Otherwise each `choice` gives
-    /// another.
+    /// The identity of a native worker of this master. A name ending in `worker_NN` sets its number. Otherwise the
+    /// number is derived from the id, and each `choice` gives a different one.
     pub fn worker(&self, id: &ServerId, name: &str, choice: u8) -> Party {
-        let id = id_of(id);
+        let id = node_id_of(id);
         let named = name.rsplit_once("worker_").filter(|(_, number)| is_number(number));
-        let number = named.map_or_else(|| number(id, choice).to_string(), |(_, number)| number.to_owned());
+        let number = named.map_or_else(|| label_number(id, choice).to_string(), |(_, number)| number.to_owned());
         Party::new(&self.group_label, id, format!("{}_worker_{number}", self.node_label), Role::Worker)
     }
 
-    /// The id under which the rest of the node knows it.
+    /// The node id as a native server id.
     pub fn server_id(&self) -> ServerId {
         ServerId::new(self.node_id.to_string()).expect("a UUID is a valid id")
     }
 
-    /// The same node with an address.
+    /// Combines this identity with an address.
     pub fn at(self, address: &Address) -> Master {
         let host = match &address.host {
             Host::Ip(ip) => ip.to_string(),
@@ -117,7 +117,7 @@ impl Party {
 }
 
 impl Master {
-    /// Where it listens.
+    /// The address at which the node listens.
     pub fn address(&self) -> Address {
         Address { host: parse_host(&self.host).unwrap_or_else(|| Host::Name(self.host.clone())), port: self.port }
     }
@@ -135,18 +135,18 @@ impl fmt::Display for Master {
     }
 }
 
-/// A hash of the text in the form of a UUID of version 4, which is the only one that strict programs accept.
+/// Hashes `text` into a version 4 UUID, the only version that strict programs accept.
 pub fn derived_id(text: &str) -> Uuid {
     uuid::Builder::from_random_bytes(Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).into_bytes()).into_uuid()
 }
 
 /// The `node_id` of a native node.
-fn id_of(id: &ServerId) -> Uuid {
+fn node_id_of(id: &ServerId) -> Uuid {
     id.as_str().parse().ok().filter(|it: &Uuid| it.get_version_num() == 4).unwrap_or_else(|| derived_id(id.as_str()))
 }
 
-/// From 10 to 99, which leaves the low numbers to people.
-fn number(id: Uuid, choice: u8) -> u128 {
+/// Derives a label number from 10 to 99, leaving the low numbers for hand-written labels.
+fn label_number(id: Uuid, choice: u8) -> u128 {
     10 + (id.as_u128() % 90 + u128::from(choice)) % 90
 }
 
@@ -164,11 +164,11 @@ fn host<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
 }
 
 fn label<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    short::<MAX_NAME_BYTES, D>(from)
+    bounded_text::<MAX_NAME_BYTES, D>(from)
 }
 
-/// Reads a text that is safe to show and to store.
-pub(super) fn short<'de, const MAX: usize, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+/// Deserialises a string of 1 to `MAX` bytes without control characters.
+pub(super) fn bounded_text<'de, const MAX: usize, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     let text = String::deserialize(from)?;
     let is_valid = text.len() <= MAX && ServerId::new(text.as_str()).is_some();
     is_valid

@@ -1,10 +1,10 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cause::completed;
+use crate::cause::upgrade_legacy_answer;
 use crate::{Body, MAX_LINE_BYTES, Message, decode, encode};
 
-/// What a service, a command or a user may write.
+/// Texts from a service, command or user that resemble this program's own messages.
 const HOSTILE: [&str; 14] = [
     "all licence slots are busy",
     "all 4 slots are busy today",
@@ -26,8 +26,8 @@ fn body(line: &Value) -> Body {
     decode(line.to_string().as_bytes()).unwrap().body
 }
 
-fn facts(line: &Value) -> Facts {
-    Facts::of(&line.to_string(), &body(line))
+fn cause_codes(line: &Value) -> CauseCodes {
+    CauseCodes::from_answer(&line.to_string(), &body(line))
 }
 
 fn job(status: &str, reason: &str) -> Value {
@@ -46,10 +46,10 @@ fn failure(detail: &str, retry: bool) -> WorkerStatus {
 }
 
 #[test]
-fn no_text_of_a_user_is_taken_for_a_cause() {
+fn user_text_is_never_mistaken_for_a_cause() {
     for text in HOSTILE {
-        assert_eq!([true, false].map(|retry| of_status(&failure(text, retry))), [Cause::Other; 2], "{text}");
-        assert_eq!(of_instance(&format!("exit code 1; its worker has no file {text}")), Cause::NoScript);
+        assert_eq!([true, false].map(|retry| status_cause(&failure(text, retry))), [Cause::Other; 2], "{text}");
+        assert_eq!(instance_cause(&format!("exit code 1; its worker has no file {text}")), Cause::NoScript);
         for (line, cause) in [
             (job("NOK", text), Cause::Other),
             (job("BURIED", &format!("1 attempt failed; the last: {text}")), Cause::Other),
@@ -60,7 +60,7 @@ fn no_text_of_a_user_is_taken_for_a_cause() {
             (error("FAILED", text), Cause::Other),
             (error("STORE_FAILED", &format!("the disk refuses: {text}")), Cause::Other),
         ] {
-            assert_eq!(facts(&line), cause.into(), "{line}");
+            assert_eq!(cause_codes(&line), cause.into(), "{line}");
         }
     }
 }
@@ -68,14 +68,14 @@ fn no_text_of_a_user_is_taken_for_a_cause() {
 #[test]
 fn only_a_native_worker_refuses_and_only_without_a_result() {
     let refusal = failure("all 4 slots are busy", true);
-    assert_eq!(of_status(&refusal), Cause::HandedBack);
-    assert_eq!(of_status(&WorkerStatus { attempt: None, ..refusal.clone() }), Cause::Other);
-    assert_eq!(of_status(&WorkerStatus { retry: false, ..refusal.clone() }), Cause::Other);
-    assert_eq!(of_status(&WorkerStatus { result: Some(crate::Json::null()), ..refusal }), Cause::Other);
+    assert_eq!(status_cause(&refusal), Cause::HandedBack);
+    assert_eq!(status_cause(&WorkerStatus { attempt: None, ..refusal.clone() }), Cause::Other);
+    assert_eq!(status_cause(&WorkerStatus { retry: false, ..refusal.clone() }), Cause::Other);
+    assert_eq!(status_cause(&WorkerStatus { result: Some(crate::Json::null()), ..refusal }), Cause::Other);
 }
 
 #[test]
-fn the_sentences_of_version_0_3_have_their_causes() {
+fn the_messages_of_version_0_3_have_their_causes() {
     let needs = "waits: no worker can run it, because none that offers `shell` has what it needs: gpu, python3-12";
     for (line, cause) in [
         (job("QUEUED", &format!("{needs} (the workers have: linux-x86_64 python3-11)")), Cause::NoPython),
@@ -90,10 +90,10 @@ fn the_sentences_of_version_0_3_have_their_causes() {
         (error("STORE_SLOW", "it is being copied to master b; ask again"), Cause::BeingCopied),
         (error("STORE_FAILED", "job a-1-1 has this KEY and goes on, but it has no copy"), Cause::NeverCopied),
     ] {
-        assert_eq!(facts(&line), cause.into(), "{line}");
+        assert_eq!(cause_codes(&line), cause.into(), "{line}");
     }
     let reason = "waits: no worker of this master offers `x`; b pauses after the last loan (cooldown=1 s)";
-    assert_eq!(of_queued(reason).help, [Cause::MayBorrow, Cause::LenderAway]);
+    assert_eq!(queued_causes(reason).help, [Cause::MayBorrow, Cause::LenderAway]);
 }
 
 #[test]
@@ -101,14 +101,15 @@ fn a_stated_cause_counts_even_if_it_is_unknown() {
     let mut line = job("NOK", "the setup has failed: x");
     for (code, cause) in [("OTHER", Cause::Other), ("OF_A_LATER_RELEASE", Cause::Other), ("RAISED", Cause::Raised)] {
         line["CAUSE"] = code.into();
-        assert_eq!(facts(&line).cause(), cause);
-        assert_eq!(completed(&line.to_string()), None);
+        assert_eq!(cause_codes(&line).cause(), cause);
+        assert_eq!(upgrade_legacy_answer(&line.to_string()), None);
     }
 }
 
 #[test]
 fn an_answer_of_an_earlier_release_is_completed() {
-    let complete = |line: Value| serde_json::from_slice::<Value>(&completed(&line.to_string()).unwrap()).unwrap();
+    let complete =
+        |line: Value| serde_json::from_slice::<Value>(&upgrade_legacy_answer(&line.to_string()).unwrap()).unwrap();
     assert_eq!(complete(job("NOK", "the setup has failed: x"))["CAUSE"], "SETUP_FAILED");
     let worker = json!({
         "WORKER_UUID": "w", "NAME": "w", "STATUS": "IDLE", "NATIVE": true, "SLOTS": 1, "RUNNING": 0, "DONE": 0,
@@ -119,15 +120,15 @@ fn an_answer_of_an_earlier_release_is_completed() {
 }
 
 #[test]
-fn each_cause_fits_behind_the_longest_sentence_and_is_in_the_manual() {
+fn each_cause_fits_after_the_longest_message_and_is_in_the_manual() {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/protocol/causes.md")).unwrap();
     let status = Body::WorkerStatus(Box::new(failure(&"x".repeat(MAX_LINE_BYTES), true)));
     for cause in Cause::ALL {
         let mut line = Vec::new();
-        encode(&Message::plain(status.clone().because(cause)), &mut line);
+        encode(&Message::plain(status.clone().with_cause(cause)), &mut line);
         assert!(line.len() <= MAX_LINE_BYTES);
-        assert_eq!(Facts::in_line(str::from_utf8(&line).unwrap().trim_end()), Some(cause.into()));
+        assert_eq!(CauseCodes::from_line(str::from_utf8(&line).unwrap().trim_end()), Some(cause.into()));
         assert!(manual.contains(&format!("`{}`", cause.as_str())), "{cause:?}");
     }
 }

@@ -1,10 +1,10 @@
-//! `MEMBERS` with `EXERCISE`: a master asks another one whether it has only been used for exercises.
+//! `MEMBERS` with `EXERCISE`: asks a master whether it has only ever been used for classroom exercises.
 
 use crate::declaration::declare::declare;
 use crate::{GroupId, ServerId};
 
 declare! {
-    /// `MEMBERS` with `EXERCISE`. Older nodes ignore the field, and give their usual answer.
+    /// A `MEMBERS` request with `EXERCISE`. Older nodes ignore the field, and return the member list.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ExerciseQuery {
         /// `EXERCISE`: true asks whether the master ever had a secret or user data. False asks for the usual answer.
@@ -14,13 +14,13 @@ declare! {
     /// The answer to `MEMBERS` with `EXERCISE`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ExerciseAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
-        /// `GROUP`: name of its group.
+        /// `GROUP`: the name of the master's group.
         pub group: String = "GROUP",
-        /// `GROUP_ID`. Left out if it has no group.
+        /// `GROUP_ID`. Omitted if the master has no group.
         pub group_id: Option<GroupId> = "GROUP_ID",
-        /// `EXERCISE`: true if it never had a secret, settings, locks, apps or shared values of users.
+        /// `EXERCISE`: true if the master has never had a secret, settings, locks, apps or users' shared values.
         pub exercise: bool = "EXERCISE",
     }
 }

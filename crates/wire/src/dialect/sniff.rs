@@ -6,44 +6,43 @@ use super::CloseReason;
 const METHODS: [&[u8]; 10] =
     [b"GET ", b"POST ", b"PUT ", b"DELETE ", b"HEAD ", b"OPTIONS ", b"PATCH ", b"CONNECT ", b"TRACE ", b"PRI "];
 
-/// This many bytes always decide the protocol.
-pub(super) const DECIDING_BYTES: usize = 8;
+/// The number of bytes that always suffices to detect the protocol.
+pub(super) const MAX_SNIFF_BYTES: usize = 8;
 
 /// The first byte of a TLS record that holds a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The protocol of a connection, as its first bytes show it. Blanks before them are skipped.
+/// The protocol of a connection, as detected from its first non-whitespace bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
-    /// HTTP.
+pub enum SniffedProtocol {
     Http,
-    /// TLS.
     Tls,
     /// Lines of JSON.
     Lines,
     /// Not decided yet: these bytes may still become HTTP.
-    Open,
+    Undecided,
 }
 
 /// Recognises the protocol by the first bytes.
-pub fn judge(first: &[u8]) -> Opening {
+pub fn detect_protocol(first: &[u8]) -> SniffedProtocol {
     if first.first() == Some(&TLS_HANDSHAKE) {
-        Opening::Tls
+        SniffedProtocol::Tls
     } else if METHODS.iter().any(|method| first.starts_with(method)) {
-        Opening::Http
+        SniffedProtocol::Http
     } else if METHODS.iter().any(|method| method.starts_with(first)) {
-        Opening::Open
+        SniffedProtocol::Undecided
     } else {
-        Opening::Lines
+        SniffedProtocol::Lines
     }
 }
 
-/// Whether a line has the end of an HTTP request line. More may follow it, if a bracket in the target has joined lines.
-pub(super) fn names_http(line: &[u8]) -> bool {
+/// Whether a line contains the version that ends an HTTP request line. It need not be at the end, because a bracket in
+/// the URL can make the framer join several lines.
+pub(super) fn has_http_version(line: &[u8]) -> bool {
     memchr::memmem::find(line, b" HTTP/1.").is_some()
 }
 
-/// Appends the answer to an HTTP request that no HTTP session has taken.
+/// Appends a 501 response for an HTTP request that no HTTP session handles.
 pub(super) fn refuse_http(first: &[u8], out: &mut Vec<u8>) {
     let body = r#"{"detail":"this HTTP method is not served here","error":"NOT_IMPLEMENTED","retry":false}"#;
     let head = format!(
@@ -59,8 +58,8 @@ pub(super) fn refuse_http(first: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Recognises, by a line that it sent, a server that speaks another protocol. This node has connected to it by mistake.
-pub(super) fn of_server(line: &[u8]) -> Option<CloseReason> {
+/// Detects from a received line that this node has mistakenly connected to a server of another protocol.
+pub(super) fn wrong_server_protocol(line: &[u8]) -> Option<CloseReason> {
     if line.starts_with(b"HTTP/1.") {
         Some(CloseReason::Http)
     } else if line.starts_with(b"\x15\x03") || line.starts_with(b"\x16\x03") {
@@ -75,21 +74,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_method_and_a_space_is_http_and_what_may_become_one_waits() {
+    fn a_method_and_a_space_is_http_and_a_prefix_is_undecided() {
         for method in METHODS {
-            assert_eq!(judge(method), Opening::Http);
+            assert_eq!(detect_protocol(method), SniffedProtocol::Http);
             for cut in 0..method.len() {
-                assert_eq!(judge(&method[..cut]), Opening::Open);
+                assert_eq!(detect_protocol(&method[..cut]), SniffedProtocol::Undecided);
             }
         }
-        assert_eq!(judge(b"GET / HTTP/1.1\r\n"), Opening::Http);
+        assert_eq!(detect_protocol(b"GET / HTTP/1.1\r\n"), SniffedProtocol::Http);
     }
 
     #[test]
     fn anything_else_is_lines() {
         for first in ["{", "GEX", "GET\t", "get ", "POST\n", "PATCHY ", "[", "\u{16}"] {
-            let expected = if first == "\u{16}" { Opening::Tls } else { Opening::Lines };
-            assert_eq!(judge(first.as_bytes()), expected, "{first:?}");
+            let expected = if first == "\u{16}" { SniffedProtocol::Tls } else { SniffedProtocol::Lines };
+            assert_eq!(detect_protocol(first.as_bytes()), expected, "{first:?}");
         }
     }
 }

@@ -1,14 +1,14 @@
 //! A fast reader for the lines that busy nodes receive most: SUBMIT, CALL and the STATUS of an attempt at a master, and
 //! JOB and the ACK of an attempt at a worker.
 //!
-//! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes,
-//! and whole numbers no signs. There are no blanks between fields.
+//! The fast path accepts only the fields that native nodes write in these lines, in any order and without duplicates.
+//! Strings must have no escapes, integers no signs, and there must be no blanks between fields.
 //!
-//! It leaves every other line to the general reader, above all invalid ones. So only one reader decides what is
-//! invalid, and words the errors.
+//! Every other line, in particular any invalid one, is left to the general reader, so that only one reader decides what
+//! is invalid and words the errors.
 //!
-//! This reader may reject any line. But what it accepts, it must read exactly as the general reader does. The tests
-//! check that.
+//! The fast path may reject any line, but must decode the lines it accepts exactly as the general reader does. The
+//! tests check this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,57 +16,57 @@ use std::time::Duration;
 use memchr::memchr2;
 
 use crate::declaration::codecs::ms;
-use crate::declaration::scan::{plain_bytes, value_length};
+use crate::declaration::scan::{plain_prefix_len, value_length};
 use crate::{
     Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, JobOrder, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY,
     MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, StatusAck, Submit,
     Watch, WorkerStatus,
 };
 
-/// Takes a SUBMIT, a CALL or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None`
-/// takes nothing, and leaves the line to the general reader.
+/// Consumes a SUBMIT, a CALL or an attempt's STATUS, followed by `end`, from the front of `text`. On `None`, nothing is
+/// consumed and the caller falls back to the general reader.
 ///
-/// `worker` makes the id of the worker in a STATUS, or rejects it.
+/// `worker` converts the worker id of a STATUS, and may reject it.
 #[inline(always)]
 pub(crate) fn read(text: &mut &str, end: &str, worker: impl Fn(&str) -> Option<ServerId>) -> Option<Message> {
-    let mut line = Rest(text);
-    let (id, body, mut rest) = if line.take("{\"TASK\":\"SUBMIT\"") {
+    let mut line = TextCursor(text);
+    let (id, body, mut rest) = if line.eat("{\"TASK\":\"SUBMIT\"") {
         submit(line).map(|(id, submit, rest)| (id, Body::Submit(submit), rest))?
-    } else if line.take("{\"TASK\":\"CALL\"") {
+    } else if line.eat("{\"TASK\":\"CALL\"") {
         call(line).map(|(id, call, rest)| (id, Body::Call(call), rest))?
     } else {
         status(line, worker).map(|(id, status, rest)| (id, Body::WorkerStatus(status), rest))?
     };
-    *text = rest.take(end).then_some(rest.0)?;
+    *text = rest.eat(end).then_some(rest.0)?;
     Some(Message { id: id.and_then(RequestId::new), body })
 }
 
-/// Reads a whole line that is a JOB or the ACK of an attempt. `None` leaves it to the general reader.
+/// Reads a JOB or the ACK of an attempt. On `None`, the caller falls back to the general reader.
 pub(super) fn read_at_worker(text: &str) -> Option<Message> {
-    let mut line = Rest(text);
-    if line.take("{\"TASK\":\"JOB\"") {
-        order(line).map(|order| Message::plain(Body::Job(Arc::new(order))))
-    } else if line.take("{\"STATUS\":\"ACK\"") {
+    let mut line = TextCursor(text);
+    if line.eat("{\"TASK\":\"JOB\"") {
+        assignment(line).map(|order| Message::plain(Body::Job(Arc::new(order))))
+    } else if line.eat("{\"STATUS\":\"ACK\"") {
         ack(line).map(|ack| Message::plain(Body::StatusAck(Box::new(ack))))
     } else {
         None
     }
 }
 
-/// The `ID` of an object, its content, and what follows it. These are cheaper to move than a message.
-type Found<'a, T> = Option<(Option<&'a str>, Box<T>, Rest<'a>)>;
+/// A parsed object's `ID`, its content, and the remaining input. This is cheaper to move than a whole message.
+type ParsedObject<'a, T> = Option<(Option<&'a str>, Box<T>, TextCursor<'a>)>;
 
-/// Reads the rest of an object into one variable for each key. Leaves the function with `None` if another key comes, or
-/// one for the second time, or if a value is invalid. Keys in the order given here are read in one round.
+/// Parses the rest of an object into one variable per key. Returns `None` from the enclosing function on an unknown or
+/// duplicate key, or an invalid value. Keys that arrive in the listed order are parsed in a single pass.
 macro_rules! fields {
     ($line:ident: $($key:literal => $name:ident = $value:expr;)+) => {
         $( let mut $name = None; )+
         loop {
             let before = $line.0.len();
-            $( if $line.take(concat!(",\"", $key, "\":")) {
+            $( if $line.eat(concat!(",\"", $key, "\":")) {
                 $name.is_none().then_some(())?;
                 $name = Some($value?);
-                if $line.take("}") {
+                if $line.eat("}") {
                     break;
                 }
             } )+
@@ -75,7 +75,7 @@ macro_rules! fields {
     };
 }
 
-fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
+fn submit(mut line: TextCursor<'_>) -> ParsedObject<'_, Submit> {
     fields! { line:
         "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
         "SERVICE" => service = line.text();
@@ -97,7 +97,7 @@ fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
             None | Some("run") => ServiceName::run(),
             Some(method) => ServiceName::new(method)?,
         },
-        params: Json::on_one_line(params.unwrap_or("null")),
+        params: Json::from_single_line(params.unwrap_or("null")),
         priority: priority.unwrap_or(DEFAULT_PRIORITY),
         delay: delay.map_or(Duration::ZERO, Duration::from_millis),
         timeout: timeout.map(Duration::from_millis),
@@ -112,7 +112,7 @@ fn submit(mut line: Rest<'_>) -> Found<'_, Submit> {
     Some((id, Box::new(submit), line))
 }
 
-fn call(mut line: Rest<'_>) -> Found<'_, Call> {
+fn call(mut line: TextCursor<'_>) -> ParsedObject<'_, Call> {
     fields! { line:
         "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
         "SERVICE" => service = line.text();
@@ -124,7 +124,7 @@ fn call(mut line: Rest<'_>) -> Found<'_, Call> {
     let call = Call {
         service: ServiceName::new(service?)?,
         method: ServiceName::new(method.unwrap_or("run"))?,
-        params: Json::on_one_line(params.unwrap_or("null")),
+        params: Json::from_single_line(params.unwrap_or("null")),
         timeout: timeout.map_or(DEFAULT_CALL, Duration::from_millis),
         hops: hops.unwrap_or_default(),
         ignored: None,
@@ -132,9 +132,9 @@ fn call(mut line: Rest<'_>) -> Found<'_, Call> {
     Some((id, Box::new(call), line))
 }
 
-fn status(mut line: Rest<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> Found<'_, WorkerStatus> {
-    let ok = line.take("{\"STATUS\":\"OK\",\"TASK\":\"JOB\"");
-    (ok || line.take("{\"STATUS\":\"NOK\",\"TASK\":\"JOB\"")).then_some(())?;
+fn status(mut line: TextCursor<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> ParsedObject<'_, WorkerStatus> {
+    let ok = line.eat("{\"STATUS\":\"OK\",\"TASK\":\"JOB\"");
+    (ok || line.eat("{\"STATUS\":\"NOK\",\"TASK\":\"JOB\"")).then_some(())?;
     fields! { line:
         "ID" => id = line.text().filter(|id| id.len() <= MAX_ID_BYTES);
         "WORKER_UUID" => worker = line.text();
@@ -148,14 +148,14 @@ fn status(mut line: Rest<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> Found
         attempt: Some(Attempt { attempt: attempt?, job_id: JobId::new(job_id?)? }),
         worker: Some(id_of(worker?)?),
         ok,
-        result: result.map(Json::on_one_line),
+        result: result.map(Json::from_single_line),
         detail: detail.map(str::to_owned),
         retry: retry.unwrap_or(true),
     };
     Some((id, Box::new(status), line))
 }
 
-fn order(mut line: Rest<'_>) -> Option<JobOrder> {
+fn assignment(mut line: TextCursor<'_>) -> Option<JobOrder> {
     fields! { line:
         "JOB_ID" => job_id = line.text();
         "ATTEMPT" => attempt = line.number(0, u32::MAX.into());
@@ -172,13 +172,13 @@ fn order(mut line: Rest<'_>) -> Option<JobOrder> {
         call: call.unwrap_or_default(),
         service: ServiceName::new(service?)?,
         method: ServiceName::new(method?)?,
-        params: Json::on_one_line(params.unwrap_or("null")),
+        params: Json::from_single_line(params.unwrap_or("null")),
         timeout: Duration::from_millis(timeout?),
         output: Watch::of(output.unwrap_or_default(), false),
     })
 }
 
-fn ack(mut line: Rest<'_>) -> Option<StatusAck> {
+fn ack(mut line: TextCursor<'_>) -> Option<StatusAck> {
     fields! { line:
         "WORKER_UUID" => worker = line.text();
         "JOB_ID" => job_id = line.text();
@@ -189,29 +189,29 @@ fn ack(mut line: Rest<'_>) -> Option<StatusAck> {
     Some(StatusAck { worker: worker.and_then(ServerId::new), attempt: Some(attempt) })
 }
 
-/// The text that is not read yet.
-struct Rest<'a>(&'a str);
+/// The unread remainder of a line.
+struct TextCursor<'a>(&'a str);
 
-// All of this is inlined, so that the position stays in registers and words are compared as constants.
-impl<'a> Rest<'a> {
-    /// Takes `word` if it comes next.
+// All these methods are inlined, so that the position stays in registers and keys are compared as constants.
+impl<'a> TextCursor<'a> {
+    /// Consumes `word` if it comes next.
     #[inline(always)]
-    fn take(&mut self, word: &str) -> bool {
+    fn eat(&mut self, word: &str) -> bool {
         let Some(rest) = self.0.strip_prefix(word) else { return false };
         self.0 = rest;
         true
     }
 
-    /// Takes a string without escapes.
+    /// Parses a string without escapes.
     #[inline(always)]
     fn text(&mut self) -> Option<&'a str> {
         let rest = self.0.strip_prefix('"')?;
-        let (text, rest) = rest.split_at_checked(plain_bytes(rest.as_bytes()))?;
+        let (text, rest) = rest.split_at_checked(plain_prefix_len(rest.as_bytes()))?;
         self.0 = rest.strip_prefix('"')?;
         Some(text)
     }
 
-    /// Takes any value of at most [`MAX_JSON_BYTES`] without line breaks, as written.
+    /// Consumes any JSON value of at most [`MAX_JSON_BYTES`] without line breaks, and returns its raw text.
     #[inline(always)]
     fn json(&mut self) -> Option<&'a str> {
         let before = self.0;
@@ -224,27 +224,27 @@ impl<'a> Rest<'a> {
         (value.len() <= MAX_JSON_BYTES).then_some(value)
     }
 
-    /// Takes a whole number from `least` to `most`, which must be far below the largest `u64`.
+    /// Parses an integer in `min..=max`. To avoid overflow, `max` must be far below `u64::MAX`.
     #[inline(always)]
-    fn number<T: TryFrom<u64>>(&mut self, least: u64, most: u64) -> Option<T> {
+    fn number<T: TryFrom<u64>>(&mut self, min: u64, max: u64) -> Option<T> {
         let mut number = 0;
         let mut count = 0;
         while let Some(digit @ b'0'..=b'9') = self.0.as_bytes().get(count) {
             number = 10 * number + u64::from(digit - b'0');
             count += 1;
-            (number <= most).then_some(())?;
+            (number <= max).then_some(())?;
         }
-        if count == 0 || number < least || (count > 1 && self.0.starts_with('0')) {
+        if count == 0 || number < min || (count > 1 && self.0.starts_with('0')) {
             return None;
         }
         self.0 = self.0.get(count..)?;
         number.try_into().ok()
     }
 
-    /// Takes `true` or `false`.
+    /// Parses `true` or `false`.
     #[inline(always)]
     fn flag(&mut self) -> Option<bool> {
-        if self.take("true") { Some(true) } else { self.take("false").then_some(false) }
+        if self.eat("true") { Some(true) } else { self.eat("false").then_some(false) }
     }
 }
 
@@ -252,13 +252,12 @@ impl<'a> Rest<'a> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::{read_from, read_generally};
+    use super::super::{read_from, read_slow_path};
     use super::*;
     use crate::encode;
 
-    /// Checks that the general reader reads a line in the same way, if this reader accepts it. Returns whether this
-    /// reader does.
-    fn agrees(line: &[u8]) -> Result<bool, String> {
+    /// Returns whether the fast path accepts `line`. Fails if it decodes the line differently from the general reader.
+    fn agrees_with_general_reader(line: &[u8]) -> Result<bool, String> {
         let Ok(line) = str::from_utf8(line) else { return Ok(false) };
         if read(&mut { line }, "", |id| ServerId::new(id)).or_else(|| read_at_worker(line)).is_none() {
             // Only the general reader sees this line, so there is nothing to compare. It must still not panic.
@@ -267,7 +266,7 @@ mod tests {
         }
         for worker in [None, ServerId::new("w"), ServerId::new("another")] {
             let found = read_from(line.as_bytes(), worker.as_ref());
-            let general = read_generally(line, worker.as_ref());
+            let general = read_slow_path(line, worker.as_ref());
             if general != found {
                 return Err(format!("{line:?}: {found:?}, and the general reader {general:?}"));
             }
@@ -277,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_and_native_workers_say_is_read_here() {
+    fn lines_of_clients_and_native_workers_take_the_fast_path() {
         for line in [
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"bench","WAIT_MS":60000,"PARAMS":"0123456789abcdef"}"#,
             r#"{"TASK":"SUBMIT","SERVICE":"a"}"#,
@@ -287,12 +286,12 @@ mod tests {
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"3fa9c1d2-7-42","ATTEMPT":1,"RESULT":"x"}"#,
             r#"{"STATUS":"NOK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"3fa9c1d2-7-42","ATTEMPT":0,"RETRY":false,"DETAIL":"é"}"#,
         ] {
-            assert_eq!(agrees(line.as_bytes()), Ok(true), "{line}");
+            assert_eq!(agrees_with_general_reader(line.as_bytes()), Ok(true), "{line}");
         }
     }
 
     #[test]
-    fn what_this_node_writes_itself_is_read_here() {
+    fn lines_that_this_node_writes_take_the_fast_path() {
         let name = |text: &str| ServiceName::new(text).unwrap();
         let whole = Submit {
             priority: 9,
@@ -326,13 +325,13 @@ mod tests {
             let mut line = Vec::new();
             encode(&message, &mut line);
             let line = line.trim_ascii_end();
-            assert_eq!(agrees(line), Ok(true), "{}", String::from_utf8_lossy(line));
+            assert_eq!(agrees_with_general_reader(line), Ok(true), "{}", String::from_utf8_lossy(line));
             assert_eq!(read_from(line, ServerId::new("w").as_ref()).unwrap().0, message);
         }
     }
 
     #[test]
-    fn what_a_master_writes_to_its_worker_is_read_here() {
+    fn lines_from_master_to_worker_take_the_fast_path() {
         let attempt = Attempt { job_id: JobId::new("3fa9c1d2-7-42").unwrap(), attempt: 1 };
         let order = JobOrder {
             attempt: attempt.clone(),
@@ -354,12 +353,12 @@ mod tests {
             encode(&message, &mut line);
             let line = str::from_utf8(line.trim_ascii_end()).unwrap();
             assert_eq!(read_at_worker(line), Some(message), "{line}");
-            assert_eq!(agrees(line.as_bytes()), Ok(true), "{line}");
+            assert_eq!(agrees_with_general_reader(line.as_bytes()), Ok(true), "{line}");
         }
     }
 
     #[test]
-    fn what_is_wrong_or_rare_is_left_to_the_general_reader() {
+    fn invalid_or_rare_lines_are_left_to_the_general_reader() {
         for line in [
             r#"{"TASK":"SUBMIT"}"#,
             r#"{"TASK":"SUBMIT","ID":"7"}"#,
@@ -386,12 +385,12 @@ mod tests {
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1","ATTEMPT":4294967296}"#,
             r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":"w","JOB_ID":"1","ATTEMPT":1}"#,
         ] {
-            assert_eq!(agrees(line.as_bytes()), Ok(false), "{line}");
+            assert_eq!(agrees_with_general_reader(line.as_bytes()), Ok(false), "{line}");
         }
     }
 
     #[test]
-    fn every_beginning_and_every_one_byte_change_is_read_as_the_general_reader_reads_it() {
+    fn every_prefix_and_one_byte_mutation_agrees_with_the_general_reader() {
         for line in [
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"a","PARAMS":[1,"\u12aF"],"KEY":"é","WAIT_MS":10,"OUTPUT":true}"#,
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1-2","ATTEMPT":10,"RESULT":"\\","RETRY":false}"#,
@@ -399,19 +398,19 @@ mod tests {
             r#"{"STATUS":"ACK","WORKER_UUID":"w","JOB_ID":"1","ATTEMPT":1}"#,
         ] {
             let line = line.as_bytes();
-            assert_eq!(agrees(line), Ok(true));
+            assert_eq!(agrees_with_general_reader(line), Ok(true));
             for at in 0..line.len() {
-                agrees(&line[..at]).unwrap();
-                agrees(&[&line[..at], &line[at + 1..]].concat()).unwrap();
+                agrees_with_general_reader(&line[..at]).unwrap();
+                agrees_with_general_reader(&[&line[..at], &line[at + 1..]].concat()).unwrap();
                 for byte in 0..=255_u8 {
-                    agrees(&[&line[..at], &[byte], &line[at..]].concat()).unwrap();
-                    agrees(&[&line[..at], &[byte], &line[at + 1..]].concat()).unwrap();
+                    agrees_with_general_reader(&[&line[..at], &[byte], &line[at..]].concat()).unwrap();
+                    agrees_with_general_reader(&[&line[..at], &[byte], &line[at + 1..]].concat()).unwrap();
                 }
             }
         }
     }
 
-    // Lists with `|` between their items.
+    // The following constants are lists separated by `|`.
     const KEYS: &str = "ID|SERVICE|METHOD|PARAMS|WAIT_MS|PRIORITY|KEY|TIMEOUT_MS|ATTEMPTS|DELAY_MS|OUTPUT|FOLLOW|HOPS|\
                         WORKER_UUID|JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|CALL|BASE64|TASK|STATUS|RESPONSE|WAIT|x";
     const TEXTS: &str = r#""w"|"a"|"a-b"|"a.b"|""|"é"|"\u200b"|"\n"|"1 2""#;
@@ -428,13 +427,13 @@ mod tests {
             (r#"{"STATUS":"ACK""#, r#""JOB_ID":"1","ATTEMPT":1"#),
             (r#"{"TASK":"JOB""#, r#""JOB_ID":"1","ATTEMPT":1,"SERVICE":"a","METHOD":"b","TIMEOUT_MS":5"#),
         ] {
-            assert_eq!(agrees(format!("{begin},{required}}}").as_bytes()), Ok(true));
+            assert_eq!(agrees_with_general_reader(format!("{begin},{required}}}").as_bytes()), Ok(true));
             for key in KEYS.split('|').map(|key| format!("\"{key}\"")) {
-                // A line with a key twice would be left to the general reader, whatever the value is.
+                // Avoid a duplicate key, which would bypass the fast path regardless of the value.
                 let others = required.split(',').filter(|field| !field.starts_with(&key));
                 let others: String = others.map(|field| format!(",{field}")).collect();
                 for value in [TEXTS, NUMBERS, OTHERS].iter().flat_map(|values| values.split('|')) {
-                    agrees(format!("{begin}{others},{key}:{value}}}").as_bytes()).unwrap();
+                    agrees_with_general_reader(format!("{begin}{others},{key}:{value}}}").as_bytes()).unwrap();
                 }
             }
         }
@@ -451,7 +450,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4000))]
         #[test]
-        fn what_is_read_here_is_read_as_the_general_reader_reads_it(
+        fn the_fast_path_agrees_with_the_general_reader(
             begin in proptest::sample::select(vec![
                 r#"{"TASK":"SUBMIT","#,
                 r#"{"TASK":"CALL","#,
@@ -466,7 +465,7 @@ mod tests {
             change in proptest::option::of((any::<prop::sample::Index>(), any::<u8>(), 0..3_u8)),
         ) {
             let mut line = format!("{begin}{}}}", members.join(",")).into_bytes();
-            let agreed = agrees(&line);
+            let agreed = agrees_with_general_reader(&line);
             prop_assert!(agreed.is_ok(), "{agreed:?}");
             if let Some((at, byte, how)) = change {
                 let at = at.index(line.len());
@@ -475,7 +474,7 @@ mod tests {
                     1 => line.insert(at, byte),
                     _ => drop(line.remove(at)),
                 }
-                let agreed = agrees(&line);
+                let agreed = agrees_with_general_reader(&line);
                 prop_assert!(agreed.is_ok(), "{agreed:?}");
             }
         }

@@ -1,14 +1,14 @@
-//! The settings on which a group can agree: their names, units and ranges. SETTINGS, `node setting set` and the ledger
-//! all use this table.
+//! The table of group-wide settings, with their names, units and ranges. SETTINGS, `node setting set` and the ledger
+//! all use it.
 //!
-//! Only options that every node can change safely while it runs are settings. A value is a JSON number, or a word for
-//! `lend`. The ledger and the core use it as a whole number, which [`SettingName::read`] returns.
+//! A setting is an option that every node can safely change at run time. Its value is a JSON number, or a keyword for
+//! `lend`. The ledger and the core work with the integer form that [`SettingName::read`] returns.
 
 use crate::Json;
 use crate::declaration::schema::Schema;
 use crate::time::{exact_text, parse_duration, scaled, split_unit};
 
-/// The words for `lend`. The number of a word is its index.
+/// The allowed values of `lend`. Each is represented internally by its index.
 const LEND: [&str; 3] = ["everyone", "group", "nobody"];
 
 /// Passes the table of settings to the macro `$then`. A row has a description, a name, the allowed numbers with their
@@ -45,13 +45,13 @@ macro_rules! for_each_setting {
     };
 }
 
-/// The columns of a setting that describe its value.
-struct Form {
+/// The name, range and unit of a setting.
+struct SettingSpec {
     name: &'static str,
     /// Smallest and largest number that [`SettingName::read`] may return.
     range: (u64, u64),
     unit: &'static str,
-    /// What 0 means, if that is special; else empty.
+    /// The special meaning of the value 0, or empty if it has none.
     zero: &'static [&'static str],
 }
 
@@ -75,15 +75,15 @@ macro_rules! declare_names {
 
             pub(crate) const SCHEMA: Schema = Schema::Words(&[$( ($name, concat!($($about),+)) ),+]);
 
-            const fn form(self) -> Form {
+            const fn form(self) -> SettingSpec {
                 match self {$(
                     SettingName::$setting => {
-                        Form { name: $name, range: ($least, $most), unit: $unit, zero: &[$($zero)?] }
+                        SettingSpec { name: $name, range: ($least, $most), unit: $unit, zero: &[$($zero)?] }
                     }
                 )+}
             }
 
-            /// What the setting does, in a few sentences.
+            /// A short description of the setting.
             pub const fn about(self) -> &'static str {
                 match self { $(SettingName::$setting => concat!($($about),+).trim_ascii_start()),+ }
             }
@@ -103,24 +103,24 @@ impl SettingName {
         SettingName::ALL.into_iter().find(|name| name.as_str() == text)
     }
 
-    /// The unit of the value, for people. Empty for `lend`.
+    /// The unit of the value, for display. Empty for `lend`.
     pub const fn unit(self) -> &'static str {
         self.form().unit
     }
 
-    /// The allowed values, for people, such as `1 to 1000000000 jobs`.
+    /// The allowed values, for display, such as `1 to 1000000000 jobs`.
     pub fn expected(self) -> String {
-        let Form { range: (least, most), unit, zero, .. } = self.form();
+        let SettingSpec { range: (min, max), unit, zero, .. } = self.form();
         let range = match unit {
             "" => format!("\"{}\"", LEND.join("\", \"")),
-            "percent" => format!("{least} to {} percent with at most one decimal", most / 10),
-            _ => format!("{least} to {most} {unit}"),
+            "percent" => format!("{min} to {} percent with at most one decimal", max / 10),
+            _ => format!("{min} to {max} {unit}"),
         };
         zero.first().map_or(range.clone(), |zero| format!("{range}, 0 for {zero}"))
     }
 
-    /// Converts a value to a number: jobs, workers, milliseconds, tenths of a percent of CPU, or the index of a word.
-    /// The error says what was expected.
+    /// Converts a value to its integer form: jobs, workers, milliseconds, tenths of a percent of CPU, or the index of a
+    /// keyword. The error states what was expected.
     pub fn read(self, value: &Json) -> Result<u64, String> {
         let text = value.as_str().trim();
         let number = match self {
@@ -131,9 +131,9 @@ impl SettingName {
             }
             _ => serde_json::from_str(text).ok(),
         };
-        let (least, most) = self.form().range;
-        let lawful = number.filter(|number| (least..=most).contains(number));
-        lawful.ok_or_else(|| {
+        let (min, max) = self.form().range;
+        let valid = number.filter(|number| (min..=max).contains(number));
+        valid.ok_or_else(|| {
             let example = if self.unit() == "ms" { ", such as 1500 or \"1.5s\"," } else { "" };
             format!("`VALUE`: expected {}{example} for {self}", self.expected())
         })
@@ -155,7 +155,7 @@ impl SettingName {
         Some(self.value(u64::try_from(number).ok()?))
     }
 
-    /// Formats a value with its unit, for people: `200 jobs`, `70 %`, `1500 ms (1.5 s)`.
+    /// Formats a value with its unit, for display: `200 jobs`, `70 %`, `1500 ms (1.5 s)`.
     pub fn shown(self, value: &Json) -> String {
         let text = value.as_str();
         match self.unit() {
@@ -169,8 +169,7 @@ impl SettingName {
         }
     }
 
-    /// Converts a number from [`SettingName::read`] back to a value. Each number has exactly one text, which the ledger
-    /// stores.
+    /// Converts an integer from [`SettingName::read`] back to the canonical JSON value that the ledger stores.
     pub fn value(self, number: u64) -> Json {
         Json::trusted(match self {
             SettingName::CpuThreshold if !number.is_multiple_of(10) => format!("{}.{}", number / 10, number % 10),
@@ -227,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_refused_by_what_was_expected() {
+    fn invalid_values_are_refused_with_the_expected_range() {
         for (name, text) in [
             (SettingName::Capacity, "0"),
             (SettingName::Capacity, "1000000001"),
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn words_read_back_and_stand_in_their_order() {
+    fn names_round_trip_and_are_sorted() {
         let words = SettingName::ALL.map(SettingName::as_str);
         assert!(words.is_sorted());
         for name in SettingName::ALL {

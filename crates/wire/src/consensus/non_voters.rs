@@ -2,26 +2,26 @@
 
 use crate::Address;
 use crate::declaration::codecs::AtMost;
-use crate::declaration::declare::{Value, declare, words};
+use crate::declaration::declare::{FieldValue, declare, words};
 
-/// The most peers that an answer names.
+/// The maximum number of peers that an answer names.
 pub const MAX_NON_VOTERS: usize = 64;
 
 words! {
     /// Why a peer does not vote.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum NonVoterCause of "the code of a cause" else Other {
-        /// It is a native master that listens on loopback, and answers only heartbeats from other machines.
+        /// The peer is a native master that listens on loopback, and answers only heartbeats from other machines.
         HeartbeatsOnly = "HEARTBEATS_ONLY",
-        /// It is in another group of the same name.
+        /// The peer is in a different group with the same name.
         SeparateGroup = "SEPARATE_GROUP",
-        /// It is a program that takes no part in elections.
+        /// The peer is a third-party program that does not take part in elections.
         ThirdParty = "THIRD_PARTY",
-        /// It is still joining, or has left its group.
+        /// The peer is still joining, or has left its group.
         NoGroup = "NO_GROUP",
-        /// Its group has another name.
+        /// The peer's group has a different name.
         OtherGroup = "OTHER_GROUP",
-        /// It is a worker.
+        /// The peer is a worker.
         Worker = "WORKER",
         /// A cause that this release does not know.
         Other = "OTHER",
@@ -32,17 +32,17 @@ declare! {
     /// An ALIVE peer that is not a member of the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NonVoter {
-        /// `NAME`, or its id if it has told no name.
+        /// `NAME` of the peer, or its id if it has not sent a name.
         pub name: String = "NAME",
-        /// `ADDRESS` at which the speaker calls it.
+        /// `ADDRESS` at which the responding node connects to the peer.
         pub address: Address = "ADDRESS",
         /// `CAUSE`: the code for the reason.
         pub cause: NonVoterCause = "CAUSE",
-        /// `REASON`: one sentence.
+        /// `REASON`: a human-readable explanation.
         pub reason: String = "REASON",
     }
 
-    /// The key that the answer to `ELECT` has if there are such peers.
+    /// The extra key in the answer to `ELECT` if there are ALIVE peers outside the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NonVoters {
         /// `NON_VOTERS`.
@@ -51,8 +51,8 @@ declare! {
 }
 
 impl NonVoters {
-    /// The peers that an answer to `ELECT` names. Earlier releases name none.
-    pub fn in_line(line: &str) -> Vec<NonVoter> {
+    /// Parses the non-voters from an answer to `ELECT`. Empty for earlier releases.
+    pub fn from_line(line: &str) -> Vec<NonVoter> {
         NonVoters::read_json(line).map(|found| found.peers).unwrap_or_default()
     }
 }

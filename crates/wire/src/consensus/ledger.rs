@@ -1,9 +1,9 @@
-//! The entries of the ledger, on which the members of a group agree one after the other. Messages (`AGREE`), the disk
-//! and snapshots contain them as the same JSON.
+//! The entries of the ledger, the group's replicated log. `AGREE` messages, the disk and snapshots all use the same
+//! JSON for them.
 
 use std::time::Duration;
 
-use crate::declaration::codecs::{AtMost, Ids, Opaque, Within};
+use crate::declaration::codecs::{AtMost, InRange, OpaqueJson, RaftIdList};
 use crate::declaration::declare::{Sparse, declare};
 use crate::{Address, GroupId, Json, LentWorker, LoanId, MAX_TERM, RaftId, ServerId, VoterSets};
 
@@ -12,10 +12,10 @@ use crate::{Address, GroupId, Json, LentWorker, LoanId, MAX_TERM, RaftId, Server
 pub struct LedgerEntry {
     /// `INDEX`: 1 or more, without gaps.
     pub index: u64,
-    /// `TERM` of the leader that received it.
+    /// `TERM` of the leader that appended the entry.
     pub term: u64,
-    /// The content. On the wire it is the field `DO` (a [`Command`]) or `CHANGE` (of the voters). If both are left out,
-    /// this is the empty entry with which a term begins.
+    /// The payload, sent as `DO` (a [`Command`]) or `CHANGE` (a voter change). An entry with neither is the no-op that
+    /// starts a term.
     pub what: LedgerItem,
 }
 
@@ -36,17 +36,16 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct VoterChange {
         /// `ADD_VOTERS`: new voters, including learners that become voters.
-        pub add_voters: Vec<RaftId> = "ADD_VOTERS" as Ids,
+        pub add_voters: Vec<RaftId> = "ADD_VOTERS" as RaftIdList,
         /// `ADD_LEARNERS`: new learners, including voters that become learners.
-        pub add_learners: Vec<RaftId> = "ADD_LEARNERS" as Ids,
-        /// `REMOVE`.
-        pub remove: Vec<RaftId> = "REMOVE" as Ids,
+        pub add_learners: Vec<RaftId> = "ADD_LEARNERS" as RaftIdList,
+        /// `REMOVE`: the members to remove.
+        pub remove: Vec<RaftId> = "REMOVE" as RaftIdList,
     }
 }
 
 declare! {
-    /// A change of the data in the ledger. Members decide whether it has an effect when they apply it, and all of them
-    /// come to the same decision.
+    /// A change to the ledger's data. Whether it takes effect is decided deterministically when each member applies it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum Command by "" of "a command that this version knows" {
         /// `FOUND`: the first entry of a group.
@@ -55,7 +54,7 @@ declare! {
             group_id: GroupId = "GROUP_ID",
             /// `GROUP`: name of the group.
             group: String = "GROUP",
-            /// The founder, which gets number 1.
+            /// The founder, which gets member number 1.
             member: NewMember = "MEMBER",
         } = "FOUND",
         /// `ADMIT`: the master becomes a member and gets the next number. If its `STATE_ID` already has a number, it
@@ -64,35 +63,35 @@ declare! {
         /// `MOVE`: the member has a new address or a new name.
         Move {
             /// `RAFT_ID`.
-            raft_id: RaftId = "RAFT_ID" as Within<1, MAX_TERM>,
+            raft_id: RaftId = "RAFT_ID" as InRange<1, MAX_TERM>,
             /// `NAME`.
             name: String = "NAME",
             /// `ADDRESS`.
             address: Address = "ADDRESS",
         } = "MOVE",
-        /// `REMOVE`: the member is removed. Nobody gets its number again.
+        /// `REMOVE`: removes a member. Its number is never reused.
         Remove {
             /// `RAFT_ID`.
-            raft_id: RaftId = "RAFT_ID" as Within<1, MAX_TERM>,
-            /// `REASON`: one sentence on why the member is removed.
+            raft_id: RaftId = "RAFT_ID" as InRange<1, MAX_TERM>,
+            /// `REASON`: why the member is removed.
             reason: String = "REASON",
         } = "REMOVE",
-        /// `SETTLE`: these removed members may stop. They neither vote nor learn any more, and most voters know it. A
-        /// leader writes this entry once it has applied the change of voters. Whoever has stored this entry has also
-        /// stored that change, so nobody will ask the removed members for votes again.
+        /// `SETTLE`: these removed members may now shut down, because a majority of voters knows of their removal. The
+        /// leader writes this entry after applying the voter change. Any member that has stored it has also stored that
+        /// change, so the removed members will not be asked for votes again.
         Settle {
             /// `RAFT_IDS`.
-            raft_ids: Vec<RaftId> = "RAFT_IDS" as Ids,
+            raft_ids: Vec<RaftId> = "RAFT_IDS" as RaftIdList,
         } = "SETTLE",
-        /// `SET`: the setting gets this value. Null unsets it.
+        /// `SET`: sets a group setting, or unsets it if the value is null.
         Set {
             /// `NAME`.
             name: String = "NAME",
             /// `VALUE`.
-            value: Json = "VALUE" as Opaque,
+            value: Json = "VALUE" as OpaqueJson,
         } = "SET",
-        /// `ACQUIRE`: the holder gets the lease if it is free. A holder that already has the lease keeps its fence. Its
-        /// TTL can become longer that way, but never shorter.
+        /// `ACQUIRE`: grants the lease to the holder if it is free. If the holder already has it, the fencing token
+        /// stays the same, and the TTL can grow but never shrink.
         Acquire {
             /// `NAME`.
             name: String = "NAME",
@@ -100,7 +99,7 @@ declare! {
             holder: String = "HOLDER",
             /// `TTL_MS`.
             ttl: Duration = "TTL_MS",
-            /// `AHEAD`: the fencing number that the client gets, minus the index of this entry. Only used if this entry
+            /// `AHEAD`: the fencing token that the client gets, minus the index of this entry. Only used if this entry
             /// grants the lease. Left out if 0. Version 0.1 neither writes nor reads it.
             ahead: u64 = "AHEAD" as Sparse,
         } = "ACQUIRE",
@@ -109,16 +108,16 @@ declare! {
             /// `NAME`.
             name: String = "NAME",
             /// `FENCE`: index of the entry that granted the lease. The ledger identifies a grant by this index, not by
-            /// the fencing number of the client.
+            /// the fencing token of the client.
             fence: u64 = "FENCE",
         } = "RELEASE",
         /// `EXPIRE`: the leader frees the lease because the holder has not renewed it.
         Expire {
             /// `NAME`.
             name: String = "NAME",
-            /// `FENCE`: index of the last `ACQUIRE` that told the holder that it has the lease: the grant or a
-            /// repetition. If the holder repeats `ACQUIRE` before this entry is applied, the index is out of date and
-            /// the lease continues, as the holder was told.
+            /// `FENCE`: the index of the last `ACQUIRE` that confirmed the lease to the holder, either the grant or a
+            /// repeat. If the holder repeats `ACQUIRE` before this entry is applied, the index is stale and the lease
+            /// continues, as the holder expects.
             fence: u64 = "FENCE",
         } = "EXPIRE",
         /// `TICK`: the holder claims this tick. It has no effect if the grant is no longer valid, or if this tick or a
@@ -130,23 +129,23 @@ declare! {
             fence: u64 = "FENCE",
             /// `TICK`.
             tick: u64 = "TICK",
-            /// `BACK`: claim the tick even if a later one was claimed, because the clock behind that claim was wrong.
-            /// Left out if false. Version 0.1 neither writes nor reads it.
+            /// `BACK`: claim the tick even if a later one was claimed by a client with a wrong clock. Omitted if false.
+            /// Version 0.1 neither writes nor reads it.
             back: bool = "BACK" as Sparse,
         } = "TICK",
-        /// `ADOPT`: these workers get new owners, each in its next generation. Items that contradict the ledger are
-        /// skipped.
+        /// `ADOPT`: assigns new owners to orphaned workers, and increments each worker's generation. Items that
+        /// conflict with the ledger are skipped.
         Adopt {
             /// `WORKERS`: the adoptions, at most [`crate::MAX_ADOPTED`].
             workers: Vec<Adoption> = "WORKERS" as AtMost<{ usize::MAX }>,
         } = "ADOPT",
-        /// `LEND`: a loan of a worker begins.
+        /// `LEND`: records the start of a worker loan.
         Lend(loan: LentWorker) = "LEND",
-        /// `END`: a loan is over. It has no effect if the loan has already ended.
+        /// `END`: ends a loan. It has no effect if the loan has already ended.
         End {
             /// `LOAN_ID`.
             loan_id: LoanId = "LOAN_ID",
-            /// `REASON`: one sentence on why the loan has ended.
+            /// `REASON`: why the loan ended.
             reason: String = "REASON",
         } = "END",
         /// `RECOVER`: one surviving member continues alone under a new group id.
@@ -154,13 +153,13 @@ declare! {
             /// `GROUP_ID`: the new id.
             group_id: GroupId = "GROUP_ID",
             /// `RAFT_ID` of the surviving member.
-            raft_id: RaftId = "RAFT_ID" as Within<1, MAX_TERM>,
+            raft_id: RaftId = "RAFT_ID" as InRange<1, MAX_TERM>,
         } = "RECOVER",
     }
 }
 
 declare! {
-    /// A worker gets a new owner because its old one is gone.
+    /// The transfer of a worker to a new owner, after its old master has disappeared.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Adoption {
         /// `WORKER_UUID`.
@@ -169,13 +168,13 @@ declare! {
         pub from: ServerId = "FROM",
         /// `OWNER`: the new owner.
         pub owner: ServerId = "OWNER",
-        /// `GENERATION` of the worker's epoch from now on: one more than before, so at least 1.
-        pub generation: u64 = "GENERATION" as Within<1, MAX_TERM>,
+        /// `GENERATION`: the new generation of the worker's epoch. It is one more than before, so at least 1.
+        pub generation: u64 = "GENERATION" as InRange<1, MAX_TERM>,
     }
 }
 
 declare! {
-    /// A master that becomes a member.
+    /// A master that is joining the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct NewMember {
         /// `SERVER_ID`.
@@ -189,13 +188,13 @@ declare! {
     }
 }
 
-/// Describes a snapshot, which contains the whole ledger up to an index. A group keeps it beside its log.
+/// The metadata of a snapshot, which contains the whole ledger up to an index and is stored alongside the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotHead {
     /// `INDEX` of the last entry that the snapshot contains.
     pub index: u64,
-    /// `TERM` of that entry.
+    /// `TERM` of the snapshot's last entry.
     pub term: u64,
-    /// The voters and learners at that index.
+    /// The voters and learners as of the snapshot.
     pub members: VoterSets,
 }

@@ -1,4 +1,5 @@
-//! Ledger entries as JSON. `ENTRIES` of AGREE, the disk and the log of the Raft engine contain the same text.
+//! JSON serialisation of ledger entries. The same text is used in `ENTRIES` of AGREE, on disk and in the Raft engine's
+//! log.
 //!
 //! ```text
 //!   {"INDEX":7,"TERM":2,"DO":{"SET":{"NAME":"capacity","VALUE":200}}}
@@ -6,17 +7,17 @@
 //!   {"INDEX":9,"TERM":3}
 //! ```
 //!
-//! Reading gives back what was written, with two exceptions. Durations are rounded to whole milliseconds
-//! ([`Command::rounded`]), and the lists in [`VoterSets`] are sorted. Unknown fields are ignored. An unknown command is
-//! an error, because a member that skipped it would have a different ledger from the others.
+//! Entries round-trip exactly, except that durations are rounded to whole milliseconds ([`Command::rounded`]) and the
+//! lists in [`VoterSets`] are sorted. Unknown fields are ignored. An unknown command is an error, because a member that
+//! skipped it would diverge from the others.
 
 use std::time::Duration;
 
-use crate::declaration::codecs::Ids;
-use crate::declaration::declare::{Choice, Declared};
+use crate::declaration::codecs::RaftIdList;
+use crate::declaration::declare::{Declared, TaggedEnum};
 use crate::declaration::json_object::{JsonReader, push_object};
-use crate::declaration::parts::Figure;
-use crate::encode::Object;
+use crate::declaration::parts::WireInteger;
+use crate::encode::ObjectWriter;
 use crate::{
     Adoption, Command, GroupId, LedgerEntry, LedgerItem, LentWorker, NewMember, RaftId, VoterChange, VoterSets,
 };
@@ -30,9 +31,9 @@ macro_rules! stored {
                 push_object(out, |object| self.fields(object).close());
             }
 
-            /// Appends the fields to an object that may have others.
+            /// Appends the fields to an open JSON object.
             #[doc(hidden)]
-            pub fn fields<'o>(&self, object: Object<'o>) -> Object<'o> {
+            pub fn fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
                 self.write(object)
             }
 
@@ -54,14 +55,14 @@ stored! {
 impl NewMember {
     /// Reads a member from the fields of an object.
     #[doc(hidden)]
-    pub fn of(object: &JsonReader<'_>) -> Result<NewMember, String> {
+    pub fn from_object(object: &JsonReader<'_>) -> Result<NewMember, String> {
         object.all()
     }
 }
 
 /// Reads a list of member numbers. Empty if the list is absent.
 pub fn raft_ids(object: &JsonReader<'_>, key: &str) -> Result<Vec<RaftId>, String> {
-    object.field::<_, Ids>(key)
+    object.field::<_, RaftIdList>(key)
 }
 
 /// Reads a group id, or another id of the same form.
@@ -77,7 +78,7 @@ impl LedgerEntry {
 
     /// Appends the fields to an object.
     #[doc(hidden)]
-    pub fn fields<'o>(&self, object: Object<'o>) -> Object<'o> {
+    pub fn fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         let object = object.number("INDEX", self.index).number("TERM", self.term);
         match &self.what {
             LedgerItem::Empty => object,
@@ -107,9 +108,9 @@ impl Command {
         self.word()
     }
 
-    /// The command with durations rounded down to whole milliseconds, as it is after writing and reading it. A leader
-    /// applies the command from memory, and the others apply what they have read. So durations must be rounded before
-    /// they enter the log.
+    /// Rounds the command's durations down to whole milliseconds, as serialisation does. This must happen before the
+    /// command enters the log, because the leader applies its in-memory copy while followers apply the deserialised
+    /// one.
     #[doc(hidden)]
     pub fn rounded(mut self) -> Command {
         if let Command::Acquire { ttl: duration, .. } | Command::Lend(LentWorker { lease: duration, .. }) = &mut self {
@@ -123,7 +124,7 @@ impl Command {
         push_object(out, |object| self.write_json(object));
     }
 
-    fn write_json(&self, object: Object<'_>) {
+    fn write_json(&self, object: ObjectWriter<'_>) {
         object.object(self.word(), |object| self.write_fields(object).close()).close();
     }
 
@@ -149,7 +150,7 @@ impl VoterSets {
 
     /// Appends the fields to an object.
     #[doc(hidden)]
-    pub fn fields<'o>(&self, object: Object<'o>) -> Object<'o> {
+    pub fn fields<'o>(&self, object: ObjectWriter<'o>) -> ObjectWriter<'o> {
         self.write(object)
     }
 
@@ -278,7 +279,7 @@ mod tests {
         (1..=u64::MAX, any::<u64>(), what).prop_map(|(index, term, what)| LedgerEntry { index, term, what })
     }
 
-    fn written(entry: &LedgerEntry) -> String {
+    fn serialise(entry: &LedgerEntry) -> String {
         let mut out = String::new();
         entry.to_json(&mut out);
         out
@@ -286,14 +287,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_entry_is_read_as_it_was_written(entry in entry()) {
-            let text = written(&entry);
+        fn entries_round_trip(entry in entry()) {
+            let text = serialise(&entry);
             prop_assert!(!text.contains('\n'));
             prop_assert_eq!(LedgerEntry::from_json(&text), Ok(entry));
         }
 
         #[test]
-        fn a_command_is_read_as_it_was_rounded(command in command()) {
+        fn commands_round_trip_after_rounding(command in command()) {
             let mut text = String::new();
             let mut rounded = String::new();
             command.to_json(&mut text);
@@ -303,7 +304,7 @@ mod tests {
         }
 
         #[test]
-        fn voter_sets_are_read_as_they_were_written(
+        fn voter_sets_round_trip(
             voters in ids(), learners in ids(), voters_outgoing in ids(), learners_next in ids(), auto_leave: bool,
         ) {
             let sets = VoterSets { voters, learners, voters_outgoing, learners_next, auto_leave };
@@ -314,9 +315,9 @@ mod tests {
 
         #[test]
         fn hostile_text_is_refused_and_never_panics(entry in entry(), at: prop::sample::Index, with in "\\PC{0,3}", junk in ".{0,80}") {
-            let mut text = written(&entry);
-            let places: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
-            let from = *at.get(&places);
+            let mut text = serialise(&entry);
+            let offsets: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
+            let from = *at.get(&offsets);
             let to = from + text[from..].chars().next().map_or(0, char::len_utf8);
             text.replace_range(from..to, &with);
             let _ = LedgerEntry::from_json(&text);
@@ -328,9 +329,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_look_as_the_paper_says() {
+    fn entries_have_the_documented_format() {
         let set = Command::Set { name: "capacity".into(), value: Json::new("200").unwrap() };
-        let entry = |what| written(&LedgerEntry { index: 7, term: 2, what });
+        let entry = |what| serialise(&LedgerEntry { index: 7, term: 2, what });
         assert_eq!(
             entry(LedgerItem::Command(Box::new(set))),
             r#"{"INDEX":7,"TERM":2,"DO":{"SET":{"NAME":"capacity","VALUE":200}}}"#

@@ -1,19 +1,19 @@
-//! Tells which jobs must stay away from masters and workers of version 0.1.
+//! Identifies the jobs that must not be given to masters and workers of version 0.1.
 //!
-//! Those ignore fields that they do not know, so they would run such a job without what it has asked for.
+//! That version ignores unknown fields, so it would run such a job without the requested options.
 
 use crate::{JobOptions, MAX_WAIT, Submit};
 
 impl JobOptions {
-    /// The first option of a job that version 0.1 would ignore or refuse, in words for a message. `None` if there is
-    /// none.
+    /// Describes the job's first option that version 0.1 would ignore or refuse, for use in an error message. `None` if
+    /// there is none.
     #[doc(hidden)]
     pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
-        // These come first, because version 0.2.0 does not know them either.
+        // Check these two first, because version 0.2.0 does not support them either.
         if self.after.as_ref().is_some_and(|after| !after.any.is_empty()) {
             return Some(super::batch::OPTIONS);
         }
-        if self.time_after_term().is_some() {
+        if self.stop_grace_period().is_some() {
             return Some(super::checkpoint::OPTIONS);
         }
         if self.needs.is_large() {

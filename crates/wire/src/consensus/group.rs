@@ -1,6 +1,6 @@
-//! Messages between the masters of a group, and what a master says about its group: ELECT, AGREE, MEMBERS, SETTINGS,
-//! LEASE, the proof in HELLO, and the group fields of heartbeats. Members elect a leader and replicate the ledger with
-//! the Raft algorithm. Field names follow Raft's terms where Raft has one.
+//! Messages of the consensus group: ELECT, AGREE, MEMBERS, SETTINGS, LEASE, the authentication handshake in HELLO, and
+//! the group fields of heartbeats. Members elect a leader and replicate the ledger with Raft. Field names follow Raft's
+//! terminology where possible.
 //!
 //! ```text
 //!   candidate                              other members
@@ -11,25 +11,27 @@
 //!     │ AGREE KIND APPEND | HEARTBEAT         │  AppendEntries
 //!     │ ────────────────────────────────────> │
 //!     │ <──── AGREE OK SUCCESS MATCH_INDEX ── │
-//!     │ AGREE KIND SNAPSHOT, a piece a line   │  InstallSnapshot
+//!     │ AGREE KIND SNAPSHOT, a chunk per line │  InstallSnapshot
 //!     │ ────────────────────────────────────> │
 //! ```
 //!
-//! A member reads ELECT and AGREE messages that have fields only on proved connections. On these, both ends have proved
-//! to each other that they know the group key ([`Proof`]).
+//! A member accepts ELECT and AGREE messages with fields only on authenticated connections, where both ends have proved
+//! that they know the group key ([`Proof`]).
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::declaration::codecs::{
-    Count, END_ROOM, Entries, Hex, Hint, Id, Ids, LEARNERS_ROOM, Leader, LedgerVersion, Members, NewValue, Offset,
-    OrElse, Piece, REASON_ROOM, Said, Sets, Short, Shown, StateId, UpTo, VoteKind, Within, ms,
+    AppendEntries, BoundedString, CheckedVoterSets, END_RESERVE, Hex, IdString, InRange, InRangeOr, LEARNERS_RESERVE,
+    LeaderFields, LedgerVersion, MemberList, NewValue, REASON_RESERVE, RaftIdList, RaftNumber, ReadOnly, RejectHint,
+    ShownEntries, SnapshotChunk, SnapshotOffset, StateId, UpTo, VoteKind, ms,
 };
 use crate::declaration::declare::{
-    Codec, Flat, More, Name, OrDefault, Page, Plain, Sentence, Sparse, declare, headed, variant, words,
+    Codec, Flat, MessageText, MoreFlag, NodeName, OrDefault, PagedList, PlainCodec, Sparse, declare, headed,
+    read_variant, words,
 };
-use crate::declaration::parts::{Fault, Parts};
+use crate::declaration::parts::{FieldError, JsonParts};
 use crate::{
     Address, DEFAULT_LEASE_TTL, Json, LEASE_TTL, LedgerEntry, MAX_CONTEXT_BYTES, MAX_LEASE_WAIT, MAX_SNAPSHOT_BYTES,
     MAX_TERM, ServerId, Status,
@@ -46,16 +48,16 @@ impl fmt::Display for RaftId {
     }
 }
 
-/// The id of a group: a uuid made when the group is founded. Two groups with the same name have different ids.
+/// The id of a group: a UUID generated when the group is founded. It distinguishes groups with the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(Arc<str>);
 
 impl GroupId {
-    /// Makes an id. `None` if `text` is not 8 to 64 characters of `0-9a-f-`.
+    /// Returns `None` unless `text` is 8 to 64 characters of `0-9a-f-`.
     pub fn new(text: impl Into<Arc<str>>) -> Option<GroupId> {
         let text: Arc<str> = text.into();
-        let lawful = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
-        ((8..=64).contains(&text.len()) && lawful).then_some(GroupId(text))
+        let is_valid = text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+        ((8..=64).contains(&text.len()) && is_valid).then_some(GroupId(text))
     }
 
     /// The whole id.
@@ -63,14 +65,14 @@ impl GroupId {
         &self.0
     }
 
-    /// The first eight characters. Logs show this form.
+    /// The first eight characters, as shown in logs.
     pub fn short(&self) -> &str {
         &self.0[..8]
     }
 }
 
 declare! {
-    /// What a native master says about its group in heartbeats and HELLO, besides `GROUP`.
+    /// The group state that a native master reports in heartbeats and HELLO, in addition to `GROUP`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct GroupPresence {
         /// `GROUP_ID` of the group in which the master is a voter or a learner. Left out if it has no group.
@@ -79,27 +81,28 @@ declare! {
         pub term: u64 = "TERM" as UpTo<MAX_TERM>,
         /// `LEADER`: the leader, as far as the master knows.
         pub leader: Option<ServerId> = "LEADER",
-        /// `FOUNDER`: the master that should found a group, in the opinion of a master without a group. This is the
-        /// smallest id among the masters without a group that it sees, including itself.
+        /// `FOUNDER`: sent by a master without a group, to propose who should found one. It is the smallest id among
+        /// the groupless masters that the sender sees, including itself.
         pub founder: Option<ServerId> = "FOUNDER",
-        /// `SEES`: how many masters with the same group name are ALIVE in the eyes of a master without a group,
-        /// including itself.
+        /// `SEES`: sent by a master without a group. The number of masters with the same group name that it sees as
+        /// ALIVE, including itself.
         pub sees: u64 = "SEES" as UpTo<MAX_TERM>,
     }
 }
 
 declare! {
-    /// The fields with which every message between members begins.
+    /// The common header of all messages between group members.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Envelope {
-        /// `GROUP_ID`.
+        /// `GROUP_ID` of the sender's group.
         pub group_id: GroupId = "GROUP_ID",
-        /// `FROM`: number of the sender. The receiver believes it only if the connection has proved it.
+        /// `FROM`: the sender's member number. The receiver trusts it only if the connection is authenticated as that
+        /// member.
         pub from: RaftId = "FROM",
-        /// `TO`: number of the receiver. A member with another number ignores the message.
+        /// `TO`: the receiver's member number. Any other member ignores the message.
         pub to: RaftId = "TO",
         /// `TERM` of the sender. In a pre-vote, the term in which the sender would be a candidate.
-        pub term: u64 = "TERM" as Count,
+        pub term: u64 = "TERM" as RaftNumber,
     }
 }
 
@@ -108,7 +111,7 @@ declare! {
 pub struct Elect {
     /// Group, sender, receiver and term.
     pub envelope: Envelope,
-    /// The content.
+    /// The message kind and its fields.
     pub kind: ElectKind,
 }
 
@@ -119,16 +122,16 @@ declare! {
         /// `VOTE` (RequestVote in Raft) or `PRE_VOTE`: a candidate asks for a vote.
         Vote {
             /// Whether this is a `PRE_VOTE`. A pre-vote asks whether a candidate would win, and changes nobody's term.
-            pre: bool = "KIND" as Said<VoteKind>,
+            pre: bool = "KIND" as ReadOnly<VoteKind>,
             /// `LAST_LOG_INDEX` of the candidate.
-            last_log_index: u64 = "LAST_LOG_INDEX" as Count,
-            /// `LAST_LOG_TERM`.
-            last_log_term: u64 = "LAST_LOG_TERM" as Count,
+            last_log_index: u64 = "LAST_LOG_INDEX" as RaftNumber,
+            /// `LAST_LOG_TERM`: the term of the candidate's last log entry.
+            last_log_term: u64 = "LAST_LOG_TERM" as RaftNumber,
             /// `COMMIT_INDEX`: index of the last entry that the candidate knows to be committed. A member that is
             /// behind can commit up to it.
-            commit_index: u64 = "COMMIT_INDEX" as Count,
-            /// `COMMIT_TERM`: the term of that entry.
-            commit_term: u64 = "COMMIT_TERM" as Count,
+            commit_index: u64 = "COMMIT_INDEX" as RaftNumber,
+            /// `COMMIT_TERM`: the term of the entry at `COMMIT_INDEX`.
+            commit_term: u64 = "COMMIT_TERM" as RaftNumber,
             /// `TRANSFER`: whether the leader asked the candidate to take over. If so, members vote even if they have
             /// just heard from the leader.
             transfer: bool = "TRANSFER" as Sparse,
@@ -146,21 +149,21 @@ declare! {
         pub pre: bool = "KIND" as VoteKind,
         /// Group, sender, receiver and term.
         pub envelope: Envelope = "" as Flat,
-        /// `VOTE_GRANTED`.
+        /// `VOTE_GRANTED`: whether the member votes for the candidate.
         pub granted: bool = "VOTE_GRANTED",
         /// `COMMIT_INDEX` of the voter.
-        pub commit_index: u64 = "COMMIT_INDEX" as Count,
-        /// `COMMIT_TERM`.
-        pub commit_term: u64 = "COMMIT_TERM" as Count,
+        pub commit_index: u64 = "COMMIT_INDEX" as RaftNumber,
+        /// `COMMIT_TERM`: the term of the entry at `COMMIT_INDEX`.
+        pub commit_term: u64 = "COMMIT_TERM" as RaftNumber,
     }
 }
 
-/// `AGREE` with `KIND`: a message of the leader to a member. The member answers [`AgreeAnswer`].
+/// `AGREE` with `KIND`: a replication message from the leader to a member, which answers [`AgreeAnswer`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Agree {
     /// Group, sender, receiver and term.
     pub envelope: Envelope,
-    /// The content.
+    /// The message kind and its fields.
     pub kind: AgreeKind,
 }
 
@@ -170,38 +173,39 @@ declare! {
     pub enum AgreeKind by "KIND" of "APPEND, HEARTBEAT or SNAPSHOT" {
         /// `APPEND` (AppendEntries in Raft): new entries of the log.
         Append {
-            /// `PREV_LOG_INDEX`.
-            prev_log_index: u64 = "PREV_LOG_INDEX" as Count,
-            /// `PREV_LOG_TERM`.
-            prev_log_term: u64 = "PREV_LOG_TERM" as Count,
-            /// `LEADER_COMMIT`.
-            leader_commit: u64 = "LEADER_COMMIT" as Count,
+            /// `PREV_LOG_INDEX`: the index of the entry that precedes the new ones.
+            prev_log_index: u64 = "PREV_LOG_INDEX" as RaftNumber,
+            /// `PREV_LOG_TERM`: the term of the entry at `PREV_LOG_INDEX`.
+            prev_log_term: u64 = "PREV_LOG_TERM" as RaftNumber,
+            /// `LEADER_COMMIT`: the leader's commit index.
+            leader_commit: u64 = "LEADER_COMMIT" as RaftNumber,
             /// `ENTRIES`: entries with consecutive indices from `PREV_LOG_INDEX` + 1. May be empty.
-            entries: Vec<LedgerEntry> = "ENTRIES" as Entries,
+            entries: Vec<LedgerEntry> = "ENTRIES" as AppendEntries,
         } = "APPEND",
         /// `HEARTBEAT`: the leader is alive. Unlike an `APPEND` without entries, it says nothing about the log.
         Heartbeat {
             /// `LEADER_COMMIT`: the leader's commit index, but at most the last entry that the receiver is known to
             /// have.
-            leader_commit: u64 = "LEADER_COMMIT" as Count,
-            /// `CONTEXT`: a mark of up to 64 bytes of text, which the answer repeats. The answers prove to the leader
-            /// that it still led when it received a read request, so that it may answer that request from its own copy.
-            context: Option<String> = "CONTEXT" as Short<MAX_CONTEXT_BYTES>,
+            leader_commit: u64 = "LEADER_COMMIT" as RaftNumber,
+            /// `CONTEXT`: up to 64 bytes of text that the answer echoes. The answers prove that the sender was still
+            /// the leader when it received a read request, so it may serve that request from its own copy.
+            context: Option<String> = "CONTEXT" as BoundedString<MAX_CONTEXT_BYTES>,
         } = "HEARTBEAT",
-        /// `SNAPSHOT` (InstallSnapshot in Raft): a piece of the whole ledger, for a member that is far behind.
+        /// `SNAPSHOT` (InstallSnapshot in Raft): one chunk of a ledger snapshot, for a member that is far behind.
         Snapshot {
-            /// `LAST_INCLUDED_INDEX`.
-            last_index: u64 = "LAST_INCLUDED_INDEX" as Within<1, MAX_TERM>,
-            /// `LAST_INCLUDED_TERM`.
-            last_term: u64 = "LAST_INCLUDED_TERM" as Within<1, MAX_TERM>,
-            /// `VOTERS`, `LEARNERS`, `VOTERS_OUTGOING`, `LEARNERS_NEXT`, `AUTO_LEAVE` at that index.
-            members: VoterSets = "" as Sets,
-            /// `OFFSET` of the piece in the text of the snapshot, in bytes.
-            offset: u64 = "OFFSET" as Offset,
-            /// `DONE`: whether this is the last piece.
+            /// `LAST_INCLUDED_INDEX`: the index of the last entry in the snapshot.
+            last_index: u64 = "LAST_INCLUDED_INDEX" as InRange<1, MAX_TERM>,
+            /// `LAST_INCLUDED_TERM`: the term of the last entry in the snapshot.
+            last_term: u64 = "LAST_INCLUDED_TERM" as InRange<1, MAX_TERM>,
+            /// `VOTERS`, `LEARNERS`, `VOTERS_OUTGOING`, `LEARNERS_NEXT`, `AUTO_LEAVE`: the Raft configuration as of the
+            /// snapshot.
+            members: VoterSets = "" as CheckedVoterSets,
+            /// `OFFSET` of this chunk in the snapshot, in bytes.
+            offset: u64 = "OFFSET" as SnapshotOffset,
+            /// `DONE`: whether this is the last chunk.
             done: bool = "DONE",
-            /// `DATA`: the text of the piece.
-            data: String = "DATA" as Piece,
+            /// `DATA`: the text of the chunk.
+            data: String = "DATA" as SnapshotChunk,
         } = "SNAPSHOT",
     }
 }
@@ -211,7 +215,7 @@ declare! {
 pub struct AgreeAnswer {
     /// Group, sender, receiver and term.
     pub envelope: Envelope,
-    /// The content.
+    /// The answer kind and its fields.
     pub kind: AgreeAnswerKind,
 }
 
@@ -225,25 +229,25 @@ declare! {
             success: bool = "SUCCESS",
             /// `MATCH_INDEX`. After a success, the last index up to which the member's log equals the leader's and is
             /// durable. After a refusal, the refused `PREV_LOG_INDEX`.
-            match_index: u64 = "MATCH_INDEX" as Count,
-            /// `HINT_INDEX` and `HINT_TERM`, only in a refusal: the last place where the two logs may still be equal.
-            hint: Option<(u64, u64)> = "HINT_INDEX" as Hint,
+            match_index: u64 = "MATCH_INDEX" as RaftNumber,
+            /// `HINT_INDEX` and `HINT_TERM`, only in a refusal: the last entry at which the two logs may still match.
+            hint: Option<(u64, u64)> = "HINT_INDEX" as RejectHint,
             /// `COMMIT_INDEX` of the member.
-            commit_index: u64 = "COMMIT_INDEX" as Count,
+            commit_index: u64 = "COMMIT_INDEX" as RaftNumber,
         } = "APPEND",
-        /// `HEARTBEAT`.
+        /// `HEARTBEAT`: the answer to the leader's heartbeat.
         Heartbeat {
             /// `CONTEXT` of the leader's heartbeat.
-            context: Option<String> = "CONTEXT" as Short<MAX_CONTEXT_BYTES>,
+            context: Option<String> = "CONTEXT" as BoundedString<MAX_CONTEXT_BYTES>,
             /// `COMMIT_INDEX` of the member.
-            commit_index: u64 = "COMMIT_INDEX" as Count,
+            commit_index: u64 = "COMMIT_INDEX" as RaftNumber,
         } = "HEARTBEAT",
-        /// `SNAPSHOT`: the member has received a piece and asks for the next one.
+        /// `SNAPSHOT`: acknowledges a snapshot chunk, and requests the next one.
         Piece {
             /// `LAST_INCLUDED_INDEX` of the snapshot.
-            last_index: u64 = "LAST_INCLUDED_INDEX" as Count,
-            /// `OFFSET` of the next piece.
-            next: u64 = "OFFSET" as Within<0, { MAX_SNAPSHOT_BYTES as u64 }>,
+            last_index: u64 = "LAST_INCLUDED_INDEX" as RaftNumber,
+            /// `OFFSET` of the next chunk.
+            next: u64 = "OFFSET" as InRange<0, { MAX_SNAPSHOT_BYTES as u64 }>,
         } = "SNAPSHOT",
     }
 }
@@ -254,30 +258,30 @@ declare! {
     /// majority of the new ones.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct VoterSets {
-        /// `VOTERS`.
-        pub voters: Vec<RaftId> = "VOTERS" as Ids,
-        /// `LEARNERS`.
-        pub learners: Vec<RaftId> = "LEARNERS" as Ids,
-        /// `VOTERS_OUTGOING`.
-        pub voters_outgoing: Vec<RaftId> = "VOTERS_OUTGOING" as Ids,
-        /// `LEARNERS_NEXT`.
-        pub learners_next: Vec<RaftId> = "LEARNERS_NEXT" as Ids,
-        /// `AUTO_LEAVE`.
+        /// `VOTERS`: the voting members.
+        pub voters: Vec<RaftId> = "VOTERS" as RaftIdList,
+        /// `LEARNERS`: the members that replicate the log without voting.
+        pub learners: Vec<RaftId> = "LEARNERS" as RaftIdList,
+        /// `VOTERS_OUTGOING`: the old voters during a joint change.
+        pub voters_outgoing: Vec<RaftId> = "VOTERS_OUTGOING" as RaftIdList,
+        /// `LEARNERS_NEXT`: the voters that become learners when the joint change ends.
+        pub learners_next: Vec<RaftId> = "LEARNERS_NEXT" as RaftIdList,
+        /// `AUTO_LEAVE`: whether the joint change ends automatically.
         pub auto_leave: bool = "AUTO_LEAVE" as OrDefault,
     }
 }
 
-/// `LEDGER`: the version of ledger entries that a master can read. Version 1 belongs to release 0.1 and is left out on
-/// the wire. It ignores `AHEAD` of an ACQUIRE and `BACK` of a TICK. So these two fields are written only once all
-/// members read version 2. Version 3 stores services, and version 4 all their settings.
+/// `LEDGER`: the ledger format version that a master can read. Version 1 (release 0.1) is omitted on the wire. It
+/// ignores `AHEAD` in ACQUIRE and `BACK` in TICK, so those fields are written only once all members support version 2.
+/// Version 3 adds apps, and version 4 all their settings.
 pub const LEDGER_VERSION: u64 = 4;
 
 declare! {
-    /// The proof, between two members on one connection, that both know the group key. Each end sends a random
-    /// challenge and gets an HMAC-SHA-256 back. Every connection needs a new proof.
+    /// The handshake in which two members prove to each other that they know the group key. Each end sends a random
+    /// challenge and gets an HMAC-SHA-256 back. It is repeated on every connection.
     ///
     /// ```text
-    ///   dialler                                          accepter
+    ///   initiator                                        responder
     ///     │ HELLO GROUP_ID RAFT_ID SERVER_ID CHALLENGE=a    │   Proof::Challenge
     ///     │ ──────────────────────────────────────────────> │
     ///     │ <── HELLO OK ... CHALLENGE=b PROOF=hmac(a, b) ── │   Proof::Counter
@@ -287,70 +291,70 @@ declare! {
     /// ```
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum Proof by "" of "CHALLENGE, COUNTER, RESPONSE or PROVED" {
-        /// `HELLO` with `CHALLENGE`: asks the receiver to prove that it belongs to the speaker's group. The receiver
+        /// `HELLO` with `CHALLENGE`: asks the receiver to prove that it belongs to the sender's group. The receiver
         /// answers `Counter`, or an error.
         Challenge {
-            /// `SERVER_ID` of the speaker.
+            /// `SERVER_ID` of the sender.
             server_id: ServerId = "SERVER_ID",
-            /// `GROUP_ID` of the speaker.
+            /// `GROUP_ID` of the sender.
             group_id: GroupId = "GROUP_ID",
-            /// `RAFT_ID` of the speaker.
+            /// `RAFT_ID` of the sender.
             raft_id: RaftId = "RAFT_ID",
-            /// `RUN`: 32 hexadecimal digits, chosen at random when the speaker's process started.
+            /// `RUN`: 32 hexadecimal digits, chosen at random when the sender's process started.
             run: String = "RUN" as Hex<32>,
-            /// `CHALLENGE`: 32 hexadecimal digits that are never used twice.
+            /// `CHALLENGE`: a nonce of 32 hexadecimal digits.
             challenge: String = "CHALLENGE" as Hex<32>,
-            /// `LEDGER` of the speaker: see [`LEDGER_VERSION`].
+            /// `LEDGER` of the sender: see [`LEDGER_VERSION`].
             ledger: u64 = "LEDGER" as LedgerVersion,
         } = "CHALLENGE",
         /// `HELLO` / `OK` with `CHALLENGE` and `PROOF`: the answer to `Challenge`. The receiver checks the proof and
         /// sends `Response`.
         Counter {
-            /// `SERVER_ID` of the speaker.
+            /// `SERVER_ID` of the sender.
             server_id: ServerId = "SERVER_ID",
-            /// `GROUP_ID` of the speaker.
+            /// `GROUP_ID` of the sender.
             group_id: GroupId = "GROUP_ID",
-            /// `RAFT_ID` of the speaker.
+            /// `RAFT_ID` of the sender.
             raft_id: RaftId = "RAFT_ID",
-            /// `RUN`.
+            /// `RUN`: the random id of the sender's process.
             run: String = "RUN" as Hex<32>,
-            /// `CHALLENGE`.
+            /// `CHALLENGE`: the responder's own nonce.
             challenge: String = "CHALLENGE" as Hex<32>,
             /// `PROOF`: 64 hexadecimal digits.
             proof: String = "PROOF" as Hex<64>,
-            /// `LEDGER` of the speaker: see [`LEDGER_VERSION`].
+            /// `LEDGER` of the sender: see [`LEDGER_VERSION`].
             ledger: u64 = "LEDGER" as LedgerVersion,
-            /// `REFUSES`: why the speaker does not trust the receiver although both have the key. Left out if the
-            /// speaker trusts it.
+            /// `REFUSES`: why the sender does not trust the receiver although both have the key. Left out if the sender
+            /// trusts it.
             refuses: Option<Refuses> = "REFUSES",
         } = "COUNTER",
         /// `HELLO` with `PROOF`: the answer to the challenge in `Counter`. The receiver answers `Proved`, or an error.
         /// After an error it reads no group messages on this connection.
         Response {
-            /// `PROOF`.
+            /// `PROOF`: the HMAC, as 64 hexadecimal digits.
             proof: String = "PROOF" as Hex<64>,
         } = "RESPONSE",
         /// `HELLO` / `OK` with `PROVED` true: the proof is complete. From now on both ends read ELECT and AGREE
-        /// messages with fields on this connection. Nobody answers.
+        /// messages with fields on this connection. It gets no reply.
         Proved = "PROVED",
     }
 }
 
 impl Proof {
     /// Reads a `HELLO` with `CHALLENGE` or `PROOF`. `None` if it has neither.
-    pub(crate) fn asked(parts: &Parts<'_>) -> Result<Option<Proof>, Fault> {
+    pub(crate) fn read_request(parts: &JsonParts<'_>) -> Result<Option<Proof>, FieldError> {
         if parts.has_any(&["CHALLENGE"]) {
-            // If nothing else is there, the error names the group.
-            <Plain as Codec<GroupId>>::read(parts, "GROUP_ID")?;
+            // Read the group id first, so that the error names it if all other fields are missing too.
+            <PlainCodec as Codec<GroupId>>::read(parts, "GROUP_ID")?;
         }
         let steps = [("CHALLENGE", "CHALLENGE"), ("PROOF", "RESPONSE")];
         let step = steps.into_iter().find(|(key, _)| parts.has_any(&[key]));
-        step.map(|(_, step)| variant(step, parts)).transpose()
+        step.map(|(_, step)| read_variant(step, parts)).transpose()
     }
 
-    /// Reads a `HELLO` / `OK` that answers a step of the proof.
-    pub(crate) fn answered(parts: &Parts<'_>) -> Result<Proof, Fault> {
-        variant(if parts.mark("PROVED")? { "PROVED" } else { "COUNTER" }, parts)
+    /// Parses a `HELLO` / `OK` that belongs to the authentication handshake.
+    pub(crate) fn read_answer(parts: &JsonParts<'_>) -> Result<Proof, FieldError> {
+        read_variant(if parts.flag_or_false("PROVED")? { "PROVED" } else { "COUNTER" }, parts)
     }
 }
 
@@ -370,38 +374,38 @@ headed! {
     Elect { envelope = "" as Flat, kind: ElectKind } with Envelope::KEYS;
     Agree { envelope = "" as Flat, kind: AgreeKind } with Envelope::KEYS;
     AgreeAnswer { envelope = "" as Flat, kind: AgreeAnswerKind } with Envelope::KEYS;
-    LeaseRequest { name = "NAME" as Name, action: LeaseAction } with &["NAME"];
+    LeaseRequest { name = "NAME" as NodeName, action: LeaseAction } with &["NAME"];
 }
 
 declare! {
     /// The answer to a bare `ELECT`: the leader and the voters of the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ElectAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
         /// `GROUP`: name of the group.
-        pub group: String = "GROUP" as Name,
-        /// `GROUP_ID`. `None` if the speaker has no group.
+        pub group: String = "GROUP" as NodeName,
+        /// `GROUP_ID`. `None` if the responding node has no group.
         pub group_id: Option<GroupId> = "GROUP_ID",
-        /// `RAFT_ID` of the speaker. `None` if it has no group.
+        /// `RAFT_ID` of the responding node. `None` if it has no group.
         pub raft_id: Option<RaftId> = "RAFT_ID",
-        /// `STATE`: the speaker's role in the group.
+        /// `STATE`: the responding node's role in the group.
         pub state: GroupRole = "STATE",
-        /// `TERM`.
-        pub term: u64 = "TERM" as Count,
+        /// `TERM`: the current Raft term.
+        pub term: u64 = "TERM" as RaftNumber,
         /// `LEADER`, `LEADER_RAFT_ID`, `LEADER_NAME`, `LEADER_ADDRESS`, `LEADER_STATUS`: the leader. `None` if the
-        /// speaker knows of none.
-        pub leader: Option<Member> = "LEADER" as Leader,
-        /// `QUORUM`: whether the speaker sees a majority of the voters ALIVE.
+        /// responding node knows of none.
+        pub leader: Option<Member> = "LEADER" as LeaderFields,
+        /// `QUORUM`: whether the responding node sees a majority of the voters ALIVE.
         pub quorum: bool = "QUORUM",
         /// `SPARE`: how many more voters can fail before the majority is lost.
         pub spare: u64 = "SPARE",
-        /// `VOTERS`.
-        pub voters: Vec<Member> = "VOTERS" as Members<LEARNERS_ROOM>,
-        /// `LEARNERS`.
-        pub learners: Vec<Member> = "LEARNERS" as Members<REASON_ROOM>,
-        /// `REASON`: one sentence on why the group cannot make decisions, or why there is no group yet.
-        pub reason: Option<String> = "REASON" as Sentence,
+        /// `VOTERS`: the voting members.
+        pub voters: Vec<Member> = "VOTERS" as MemberList<LEARNERS_RESERVE>,
+        /// `LEARNERS`: the non-voting members.
+        pub learners: Vec<Member> = "LEARNERS" as MemberList<REASON_RESERVE>,
+        /// `REASON`: why the group cannot make decisions, or why there is no group yet.
+        pub reason: Option<String> = "REASON" as MessageText,
     }
 }
 
@@ -409,32 +413,32 @@ words! {
     /// The role of a master in its group.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum GroupRole of "LEADER, FOLLOWER, CANDIDATE, LEARNER or NONE" {
-        /// The master leads. `LEADER`.
+        /// `LEADER`: the master is the leader.
         Leader = "LEADER",
-        /// The master follows the leader and votes. `FOLLOWER`.
+        /// `FOLLOWER`: the master is a voting follower.
         Follower = "FOLLOWER",
-        /// The master asks for votes to become the leader. `CANDIDATE`.
+        /// `CANDIDATE`: the master is requesting votes to become the leader.
         Candidate = "CANDIDATE",
-        /// The master follows the leader and has no vote yet. `LEARNER`.
+        /// `LEARNER`: the master follows the leader, but has no vote yet.
         Learner = "LEARNER",
-        /// The master has no group. It looks for one or waits to found one. `NONE`.
+        /// `NONE`: the master is looking for a group, or waiting to found one.
         None = "NONE",
     }
 }
 
 declare! {
-    /// A member of a group, as answers show it.
+    /// A group member, as listed in responses.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Member {
-        /// `RAFT_ID`.
+        /// `RAFT_ID`: the member's number in the group.
         pub raft_id: RaftId = "RAFT_ID",
         /// `SERVER_ID`.
         pub server_id: ServerId = "SERVER_ID",
         /// `NAME`.
-        pub name: String = "NAME" as Name,
+        pub name: String = "NAME" as NodeName,
         /// `ADDRESS`.
         pub address: Address = "ADDRESS",
-        /// `STATUS` of the member as the speaker sees it. The speaker itself is always ALIVE.
+        /// `STATUS` of the member as the responding node sees it. The responding node itself is always ALIVE.
         pub status: Status = "STATUS",
     }
 }
@@ -454,53 +458,53 @@ declare! {
     /// The answer to a bare `MEMBERS`: the members of the group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct MembersAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
         /// `GROUP`: name of the group.
-        pub group: String = "GROUP" as Name,
+        pub group: String = "GROUP" as NodeName,
         /// `GROUP_ID`.
         pub group_id: GroupId = "GROUP_ID",
-        /// `INDEX`: the answer reflects the speaker's ledger up to this entry.
-        pub index: u64 = "INDEX" as Count,
+        /// `INDEX`: the answer reflects the responding node's ledger up to this entry.
+        pub index: u64 = "INDEX" as RaftNumber,
         /// `MEMBERS`, sorted by number, each with `VOTES`.
-        pub members: Vec<(Member, Votes)> = "MEMBERS" as Page,
-        /// `MORE`: whether the line was too short for all members.
-        pub more: bool = "MORE" as More,
+        pub members: Vec<(Member, Votes)> = "MEMBERS" as PagedList,
+        /// `MORE`: whether the list was truncated to fit in one line.
+        pub more: bool = "MORE" as MoreFlag,
     }
 }
 
 declare! {
-    /// The answer to a bare `AGREE`: the state of the speaker's ledger.
+    /// The answer to a bare `AGREE`: the state of the responding node's ledger.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct LedgerAnswer {
-        /// `SERVER_ID` of the speaker.
+        /// `SERVER_ID` of the responding node.
         pub server_id: ServerId = "SERVER_ID",
         /// `GROUP_ID`.
         pub group_id: Option<GroupId> = "GROUP_ID",
-        /// `TERM`.
-        pub term: u64 = "TERM" as Count,
-        /// `APPLIED`: index of the last entry that has taken effect on the speaker.
-        pub applied: u64 = "APPLIED" as Count,
-        /// `COMMITTED`: index of the last entry on which the group has agreed, as far as the speaker knows.
-        pub committed: u64 = "COMMITTED" as Count,
+        /// `TERM`: the current Raft term.
+        pub term: u64 = "TERM" as RaftNumber,
+        /// `APPLIED`: index of the last entry that has taken effect on the responding node.
+        pub applied: u64 = "APPLIED" as RaftNumber,
+        /// `COMMITTED`: index of the last entry on which the group has agreed, as far as the responding node knows.
+        pub committed: u64 = "COMMITTED" as RaftNumber,
         /// `LAST`: index of the last entry in the log.
-        pub last: u64 = "LAST" as Count,
+        pub last: u64 = "LAST" as RaftNumber,
         /// `SNAPSHOT`: index of the last entry that a snapshot has replaced.
-        pub snapshot: u64 = "SNAPSHOT" as Count,
+        pub snapshot: u64 = "SNAPSHOT" as RaftNumber,
         /// `ENTRIES`: the last entries, oldest first, at most [`crate::ENTRIES_SHOWN`].
-        pub entries: Vec<ShownEntry> = "ENTRIES" as Shown,
+        pub entries: Vec<ShownEntry> = "ENTRIES" as ShownEntries,
     }
 }
 
 declare! {
-    /// A ledger entry, described for people.
+    /// A human-readable description of a ledger entry.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct ShownEntry {
         /// `INDEX`.
-        pub index: u64 = "INDEX" as Count,
+        pub index: u64 = "INDEX" as RaftNumber,
         /// `TERM`.
-        pub term: u64 = "TERM" as Count,
-        /// `WORDS`: one sentence that describes the entry.
+        pub term: u64 = "TERM" as RaftNumber,
+        /// `WORDS`: a one-sentence description of the entry.
         pub words: String = "WORDS",
     }
 }
@@ -544,19 +548,19 @@ declare! {
 }
 
 declare! {
-    /// The master that asks to join, and the group that it wants.
+    /// A master's request to join a group.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Admit {
         /// `SERVER_ID`.
         pub server_id: ServerId = "SERVER_ID",
         /// `NAME`.
-        pub name: String = "NAME" as Name,
+        pub name: String = "NAME" as NodeName,
         /// `ADDRESS` where the master listens.
         pub address: Address = "ADDRESS",
         /// `GROUP`: name of the group to join.
-        pub group: String = "GROUP" as Name,
-        /// `STATE_ID`: a uuid that was made together with the master's data directory. A master that asks again with
-        /// the same one keeps its number. A master with another one has lost its state and gets a new number.
+        pub group: String = "GROUP" as NodeName,
+        /// `STATE_ID`: a UUID generated with the master's data directory. A master that rejoins with the same state id
+        /// keeps its member number. With a different one, it has lost its state and gets a new number.
         pub state_id: GroupId = "STATE_ID" as StateId,
         /// `LEDGER`: the version of entries that the master can read, see [`LEDGER_VERSION`].
         pub ledger: u64 = "LEDGER" as LedgerVersion,
@@ -564,17 +568,18 @@ declare! {
 }
 
 declare! {
-    /// The answer to `ADMIT`: what a new member must know. `GROUP_KEY` is a secret and must not appear in any log.
+    /// The answer to `ADMIT`, with the data that a new member needs. `GROUP_KEY` is a secret and must not appear in any
+    /// log.
     #[derive(Clone, PartialEq, Eq, Hash)]
     pub struct Admission {
         /// `GROUP_ID`.
         pub group_id: GroupId = "GROUP_ID",
-        /// `RAFT_ID` that the new member gets.
+        /// `RAFT_ID` assigned to the new member.
         pub raft_id: RaftId = "RAFT_ID",
         /// `GROUP_KEY`: 64 hexadecimal digits.
         pub key: String = "GROUP_KEY" as Hex<64>,
         /// `MEMBERS` of the group.
-        pub members: Vec<Member> = "MEMBERS" as Members<END_ROOM>,
+        pub members: Vec<Member> = "MEMBERS" as MemberList<END_RESERVE>,
     }
 }
 
@@ -590,15 +595,15 @@ impl fmt::Debug for Admission {
 }
 
 declare! {
-    /// The answer to any action except `ADMIT`: what was done.
+    /// The result of any membership action except `ADMIT`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct MembersDone {
-        /// `ACTION`.
+        /// `ACTION` that was performed.
         pub action: String = "ACTION",
         /// `INDEX` of the ledger entry, if the action wrote one.
-        pub index: Option<u64> = "INDEX" as Count,
-        /// `DETAIL`: one sentence on what was done.
-        pub detail: String = "DETAIL" as Sentence,
+        pub index: Option<u64> = "INDEX" as RaftNumber,
+        /// `DETAIL`: a one-sentence summary of the result.
+        pub detail: String = "DETAIL" as MessageText,
     }
 }
 
@@ -608,7 +613,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     pub struct SettingsQuery {
         /// `NAME` of one setting. [`crate::SettingName`] lists them.
-        pub name: Option<String> = "NAME" as Name,
+        pub name: Option<String> = "NAME" as NodeName,
         /// `VALUE`: the new value; JSON null unsets the setting. `None` changes nothing.
         pub value: Option<Json> = "VALUE" as NewValue,
         /// `LOCAL`: answer from the receiver's own copy, which may be out of date, instead of asking the majority.
@@ -622,8 +627,8 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct SettingsAnswer {
         /// `INDEX`: the answer reflects the ledger up to this entry.
-        pub index: u64 = "INDEX" as Count,
-        /// `LOCAL`: whether the answer comes from the speaker's own copy, which may be out of date.
+        pub index: u64 = "INDEX" as RaftNumber,
+        /// `LOCAL`: whether the answer comes from the responding node's own copy, which may be out of date.
         pub local: bool = "LOCAL" as Sparse,
         /// `SETTINGS`: the requested settings, sorted by name.
         pub settings: Vec<Setting> = "SETTINGS",
@@ -635,11 +640,11 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Setting {
         /// `NAME`.
-        pub name: String = "NAME" as Name,
+        pub name: String = "NAME" as NodeName,
         /// `VALUE`. `None` if the group has not set it; each node then uses its own option.
         pub value: Option<Json> = "VALUE",
         /// `INDEX` of the entry that set the value; 0 if there is none.
-        pub index: u64 = "INDEX" as Count,
+        pub index: u64 = "INDEX" as RaftNumber,
     }
 }
 
@@ -656,70 +661,70 @@ declare! {
     /// What to do with a lease.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub enum LeaseAction by "ACTION" of "ACQUIRE, RENEW, RELEASE or TICK" {
-        /// `ACQUIRE` with `HOLDER`, `TTL_MS`, `WAIT_MS`: give the lease to this holder. A holder that already has the
-        /// lease gets it again with the same fence. The answer comes when the lease is granted. If it is not free, an
-        /// error HELD comes at once, or after `WAIT_MS`.
+        /// `ACQUIRE` with `HOLDER`, `TTL_MS`, `WAIT_MS`: grant the lease to this holder. If it already holds the lease,
+        /// it keeps the same fencing token. The answer is sent when the lease is granted. If the lease is not free, the
+        /// error HELD is sent immediately, or after `WAIT_MS`.
         Acquire {
-            /// `HOLDER`: a name of 1 to 128 bytes for whoever wants the lease. Each process needs its own.
-            holder: String = "HOLDER" as Id,
+            /// `HOLDER`: identifies the requester, in 1 to 128 bytes. It must be unique to each process.
+            holder: String = "HOLDER" as IdString,
             /// `TTL_MS`: how long the lease lasts without a renewal, 1 s to 1 h. Default 10 s.
-            ttl: Duration = "TTL_MS" as OrElse<{ ms(LEASE_TTL.0) }, { ms(LEASE_TTL.1) }, { ms(DEFAULT_LEASE_TTL) }>,
+            ttl: Duration = "TTL_MS" as InRangeOr<{ ms(LEASE_TTL.0) }, { ms(LEASE_TTL.1) }, { ms(DEFAULT_LEASE_TTL) }>,
             /// `WAIT_MS`: how long to wait until the lease is free, up to 60 s. Default 0.
             wait: Duration = "WAIT_MS" as UpTo<{ ms(MAX_LEASE_WAIT) }>,
         } = "ACQUIRE",
-        /// `RENEW` with `HOLDER`, `FENCE`: extend the lease to a whole TTL. The answer comes once a majority has
-        /// confirmed that the leader still leads.
+        /// `RENEW` with `HOLDER`, `FENCE`: reset the lease to its full TTL. The leader answers once a majority has
+        /// confirmed its leadership.
         Renew {
             /// `HOLDER`.
-            holder: String = "HOLDER" as Id,
-            /// `FENCE`.
-            fence: u64 = "FENCE" as Within<1, MAX_TERM>,
+            holder: String = "HOLDER" as IdString,
+            /// `FENCE`: the fencing token of the grant.
+            fence: u64 = "FENCE" as InRange<1, MAX_TERM>,
         } = "RENEW",
         /// `RELEASE` with `HOLDER`, `FENCE`: free the lease.
         Release {
             /// `HOLDER`.
-            holder: String = "HOLDER" as Id,
-            /// `FENCE`.
-            fence: u64 = "FENCE" as Within<1, MAX_TERM>,
+            holder: String = "HOLDER" as IdString,
+            /// `FENCE`: the fencing token of the grant.
+            fence: u64 = "FENCE" as InRange<1, MAX_TERM>,
         } = "RELEASE",
-        /// `CANCEL` with `HOLDER`, and the `ID` of an `ACQUIRE` from the same connection: the client that sent that
-        /// `ACQUIRE` is gone, so it stops waiting. If it has been granted the lease meanwhile, the lease becomes free,
-        /// unless the same holder has asked for it again. Only members send this, to the leader.
+        /// `CANCEL` with `HOLDER`, and the `ID` of an `ACQUIRE` on the same connection: abort that `ACQUIRE`, because
+        /// its client has disconnected. If the lease was granted in the meantime, it is released, unless the same
+        /// holder has requested it again. Only sent by members to the leader.
         Cancel {
             /// `HOLDER`.
-            holder: String = "HOLDER" as Id,
+            holder: String = "HOLDER" as IdString,
         } = "CANCEL",
-        /// `TICK` with `HOLDER`, `FENCE`, `TICK`: claim one run of a timetable, so that nobody else does it. An error
-        /// CLAIMED means that this tick or a later one was already claimed.
+        /// `TICK` with `HOLDER`, `FENCE`, `TICK`: claim one run of a schedule, so that no other client runs it. The
+        /// error CLAIMED means that this tick or a later one was already claimed.
         Tick {
             /// `HOLDER`.
-            holder: String = "HOLDER" as Id,
-            /// `FENCE`.
-            fence: u64 = "FENCE" as Within<1, MAX_TERM>,
+            holder: String = "HOLDER" as IdString,
+            /// `FENCE`: the fencing token of the grant.
+            fence: u64 = "FENCE" as InRange<1, MAX_TERM>,
             /// `TICK`: number of the tick, 1 or more.
-            tick: u64 = "TICK" as Within<1, MAX_TERM>,
-            /// `BACK`: claim the tick even if a later one was claimed, and forget the later one. For people who repair
-            /// a timetable.
+            tick: u64 = "TICK" as InRange<1, MAX_TERM>,
+            /// `BACK`: claim the tick even if a later one was claimed, and forget the later one. Used to repair a
+            /// schedule by hand.
             back: bool = "BACK" as Sparse,
         } = "TICK",
     }
 }
 
 declare! {
-    /// One lease, as answers show it.
+    /// A lease, as listed in responses.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Lease {
         /// `NAME`.
-        pub name: String = "NAME" as Name,
+        pub name: String = "NAME" as NodeName,
         /// `HOLDER`. `None` while the lease is free.
         pub holder: Option<String> = "HOLDER",
-        /// `FENCE`: the fencing number, which grows with each grant of any lease of the group. A resource that the
-        /// lease protects should refuse a smaller number than it has seen.
-        pub fence: u64 = "FENCE" as Count,
-        /// `TTL_MS`.
+        /// `FENCE`: the fencing token, which increases with each grant of any lease in the group. A resource protected
+        /// by the lease should refuse a token smaller than one it has seen.
+        pub fence: u64 = "FENCE" as RaftNumber,
+        /// `TTL_MS`: how long the lease lasts without a renewal.
         pub ttl: Duration = "TTL_MS" as OrDefault,
         /// `TICK`: the last claimed tick; 0 if there is none.
-        pub tick: u64 = "TICK" as Count,
+        pub tick: u64 = "TICK" as RaftNumber,
     }
 }
 
@@ -728,12 +733,12 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct LeasesAnswer {
         /// `INDEX`: the answer reflects the ledger up to this entry.
-        pub index: u64 = "INDEX" as Count,
-        /// `LOCAL`: whether the answer comes from the speaker's own copy, which may be out of date.
+        pub index: u64 = "INDEX" as RaftNumber,
+        /// `LOCAL`: whether the answer comes from the responding node's own copy, which may be out of date.
         pub local: bool = "LOCAL" as Sparse,
         /// `LEASES`, sorted by name.
-        pub leases: Vec<Lease> = "LEASES" as Page,
+        pub leases: Vec<Lease> = "LEASES" as PagedList,
         /// `MORE`: whether more leases follow. To get them, ask again with the last `NAME` as `AFTER`.
-        pub more: bool = "MORE" as More,
+        pub more: bool = "MORE" as MoreFlag,
     }
 }

@@ -1,19 +1,20 @@
-//! Takes pieces out of sentences, only to show them in another form.
+//! Extracts parts of message texts, only in order to display them in another form.
 //!
-//! The published entries of lists and the published errors of the client have no field for these pieces, so the
-//! sentences of all releases are read. Nothing here may decide what happens to a job, or who may see what.
+//! The published list entries and client errors have no fields for these parts, so the texts of all releases are
+//! parsed. Nothing here may decide what happens to a job, or who may see what.
 
-use super::fits;
-use crate::guests::HAS;
+use super::matches_pattern;
+use crate::guests::HAS_PREFIX;
 use crate::{ErrorAnswer, ErrorCode, Event, EventKind, HistoryEntry, LoanView, NodeEntry, WorkerView};
 
-/// Why a worker has its status, and what it has. An older worker does not tell the latter.
-pub fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
-    let stock = worker.reason.rsplit_once(HAS).filter(|(_, stock)| stock.starts_with("memory="));
-    stock.unwrap_or((&worker.reason, ""))
+/// Splits a worker's reason into the explanation of its status and its resources. The latter is empty for an older
+/// worker.
+pub fn reason_and_resources(worker: &WorkerView) -> (&str, &str) {
+    let resources = worker.reason.rsplit_once(HAS_PREFIX).filter(|(_, resources)| resources.starts_with("memory="));
+    resources.unwrap_or((&worker.reason, ""))
 }
 
-/// The failing workers in the explanation of a job: what each is called, and the whole sentence about it.
+/// The failing workers mentioned in a job's explanation: each worker's label, and the whole note about it.
 pub fn failing_workers(why: &str) -> impl Iterator<Item = (&str, &str)> {
     why.split(crate::BEFORE_FAILING).skip(1).filter(|note| note.starts_with("worker ")).filter_map(|note| {
         let end = [" failed ", " could not "].iter().filter_map(|verb| note.find(verb)).min()?;
@@ -21,7 +22,8 @@ pub fn failing_workers(why: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// What follows [`NOT_LENT`](crate::guests::NOT_LENT) or [`AT_HOST`](crate::guests::AT_HOST) in the reason of a worker.
+/// The text that follows [`NOT_LENT`](crate::guests::NOT_LENT) or [`AT_HOST`](crate::guests::AT_HOST) in a worker's
+/// reason.
 pub fn remark<'a>(worker: &'a WorkerView, mark: &str) -> Option<&'a str> {
     Some(before(worker.reason.split_once(mark)?.1, "; "))
 }
@@ -31,22 +33,22 @@ pub fn is_drained(master: &NodeEntry) -> bool {
     master.reason.starts_with(crate::DRAINED)
 }
 
-/// The needs in the reason of a job for which no worker has them.
+/// The needs listed in the wait reason of a job that no worker can satisfy.
 pub fn unmet_needs(reason: &str) -> Option<&str> {
     Some(before(reason.split_once("what it needs: ")?.1, "; "))
 }
 
-/// The name of the master that has the slots of this loan.
-pub fn user_of_slots(loan: &LoanView) -> Option<&str> {
+/// The name of the master that borrows the slots of this loan.
+pub fn slot_borrower(loan: &LoanView) -> Option<&str> {
     Some(loan.reason.rsplit_once(" lent to ")?.1)
 }
 
-/// The owner of a borrowed worker that has joined, left or was lost.
-pub fn owner(entry: &HistoryEntry) -> Option<&str> {
+/// The lender named in an entry about a borrowed worker that joined, left or was lost.
+pub fn lender(entry: &HistoryEntry) -> Option<&str> {
     Some(after_worker(entry).rsplit_once("; borrowed from ")?.1)
 }
 
-/// The borrower in a step of a loan. `None` if the borrower itself tells of it.
+/// The borrower named in a loan's history entry. `None` if the borrower itself recorded the entry.
 pub fn borrower(entry: &HistoryEntry) -> Option<&str> {
     let detail = after_worker(entry);
     let forms = [
@@ -59,22 +61,23 @@ pub fn borrower(entry: &HistoryEntry) -> Option<&str> {
     named.or_else(|| between(detail.split_once(": loan ")?.1, " to ", ": "))
 }
 
-/// The detail of an entry without the name of its worker, which may have any words.
+/// An entry's detail without the leading worker name, which may contain any words.
 fn after_worker(entry: &HistoryEntry) -> &str {
     let detail = entry.detail.trim_start_matches("free slots of ").trim_start_matches("the slots of ");
     entry.worker_name.as_ref().and_then(|name| detail.strip_prefix(name)).unwrap_or(detail)
 }
 
-/// Whether a new member says this before it has the ledger. It and the others then say the same with names.
+/// Whether a new member recorded this entry before it had the ledger. It and the other members later record the same
+/// event with names.
 pub fn is_preliminary(entry: &HistoryEntry) -> bool {
     match EventKind::parse(&entry.state) {
-        Some(EventKind::GroupJoined) => fits(&entry.detail, "group @ `*"),
+        Some(EventKind::GroupJoined) => matches_pattern(&entry.detail, "group @ `*"),
         Some(EventKind::Leader) => entry.detail.ends_with("; the ledger has not arrived yet"),
         _ => false,
     }
 }
 
-/// Whether the master of an entry has founded its group.
+/// Whether the entry records that its master founded the group.
 pub fn is_founding(entry: &HistoryEntry) -> bool {
     entry.detail.strip_prefix(&entry.master_name).is_some_and(|rest| rest.starts_with(" has founded "))
 }
@@ -84,30 +87,32 @@ pub fn is_from_gossip(event: &Event) -> bool {
     event.detail == "alive according to gossip" || event.detail.starts_with("suspected by ")
 }
 
-/// The detail of an event with the name of its master in place of "this node", if it begins so.
+/// Replaces a leading "this node" in an event's detail with the master's name. `None` if the detail starts differently.
 pub fn with_own_name(detail: &str, name: &str) -> Option<String> {
     Some(format!("{name} {}", detail.strip_prefix("this node ")?))
 }
 
-/// Whether a stored event about a peer is about a neighbour.
-pub fn is_of_neighbour(detail: &str) -> bool {
+/// Whether a stored peer event concerns a neighbour.
+pub fn is_about_neighbour(detail: &str) -> bool {
     detail.starts_with("the neighbour is ")
 }
 
-/// Whether an event only counts others that were left out.
-pub fn is_count(detail: &str) -> bool {
-    fits(detail, "and # more like it")
+/// Whether an event is only a count of similar events that were omitted.
+pub fn is_omitted_count(detail: &str) -> bool {
+    matches_pattern(detail, "and # more like it")
 }
 
-/// An event about a loan without the numbers of workers at its end, which are soon out of date.
+/// Strips the trailing worker counts from a loan event, because they soon become stale.
 pub fn without_counts(detail: &str) -> &str {
-    let parts = detail.rsplit_once("; ").filter(|(_, counts)| fits(counts, "# own workers here, # lent, # borrowed"));
+    let parts = detail
+        .rsplit_once("; ")
+        .filter(|(_, counts)| matches_pattern(counts, "# own workers here, # lent, # borrowed"));
     parts.map_or(detail, |(sentence, _)| sentence)
 }
 
-/// The worker in a line of the log about a job that has ended OK.
+/// Extracts the worker from the log line of a successful job.
 pub fn worker_of_success(line: &str) -> Option<&str> {
-    if fits(line, "JOB_ENDED: job @ @ is OK *") { between(line, " by worker ", ",") } else { None }
+    if matches_pattern(line, "JOB_ENDED: job @ @ is OK *") { between(line, " by worker ", ",") } else { None }
 }
 
 /// Whether a line of the log only records a message between masters.
@@ -115,18 +120,18 @@ pub fn is_protocol_line(line: &str) -> bool {
     line.starts_with("loan message ")
 }
 
-/// Whom a borrower asks, and for how many workers.
-pub fn request(detail: &str) -> Option<(&str, &str)> {
+/// The lender that a borrower is asking, and the number of workers requested.
+pub fn loan_request(detail: &str) -> Option<(&str, &str)> {
     before(detail, ": ").split_once(" is asked for ")
 }
 
-/// The borrower, if it is the lender who tells of its request.
-pub fn asker(detail: &str) -> Option<&str> {
+/// The borrower named in a lender's event about a loan request.
+pub fn requester(detail: &str) -> Option<&str> {
     let granted = || Some(detail.split_once(" lent to ")?.1);
     before(detail, ": ").split_once(" asked for ").map(|(name, _)| name).or_else(granted)
 }
 
-/// A refusal of a loan without the protocol's code, and without its figures except `keep`.
+/// Simplifies a loan refusal for display, dropping the protocol's code and all figures except `keep`.
 pub fn plain_refusal(detail: &str) -> String {
     let mut text = detail.to_owned();
     for code in ["no_workers_available", "high_load", "refused"] {
@@ -140,12 +145,12 @@ pub fn plain_refusal(detail: &str) -> String {
     }
 }
 
-/// Why a loan has ended, without its worker and its id.
+/// Extracts why a loan ended, dropping the worker and the loan id.
 pub fn why_ended(detail: &str) -> &str {
     detail.rsplit_once(": ").map_or(detail, |(_, why)| why)
 }
 
-/// The names of the voters whose absence has cost a group its majority.
+/// Extracts the names of the missing voters from a message about a lost quorum.
 pub fn missing_voters(detail: &str) -> Option<Vec<&str>> {
     Some(between(detail, " voters are missing (", "), and ")?.split(", ").map(|it| before(it, " at ")).collect())
 }
@@ -165,12 +170,12 @@ pub fn is_cancelled(error: &ErrorAnswer) -> bool {
     error.code == ErrorCode::WrongState && error.detail.starts_with("the job is CANCELLED")
 }
 
-/// The text up to the first `end`, or all of it.
+/// The text before the first `end`, or all of `text` if there is none.
 pub fn before<'t>(text: &'t str, end: &str) -> &'t str {
     text.split_once(end).map_or(text, |(head, _)| head)
 }
 
-/// The text after the first `start`, or all of it.
+/// The text after the first `start`, or all of `text` if there is none.
 pub fn after<'t>(text: &'t str, start: &str) -> &'t str {
     text.split_once(start).map_or(text, |(_, rest)| rest)
 }

@@ -1,4 +1,4 @@
-//! Messages of a group of masters, the entries of its ledger, and the settings that it agrees on.
+//! The consensus group's messages, ledger entries and shared settings.
 
 pub mod exercise;
 pub(crate) mod group;

@@ -1,0 +1,182 @@
+//! The COPY task, with which two masters replicate jobs to each other.
+
+use std::time::Duration;
+
+use crate::declaration::codecs::{AtMost, InRange, UnboundedJson};
+use crate::declaration::declare::{Codec, FieldValue, Flat, MessageText, PlainCodec, Sparse, codec, declare, maybe};
+use crate::{Address, JobId, JobOptions, JobStatus, Json, MAX_LINE_BYTES, ServerId, ServiceName, Submit};
+
+/// The maximum size of the jobs in one `COPY`, in bytes. The rest of the line is enough for the other fields.
+pub const COPY_MAX_BYTES: usize = MAX_LINE_BYTES - 1200;
+
+/// The maximum number of jobs in each list of a `COPY`.
+pub const COPY_MAX_JOBS: usize = 500;
+
+/// Part of the `STORE_SLOW` message for a job that is only waiting to be replicated. It tells a client to keep waiting.
+pub const BEING_COPIED: &str = "it is being copied";
+
+/// The reason with which a worker refuses an attempt that it already received from another master. A master that takes
+/// over from a replica may not know that the attempt number was used.
+pub const GIVEN_UP: &str = "this attempt was given up when another master took the worker";
+
+declare! {
+    /// `COPY`: the current state of some jobs. With no jobs, it serves as a keepalive.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct CopyRequest {
+        /// `SERVER_ID` of the sender.
+        pub master: ServerId = "SERVER_ID",
+        /// `ADDRESS` of the sender.
+        pub address: Address = "ADDRESS",
+        /// `TO`: the id of the receiver. Another master at the same address stores nothing.
+        pub to: ServerId = "TO",
+        /// `SESSION`: changes whenever the sender has lost the state that it received from this peer.
+        pub session: u64 = "SESSION",
+        /// `SEQ`: increases with each request, so that a delayed request can be ignored.
+        pub seq: u64 = "SEQ",
+        /// `REVISIONS`: the sender supports the `REVISION` field of jobs.
+        pub knows_revisions: bool = "REVISIONS" as Sparse,
+        /// `FORGET`: jobs whose replicas the receiver may drop.
+        pub forget: Vec<JobId> = "FORGET" as Sparse,
+        /// `JOBS`: the replicated job states.
+        pub jobs: Vec<JobCopy> = "JOBS" as AtMost<COPY_MAX_JOBS>,
+    }
+
+    /// The replicated state of one job.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct JobCopy {
+        /// `JOB_ID`.
+        pub job_id: JobId = "JOB_ID",
+        /// `FROM_BACKUP`: the sender holds the replica, and got it from the receiver.
+        pub from_backup: bool = "FROM_BACKUP" as Sparse,
+        /// `SPEC`: the job's description, omitted if the receiver is known to have it. It is sent as `SPEC_2` if the
+        /// job has an option that version 0.1 would ignore, so that such a master never stores the job.
+        pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as VersionedSpec,
+        /// `REVISION`, if `RETRY` has changed the job.
+        pub revision: Option<crate::Revision> = "REVISION",
+        /// `STATUS`. A delayed job is QUEUED.
+        pub status: JobStatus = "STATUS",
+        /// `ATTEMPT`: the number of attempts that have ended.
+        pub attempt: u32 = "ATTEMPT" as Sparse,
+        /// `SPARED`: the number of ended attempts that do not count towards the limit.
+        pub spared: u32 = "SPARED" as Sparse,
+        /// `RUN`: for a finished job, its worker, followed by lines that describe the last attempt.
+        pub run: Option<String> = "RUN",
+        /// `RESULT` of a finished job.
+        pub result: Option<Json> = "RESULT" as UnboundedJson,
+        /// `REASON` why a finished job did not succeed.
+        pub reason: Option<String> = "REASON",
+        /// `N`: for a job with an `IDENTITY`, its position in the batch, which may have changed since its `SPEC` was
+        /// sent.
+        pub place: Option<u64> = "N",
+        /// `AFTER_SEEN`, which may also have changed since the `SPEC` was sent.
+        pub seen: Option<ServiceName> = "AFTER_SEEN",
+        /// `DISPLACED_FROM`: the batch from which an update removed the job.
+        #[doc(hidden)]
+        pub displaced_from: Option<ServiceName> = "DISPLACED_FROM",
+    }
+
+    /// The description of a job. Only `RETRY` changes it.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct CopiedSpec {
+        /// `SERVICE`.
+        pub service: ServiceName = "SERVICE",
+        /// `METHOD`.
+        pub method: ServiceName = "METHOD",
+        /// `PARAMS`.
+        pub params: Option<Json> = "PARAMS" as UnboundedJson,
+        /// `PRIORITY`.
+        pub priority: u32 = "PRIORITY" as InRange<0, 9>,
+        /// `TIMEOUT_MS` of an attempt.
+        pub timeout: Duration = "TIMEOUT_MS",
+        /// `ATTEMPTS`: the maximum number of attempts.
+        pub attempts: u32 = "ATTEMPTS",
+        /// `AGE_MS`: the time since the job was accepted.
+        pub age: Duration = "AGE_MS" as Sparse,
+        /// `DELAY_MS`: the job's remaining delay.
+        pub delay: Duration = "DELAY_MS" as Sparse,
+        /// `KEY`: the client's key for the job.
+        pub key: Option<String> = "KEY",
+        /// The job's options.
+        pub options: JobOptions = "" as Flat,
+    }
+
+    /// The answer to `COPY`. Unless it reports a problem, all jobs in the request have been persisted.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    #[non_exhaustive]
+    pub struct CopyAnswer {
+        /// `SERVER_ID` of the master that answers.
+        pub master: ServerId = "SERVER_ID",
+        /// `SESSION` of the responding master.
+        pub session: u64 = "SESSION",
+        /// `MISSING`: the master does not know a job that was sent without `SPEC`.
+        pub missing: bool = "MISSING" as Sparse,
+        /// `INDIRECT`: the jobs that the master had already received from another master.
+        pub indirect: Vec<JobId> = "INDIRECT" as Sparse,
+        /// `WANTED`: jobs that the master lost in a restore. Their backup resends them with `SPEC`.
+        pub wanted: Vec<JobId> = "WANTED" as Sparse,
+        /// `SPEC_2`: the master supports the `SPEC_2` field of jobs.
+        pub takes_newer: bool = "SPEC_2" as Sparse,
+        /// `REVISIONS`: the master supports the `REVISION` field of jobs.
+        pub knows_revisions: bool = "REVISIONS" as Sparse,
+        /// `REFUSED`: why the master cannot store the jobs.
+        pub refused: Option<String> = "REFUSED" as MessageText<600>,
+    }
+}
+
+codec! {
+    /// Encodes a job's description as `SPEC`, or as `SPEC_2` if version 0.1 must not read it.
+    VersionedSpec for Option<CopiedSpec> {
+        schema(<PlainCodec as Codec<Option<CopiedSpec>>>::SCHEMA)
+        read(parts, key) { Ok(maybe(parts, key)?.or(maybe(parts, "SPEC_2")?)) }
+        write(spec, key, object) {
+            let key = if spec.as_ref().is_some_and(CopiedSpec::has_newer_option) { "SPEC_2" } else { key };
+            <PlainCodec as Codec<Option<CopiedSpec>>>::write(spec, key, object)
+        }
+    }
+}
+
+impl CopiedSpec {
+    /// Whether the job has a [`JobOptions::newer_option`].
+    #[doc(hidden)]
+    pub fn has_newer_option(&self) -> bool {
+        let params = self.params.clone().unwrap_or_else(Json::null);
+        let job = Submit::new(self.service.clone(), self.method.clone(), params);
+        self.options.newer_option(&Submit { timeout: Some(self.timeout), ..job }).is_some()
+    }
+}
+
+impl JobCopy {
+    /// The encoded size in a JSON list, including the comma.
+    #[doc(hidden)]
+    pub fn size(&self) -> usize {
+        let mut json = Vec::new();
+        self.write_json(&mut json);
+        json.len() + 1
+    }
+
+    /// Shrinks the entry to [`COPY_MAX_BYTES`]. Returns true if the job's state had to be omitted and must be sent
+    /// separately.
+    #[doc(hidden)]
+    pub fn shrink_to_limit(&mut self) -> bool {
+        if self.size() <= COPY_MAX_BYTES {
+            return false;
+        }
+        if self.spec.is_some() {
+            self.status = JobStatus::Queued;
+            self.run = None;
+            self.result = None;
+            self.reason = None;
+            self.attempt = self.attempt.saturating_sub(1);
+            return true;
+        }
+        self.reason = self.reason.as_deref().map(|reason| crate::quote(reason, crate::MAX_QUOTE));
+        if self.size() > COPY_MAX_BYTES {
+            // Only a third-party worker can deliver such a result, and no answer could carry it either.
+            self.result = None;
+        }
+        false
+    }
+}
