@@ -9,7 +9,7 @@ use clap::Args;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer};
 use serde_json::json;

@@ -8,7 +8,7 @@ use mutirao_cli_support::option_types::DurationArg;
 use mutirao_client::ask::{AskError, NodeReply, RequestChannel, ask, follow_redirects, unexpected};
 use mutirao_client::command_result;
 use mutirao_client::question::question;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,

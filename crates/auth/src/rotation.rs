@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::{Secret, SecretError, SecretKey};
 

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use mutirao_client::engine::spill_map::SpillMap;
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::text::{printable, to_utf8};
 use mutirao_wire::{Address, JobRecord, Json};
 use uuid::Uuid;

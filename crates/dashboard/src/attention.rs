@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
 use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryUrgency};

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::guests::{AT_HOST, NOT_LENT};
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::message_text::for_display::{is_preliminary, without_counts};
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
 use mutirao_wire::batch_names::{full_name, short_name};
 use mutirao_wire::message_text::for_display;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_cli_support::option_types::DurationArg;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::Address;
 
 /// The maximum `--capacity` given to a master under the threshold rule. Runs with few jobs use a smaller value.

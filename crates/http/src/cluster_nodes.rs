@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::{Address, Body, MAX_QUOTE, NodeEntry, Role, ServerId, Status, WorkerState, WorkerView, quote};
 use serde_json::{Value, json};
 

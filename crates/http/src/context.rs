@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use mutirao_http_framing::Head;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 

@@ -1,7 +1,7 @@
 //! Generates the OpenAPI 3.1 document from the route table, the task declarations and `openapi/notes.toml`. A new route
 //! needs an entry in that file; a new task does not. `.ci/openapi` checks the document against a running node.
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::schema::{ObjectForm, TaskSchema, any_of, http_tasks};
 use mutirao_wire::{JobTask, Permission};
 use serde::Deserialize;

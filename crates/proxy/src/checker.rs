@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use mutirao_client::connection::resolve;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::Address;
 use serde_json::Value;

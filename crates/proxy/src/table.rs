@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use percent_encoding::percent_decode_str;
 
 use super::balance::Balancer;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 
 use mutirao_os::wall_clock;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
 
 use crate::metrics::page::MetricValue::Gauge;

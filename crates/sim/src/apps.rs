@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use mutirao_core::CoreInput;
 use mutirao_group::apps::{KillDeadlines, ProcessCommand, ProcessEvent, ProcessLaunch};
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::grace_policy::GracePolicy;
 
 use super::agreement::{self, AgreementPlan};

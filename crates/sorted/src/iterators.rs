@@ -1,16 +1,17 @@
-//! The iterators of a map. All go in the order of the keys.
+//! Iterators over a `SortedMap`, all in key order.
 
 use std::mem;
 
-use crate::map::{Place, SortedMap};
+use crate::map::{ChunkPosition, SortedMap};
 
-/// The entries of a map, or of a range of its keys.
+/// An iterator over all or a range of a map's entries.
 pub struct Iter<'a, K, V> {
     pub(crate) chunks: &'a [Vec<(K, V)>],
-    /// The next entry. Neither place is at the end of a chunk; the start of the next chunk stands for that.
-    pub(crate) from: Place,
-    /// The place after the last entry.
-    pub(crate) to: Place,
+    /// The position of the next entry. Neither position is ever at the end of a chunk; the start of the next chunk is
+    /// used instead.
+    pub(crate) from: ChunkPosition,
+    /// The position after the last entry.
+    pub(crate) to: ChunkPosition,
 }
 
 impl<K, V> Clone for Iter<'_, K, V> {
@@ -30,7 +31,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
         let (key, value) = &entries[self.from.offset];
         self.from.offset += 1;
         if self.from.offset == entries.len() {
-            self.from = Place { chunk: self.from.chunk + 1, offset: 0 };
+            self.from = ChunkPosition { chunk: self.from.chunk + 1, offset: 0 };
         }
         Some((key, value))
     }
@@ -51,16 +52,16 @@ impl<K, V> DoubleEndedIterator for Iter<'_, K, V> {
     }
 }
 
-/// The keys of a map, or the members of a set.
-pub struct Keys<'a, K, V>(pub(crate) Iter<'a, K, V>);
+/// An iterator over a map's keys or a set's members.
+pub struct KeysIter<'a, K, V>(pub(crate) Iter<'a, K, V>);
 
-impl<K, V> Clone for Keys<'_, K, V> {
+impl<K, V> Clone for KeysIter<'_, K, V> {
     fn clone(&self) -> Self {
-        Keys(self.0.clone())
+        KeysIter(self.0.clone())
     }
 }
 
-impl<'a, K, V> Iterator for Keys<'a, K, V> {
+impl<'a, K, V> Iterator for KeysIter<'a, K, V> {
     type Item = &'a K;
 
     fn next(&mut self) -> Option<&'a K> {
@@ -69,22 +70,22 @@ impl<'a, K, V> Iterator for Keys<'a, K, V> {
     }
 }
 
-impl<K, V> DoubleEndedIterator for Keys<'_, K, V> {
+impl<K, V> DoubleEndedIterator for KeysIter<'_, K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
         Some(self.0.next_back()?.0)
     }
 }
 
-/// The values of a map.
-pub struct Values<'a, K, V>(pub(crate) Iter<'a, K, V>);
+/// An iterator over a map's values.
+pub struct ValuesIter<'a, K, V>(pub(crate) Iter<'a, K, V>);
 
-impl<K, V> Clone for Values<'_, K, V> {
+impl<K, V> Clone for ValuesIter<'_, K, V> {
     fn clone(&self) -> Self {
-        Values(self.0.clone())
+        ValuesIter(self.0.clone())
     }
 }
 
-impl<'a, K, V> Iterator for Values<'a, K, V> {
+impl<'a, K, V> Iterator for ValuesIter<'a, K, V> {
     type Item = &'a V;
 
     fn next(&mut self) -> Option<&'a V> {
@@ -93,17 +94,17 @@ impl<'a, K, V> Iterator for Values<'a, K, V> {
     }
 }
 
-impl<K, V> DoubleEndedIterator for Values<'_, K, V> {
+impl<K, V> DoubleEndedIterator for ValuesIter<'_, K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
         Some(self.0.next_back()?.1)
     }
 }
 
-/// The entries of a map, with values that can be changed.
+/// An iterator over a map's entries, with mutable values.
 pub struct IterMut<'a, K, V> {
     /// The chunks after the current one.
     pub(crate) chunks: &'a mut [Vec<(K, V)>],
-    /// What is left of the current chunk.
+    /// The remaining entries of the current chunk.
     pub(crate) entries: &'a mut [(K, V)],
 }
 
@@ -123,7 +124,7 @@ impl<'a, K, V> Iterator for IterMut<'a, K, V> {
     }
 }
 
-/// The values of a map, which can be changed.
+/// A mutable iterator over a map's values.
 pub struct ValuesMut<'a, K, V>(pub(crate) IterMut<'a, K, V>);
 
 impl<'a, K, V> Iterator for ValuesMut<'a, K, V> {
@@ -134,7 +135,7 @@ impl<'a, K, V> Iterator for ValuesMut<'a, K, V> {
     }
 }
 
-/// The entries of a map that is used up.
+/// An owning iterator over the entries of a map.
 pub struct IntoIter<K, V>(pub(crate) SortedMap<K, V>);
 
 impl<K, V> Iterator for IntoIter<K, V> {

@@ -1,4 +1,4 @@
-//! The map. Each method does what the method of `BTreeMap` with the same name does.
+//! `SortedMap`, whose methods behave like the `BTreeMap` methods of the same name.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -7,27 +7,28 @@ use std::hash::{Hash, Hasher};
 use std::ops::{Bound, Index, RangeBounds};
 
 use crate::IntoKeys;
-use crate::iterators::{IntoIter, Iter, IterMut, Keys, Values, ValuesMut};
+use crate::iterators::{IntoIter, Iter, IterMut, KeysIter, ValuesIter, ValuesMut};
 
-/// The most entries in a chunk.
-pub(crate) const CHUNK: usize = 32;
+/// The maximum number of entries in a chunk.
+pub(crate) const CHUNK_SIZE: usize = 32;
 
-/// A map whose entries are in the order of their keys.
+/// A map sorted by key.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
-    /// None is empty, except that an empty map keeps its last one, so that the next entry needs no allocation.
+    /// No chunk is empty, except that an empty map keeps its last chunk, so that the next insertion needs no
+    /// allocation.
     pub(crate) chunks: Vec<Vec<(K, V)>>,
     len: usize,
 }
 
-/// Where an entry is or would be.
+/// The position of an entry, or where it would be inserted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct ChunkPosition {
     pub(crate) chunk: usize,
     pub(crate) offset: usize,
 }
 
-const FIRST: Place = Place { chunk: 0, offset: 0 };
+const FIRST: ChunkPosition = ChunkPosition { chunk: 0, offset: 0 };
 
 impl<K, V> SortedMap<K, V> {
     pub const fn new() -> Self {
@@ -54,12 +55,12 @@ impl<K, V> SortedMap<K, V> {
         IterMut { chunks: &mut self.chunks, entries: &mut [] }
     }
 
-    pub fn keys(&self) -> Keys<'_, K, V> {
-        Keys(self.iter())
+    pub fn keys(&self) -> KeysIter<'_, K, V> {
+        KeysIter(self.iter())
     }
 
-    pub fn values(&self) -> Values<'_, K, V> {
-        Values(self.iter())
+    pub fn values(&self) -> ValuesIter<'_, K, V> {
+        ValuesIter(self.iter())
     }
 
     pub fn values_mut(&mut self) -> ValuesMut<'_, K, V> {
@@ -97,7 +98,7 @@ impl<K, V> SortedMap<K, V> {
             return None;
         }
         let chunk = self.chunks.len() - 1;
-        Some(self.remove_at(Place { chunk, offset: self.chunk(chunk).len() - 1 }))
+        Some(self.remove_at(ChunkPosition { chunk, offset: self.chunk(chunk).len() - 1 }))
     }
 
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
@@ -114,7 +115,7 @@ impl<K, V> SortedMap<K, V> {
                     entries.remove(offset);
                 }
             }
-            if !self.dissolve(chunk) {
+            if !self.merge_chunk(chunk) {
                 chunk += 1;
             }
         }
@@ -124,44 +125,45 @@ impl<K, V> SortedMap<K, V> {
         &self.chunks.as_slice()[index]
     }
 
-    /// The place after the last entry, as iterators count it.
-    fn end(&self) -> Place {
-        if self.is_empty() { FIRST } else { Place { chunk: self.chunks.len(), offset: 0 } }
+    /// The position after the last entry, in the form that iterators use.
+    fn end(&self) -> ChunkPosition {
+        if self.is_empty() { FIRST } else { ChunkPosition { chunk: self.chunks.len(), offset: 0 } }
     }
 
-    fn at_mut(&mut self, place: Place) -> &mut (K, V) {
-        &mut self.chunks.as_mut_slice()[place.chunk].as_mut_slice()[place.offset]
+    fn at_mut(&mut self, position: ChunkPosition) -> &mut (K, V) {
+        &mut self.chunks.as_mut_slice()[position.chunk].as_mut_slice()[position.offset]
     }
 
-    fn insert_at(&mut self, mut place: Place, entry: (K, V)) -> &mut V {
+    fn insert_at(&mut self, mut position: ChunkPosition, entry: (K, V)) -> &mut V {
         if self.chunks.is_empty() {
             self.chunks.insert(0, Vec::new());
         }
-        if self.chunk(place.chunk).len() == CHUNK {
+        if self.chunk(position.chunk).len() == CHUNK_SIZE {
             // Keys often come in ascending order. Halving the last chunk would then leave all chunks half empty.
-            let kept = if place.offset == CHUNK { CHUNK } else { CHUNK / 2 };
-            let rest = self.chunks.as_mut_slice()[place.chunk].split_off(kept);
-            self.chunks.insert(place.chunk + 1, rest);
-            if place.offset >= kept {
-                place = Place { chunk: place.chunk + 1, offset: place.offset - kept };
+            let kept = if position.offset == CHUNK_SIZE { CHUNK_SIZE } else { CHUNK_SIZE / 2 };
+            let rest = self.chunks.as_mut_slice()[position.chunk].split_off(kept);
+            self.chunks.insert(position.chunk + 1, rest);
+            if position.offset >= kept {
+                position = ChunkPosition { chunk: position.chunk + 1, offset: position.offset - kept };
             }
         }
-        self.chunks.as_mut_slice()[place.chunk].insert(place.offset, entry);
+        self.chunks.as_mut_slice()[position.chunk].insert(position.offset, entry);
         self.len += 1;
-        &mut self.at_mut(place).1
+        &mut self.at_mut(position).1
     }
 
-    fn remove_at(&mut self, place: Place) -> (K, V) {
-        let entry = self.chunks.as_mut_slice()[place.chunk].remove(place.offset);
+    fn remove_at(&mut self, position: ChunkPosition) -> (K, V) {
+        let entry = self.chunks.as_mut_slice()[position.chunk].remove(position.offset);
         self.len -= 1;
-        self.dissolve(place.chunk);
+        self.merge_chunk(position.chunk);
         entry
     }
 
-    /// Removes a chunk that is empty, or whose few entries fit into the chunk before it. Returns whether it did.
-    fn dissolve(&mut self, index: usize) -> bool {
+    /// Removes a chunk if it is empty, or merges it into the previous one if both are small. Returns whether the chunk
+    /// was removed.
+    fn merge_chunk(&mut self, index: usize) -> bool {
         let len = self.chunk(index).len();
-        let fits_before = index > 0 && self.chunk(index - 1).len() + len <= CHUNK / 2;
+        let fits_before = index > 0 && self.chunk(index - 1).len() + len <= CHUNK_SIZE / 2;
         if self.chunks.len() == 1 || (len > 0 && !fits_before) {
             return false;
         }
@@ -172,9 +174,9 @@ impl<K, V> SortedMap<K, V> {
         true
     }
 
-    /// The place of this key, and whether it is there. A key beyond the last one is placed at the end of the last
+    /// The position of the key, and whether it is present. A key beyond the last one belongs at the end of the last
     /// chunk.
-    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (Place, bool)
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (ChunkPosition, bool)
     where
         K: Borrow<Q>,
     {
@@ -198,11 +200,11 @@ impl<K, V> SortedMap<K, V> {
             let middle = offset + (high - offset) / 2;
             match entries[middle].0.borrow().cmp(key) {
                 Ordering::Less => offset = middle + 1,
-                Ordering::Equal => return (Place { chunk, offset: middle }, true),
+                Ordering::Equal => return (ChunkPosition { chunk, offset: middle }, true),
                 Ordering::Greater => high = middle,
             }
         }
-        (Place { chunk, offset }, false)
+        (ChunkPosition { chunk, offset }, false)
     }
 
     pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
@@ -226,8 +228,8 @@ impl<K, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (place, true) = self.find(key) else { return None };
-        let (key, value) = &self.chunk(place.chunk)[place.offset];
+        let (position, true) = self.find(key) else { return None };
+        let (key, value) = &self.chunk(position.chunk)[position.offset];
         Some((key, value))
     }
 
@@ -235,24 +237,24 @@ impl<K, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (place, true) = self.find(key) else { return None };
-        Some(&mut self.at_mut(place).1)
+        let (position, true) = self.find(key) else { return None };
+        Some(&mut self.at_mut(position).1)
     }
 
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        let (place, true) = self.find(key) else { return None };
-        Some(self.remove_at(place).1)
+        let (position, true) = self.find(key) else { return None };
+        Some(self.remove_at(position).1)
     }
 
     pub fn remove_entry<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<(K, V)>
     where
         K: Borrow<Q>,
     {
-        let (place, true) = self.find(key) else { return None };
-        Some(self.remove_at(place))
+        let (position, true) = self.find(key) else { return None };
+        Some(self.remove_at(position))
     }
 
     /// Unlike `BTreeMap`, this yields nothing if the range ends before it starts.
@@ -261,59 +263,63 @@ impl<K, V> SortedMap<K, V> {
         K: Borrow<Q>,
     {
         let from = match range.start_bound() {
-            Bound::Included(key) => self.border(key, false),
-            Bound::Excluded(key) => self.border(key, true),
+            Bound::Included(key) => self.bound_position(key, false),
+            Bound::Excluded(key) => self.bound_position(key, true),
             Bound::Unbounded => FIRST,
         };
         let to = match range.end_bound() {
-            Bound::Included(key) => self.border(key, true),
-            Bound::Excluded(key) => self.border(key, false),
+            Bound::Included(key) => self.bound_position(key, true),
+            Bound::Excluded(key) => self.bound_position(key, false),
             Bound::Unbounded => self.end(),
         };
         Iter { chunks: &self.chunks, from, to: from.max(to) }
     }
 
-    /// The place of the first entry that is not before `key`, or with `after`, of the first one that is after it.
-    fn border<Q: Ord + ?Sized>(&self, key: &Q, after: bool) -> Place
+    /// The position of the first entry at or after `key`, or strictly after it if `after` is set.
+    fn bound_position<Q: Ord + ?Sized>(&self, key: &Q, after: bool) -> ChunkPosition
     where
         K: Borrow<Q>,
     {
-        let (mut place, found) = self.find(key);
-        place.offset += usize::from(found && after);
-        if !self.is_empty() && place.offset == self.chunk(place.chunk).len() {
-            place = Place { chunk: place.chunk + 1, offset: 0 };
+        let (mut position, found) = self.find(key);
+        position.offset += usize::from(found && after);
+        if !self.is_empty() && position.offset == self.chunk(position.chunk).len() {
+            position = ChunkPosition { chunk: position.chunk + 1, offset: 0 };
         }
-        place
+        position
     }
 }
 
 impl<K: Ord, V> SortedMap<K, V> {
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (place, found) = self.find(&key);
+        let (position, found) = self.find(&key);
         if found {
-            return Some(std::mem::replace(&mut self.at_mut(place).1, value));
+            return Some(std::mem::replace(&mut self.at_mut(position).1, value));
         }
-        self.insert_at(place, (key, value));
+        self.insert_at(position, (key, value));
         None
     }
 
-    pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
-        let (place, found) = self.find(&key);
-        Entry { map: self, key, place, found }
+    pub fn entry(&mut self, key: K) -> MapEntry<'_, K, V> {
+        let (position, found) = self.find(&key);
+        MapEntry { map: self, key, position, found }
     }
 }
 
-/// The place of a key in a map, whether it has a value or not.
-pub struct Entry<'a, K, V> {
+/// An occupied or vacant entry of a map.
+pub struct MapEntry<'a, K, V> {
     map: &'a mut SortedMap<K, V>,
     key: K,
-    place: Place,
+    position: ChunkPosition,
     found: bool,
 }
 
-impl<'a, K, V> Entry<'a, K, V> {
+impl<'a, K, V> MapEntry<'a, K, V> {
     pub fn or_insert_with(self, make: impl FnOnce() -> V) -> &'a mut V {
-        if self.found { &mut self.map.at_mut(self.place).1 } else { self.map.insert_at(self.place, (self.key, make())) }
+        if self.found {
+            &mut self.map.at_mut(self.position).1
+        } else {
+            self.map.insert_at(self.position, (self.key, make()))
+        }
     }
 
     pub fn or_insert(self, value: V) -> &'a mut V {
@@ -329,7 +335,7 @@ impl<'a, K, V> Entry<'a, K, V> {
 
     pub fn and_modify(self, modify: impl FnOnce(&mut V)) -> Self {
         if self.found {
-            modify(&mut self.map.at_mut(self.place).1);
+            modify(&mut self.map.at_mut(self.position).1);
         }
         self
     }

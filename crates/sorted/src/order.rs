@@ -1,13 +1,12 @@
-//! Sorting that is compiled once.
+//! Sorting that avoids monomorphisation, to reduce compile time and code size.
 //!
-//! The standard library generates its whole algorithm again for each type and each comparison, about 10 kB of code.
-//! Here only the positions are sorted, by one instance of it. That is slower, so long or often sorted lists should use
-//! the standard methods.
+//! The standard sort generates about 10 kB of code for each element type and comparator. This module sorts indexes with
+//! a single instance of it instead. That is slower, so use the standard methods for long or frequently sorted lists.
 
 use std::cmp::Ordering;
 
-/// Sorts a slice, and keeps equal items in their order. The methods do what `sort`, `sort_by` and `sort_by_key` do.
-pub trait Order<T> {
+/// Stable sorting for slices, equivalent to `sort`, `sort_by` and `sort_by_key`.
+pub trait SliceOrder<T> {
     fn order_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 
     fn order(&mut self)
@@ -22,29 +21,29 @@ pub trait Order<T> {
     }
 }
 
-impl<T> Order<T> for [T] {
+impl<T> SliceOrder<T> for [T] {
     fn order_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
         let swaps = swaps(self.len(), &mut |one, other| compare(&self[one], &self[other]));
-        for (place, source) in swaps.into_iter().enumerate() {
-            self.swap(place, source);
+        for (position, source) in swaps.into_iter().enumerate() {
+            self.swap(position, source);
         }
     }
 }
 
-/// For each place in turn, the place with which it must be swapped to sort a list of this length.
+/// Computes the swaps that sort a list of this length: for each index in turn, the index to swap it with.
 fn swaps(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     if length < 2 {
         return Vec::new();
     }
     let mut sources: Vec<usize> = (0..length).collect();
     sources.sort_by(|one, other| compare(*one, *other));
-    for place in 0..length {
-        // An item that stood before this place has been swapped away, perhaps several times.
-        let mut source = sources[place];
-        while source < place {
+    for position in 0..length {
+        // An item that started before this index has already been swapped away, perhaps several times.
+        let mut source = sources[position];
+        while source < position {
             source = sources[source];
         }
-        sources[place] = source;
+        sources[position] = source;
     }
     sources
 }
@@ -53,7 +52,7 @@ fn swaps(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Ve
 mod tests {
     use proptest::prelude::*;
 
-    use super::Order;
+    use super::SliceOrder;
 
     proptest! {
         #[test]

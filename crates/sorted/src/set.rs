@@ -1,12 +1,12 @@
-//! The set: a map without values. Each method does what the method of `BTreeSet` with the same name does.
+//! `SortedSet`, whose methods behave like the `BTreeSet` methods of the same name.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::ops::RangeBounds;
 
-use crate::{IntoIter, Keys, SortedMap};
+use crate::{IntoIter, KeysIter, SortedMap};
 
-/// A set whose members are in their order.
+/// A set that keeps its members in ascending order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SortedSet<T>(SortedMap<T, ()>);
 
@@ -27,7 +27,7 @@ impl<T> SortedSet<T> {
         self.0.clear();
     }
 
-    pub fn iter(&self) -> Keys<'_, T, ()> {
+    pub fn iter(&self) -> KeysIter<'_, T, ()> {
         self.0.keys()
     }
 
@@ -65,11 +65,11 @@ impl<T> SortedSet<T> {
         self.0.remove(member).is_some()
     }
 
-    pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(&self, range: R) -> Keys<'_, T, ()>
+    pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(&self, range: R) -> KeysIter<'_, T, ()>
     where
         T: Borrow<Q>,
     {
-        Keys(self.0.range(range))
+        KeysIter(self.0.range(range))
     }
 }
 
@@ -146,14 +146,14 @@ impl<T> IntoIterator for SortedSet<T> {
 
 impl<'a, T> IntoIterator for &'a SortedSet<T> {
     type Item = &'a T;
-    type IntoIter = Keys<'a, T, ()>;
+    type IntoIter = KeysIter<'a, T, ()>;
 
-    fn into_iter(self) -> Keys<'a, T, ()> {
+    fn into_iter(self) -> KeysIter<'a, T, ()> {
         self.iter()
     }
 }
 
-/// The keys of a map, or the members of a set, that is used up.
+/// An owning iterator over the keys of a map or the members of a set.
 pub struct IntoKeys<K, V>(pub(crate) IntoIter<K, V>);
 
 impl<K, V> Iterator for IntoKeys<K, V> {

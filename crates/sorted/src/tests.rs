@@ -6,14 +6,14 @@ use std::ops::Bound;
 
 use proptest::prelude::*;
 
-use crate::map::CHUNK;
+use crate::map::CHUNK_SIZE;
 use crate::{SortedMap, SortedSet};
 
 const KEYS: u16 = 400;
 
 #[derive(Clone, Debug)]
-enum Step {
-    /// Inserts so many keys from this one on, which fills and splits chunks.
+enum MapOperation {
+    /// Inserts a run of consecutive keys (first key, count), which fills and splits chunks.
     Insert(u16, u16),
     Remove(u16, u16),
     Count(u16),
@@ -24,15 +24,15 @@ enum Step {
     ChangeAll,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = MapOperation> {
     prop_oneof![
-        4 => (0..KEYS, 1..80_u16).prop_map(|(first, count)| Step::Insert(first, count)),
-        2 => (0..KEYS, 1..80_u16).prop_map(|(first, count)| Step::Remove(first, count)),
-        4 => (0..KEYS).prop_map(Step::Count),
-        1 => (1..40_u16).prop_map(Step::PopFirst),
-        1 => (1..40_u16).prop_map(Step::PopLast),
-        1 => (2..20_u16).prop_map(Step::Thin),
-        1 => Just(Step::ChangeAll),
+        4 => (0..KEYS, 1..80_u16).prop_map(|(first, count)| MapOperation::Insert(first, count)),
+        2 => (0..KEYS, 1..80_u16).prop_map(|(first, count)| MapOperation::Remove(first, count)),
+        4 => (0..KEYS).prop_map(MapOperation::Count),
+        1 => (1..40_u16).prop_map(MapOperation::PopFirst),
+        1 => (1..40_u16).prop_map(MapOperation::PopLast),
+        1 => (2..20_u16).prop_map(MapOperation::Thin),
+        1 => Just(MapOperation::ChangeAll),
     ]
 }
 
@@ -40,26 +40,26 @@ fn bound() -> impl Strategy<Value = Bound<u16>> {
     prop_oneof![Just(Bound::Unbounded), (0..KEYS).prop_map(Bound::Included), (0..KEYS).prop_map(Bound::Excluded)]
 }
 
-fn apply(step: &Step, ours: &mut SortedMap<u16, u32>, model: &mut BTreeMap<u16, u32>) {
+fn apply(step: &MapOperation, ours: &mut SortedMap<u16, u32>, model: &mut BTreeMap<u16, u32>) {
     match *step {
-        Step::Insert(first, count) => {
+        MapOperation::Insert(first, count) => {
             (first..first + count)
                 .for_each(|key| assert_eq!(ours.insert(key, count.into()), model.insert(key, count.into())));
         }
-        Step::Remove(first, count) => {
+        MapOperation::Remove(first, count) => {
             (first..first + count).for_each(|key| assert_eq!(ours.remove(&key), model.remove(&key)));
         }
-        Step::Count(key) => {
+        MapOperation::Count(key) => {
             let counted = ours.entry(key).and_modify(|count| *count += 1).or_default();
             assert_eq!(counted, model.entry(key).and_modify(|count| *count += 1).or_default());
         }
-        Step::PopFirst(count) => (0..count).for_each(|_| assert_eq!(ours.pop_first(), model.pop_first())),
-        Step::PopLast(count) => (0..count).for_each(|_| assert_eq!(ours.pop_last(), model.pop_last())),
-        Step::Thin(every) => {
+        MapOperation::PopFirst(count) => (0..count).for_each(|_| assert_eq!(ours.pop_first(), model.pop_first())),
+        MapOperation::PopLast(count) => (0..count).for_each(|_| assert_eq!(ours.pop_last(), model.pop_last())),
+        MapOperation::Thin(every) => {
             ours.retain(|key, _| key % every == 0);
             model.retain(|key, _| key % every == 0);
         }
-        Step::ChangeAll => {
+        MapOperation::ChangeAll => {
             for (key, value) in ours.iter_mut() {
                 *value += u32::from(*key);
             }
@@ -86,7 +86,7 @@ proptest! {
             let within = || model.iter().filter(|(key, _)| std::ops::RangeBounds::contains(&(from, to), key));
             prop_assert!(ours.range((from, to)).eq(within()));
             prop_assert!(ours.range((from, to)).rev().eq(within().rev()));
-            prop_assert!(ours.is_empty() || ours.chunks.iter().all(|chunk| (1..=CHUNK).contains(&chunk.len())));
+            prop_assert!(ours.is_empty() || ours.chunks.iter().all(|chunk| (1..=CHUNK_SIZE).contains(&chunk.len())));
         }
         let rebuilt: SortedMap<u16, u32> = model.clone().into_iter().rev().collect();
         let hasher = RandomState::new();
@@ -111,8 +111,8 @@ proptest! {
 
 #[test]
 fn ascending_keys_fill_their_chunks_and_a_thinned_map_gives_chunks_back() {
-    let mut map: SortedMap<usize, ()> = (0..100 * CHUNK).map(|key| (key, ())).collect();
+    let mut map: SortedMap<usize, ()> = (0..100 * CHUNK_SIZE).map(|key| (key, ())).collect();
     assert_eq!(map.chunks.len(), 100);
-    map.retain(|key, ()| key % CHUNK == 0);
+    map.retain(|key, ()| key % CHUNK_SIZE == 0);
     assert_eq!(map.chunks.len(), 7, "100 entries, 16 in a chunk");
 }

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};

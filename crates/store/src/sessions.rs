@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use ring::digest::{SHA256, digest};
 
 use crate::DataDir;

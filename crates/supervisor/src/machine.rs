@@ -9,7 +9,7 @@ use mutirao_lab::home::{LabFile, LabHome};
 use mutirao_lab::profile::MAX_ADDRESSES;
 use mutirao_lab::renewal::current_profile;
 use mutirao_lab::roster::{MemberRole, parse_name};
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mutirao_client::ask::AskError;
 use mutirao_client::batches::{BatchSummary, MasterBatches};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{BatchName, BatchView, BatchesAnswer, Body, quote};

@@ -21,7 +21,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::credentials::Credentials;
 use mutirao_client::question::all_pages;
 use mutirao_os::wall_clock;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::non_voters::NonVoters;

@@ -2,7 +2,7 @@
 //! lists them first. Commands are identified by their path, such as `job ls`.
 
 use clap::{Arg, Command};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 const TABLE: &str = include_str!("common_options.txt");
 

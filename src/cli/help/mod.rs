@@ -10,7 +10,7 @@ use std::mem;
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 use mutirao_cli_support::ProgramName;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::node::options::RunArgs;
 use super::output::command_output::print;

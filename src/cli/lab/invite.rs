@@ -15,7 +15,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole, parse_name};
 use mutirao_lab::{LabResult, now, renewal};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_supervisor::machine::MachineConfig;
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};

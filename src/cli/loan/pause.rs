@@ -13,7 +13,7 @@ use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_os::{state_directory, wall_clock};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_store::pause::{PauseAck, PauseDir, PauseRequest};
 use mutirao_wire::text::one_line;
 use sysinfo::{Process, ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};

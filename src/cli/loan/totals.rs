@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mutirao_client::ask::{AskError, RequestChannel};
 use mutirao_client::question::{WithLines, question};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::Body;
 use mutirao_wire::credit::{CreditTotals, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;

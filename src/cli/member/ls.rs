@@ -11,7 +11,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, list_workers, question};
 use mutirao_dashboard::{ABSENT, LabPresence, LabRole};
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::credit::CreditTotals;
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
 use mutirao_wire::message_text::for_display;

@@ -12,7 +12,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{WithLines, all_pages, question};
 use mutirao_os::PROGRAM;
 use mutirao_proxy::discovery::instances;
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 
 /// How long repeats of a message are suppressed.
 const SUPPRESS_PERIOD: Duration = Duration::from_secs(60);

@@ -16,7 +16,7 @@ use mutirao_core::WorkerExitReason;
 use mutirao_os::PROGRAM;
 use mutirao_runtime::in_process::run_with_link;
 use mutirao_runtime::{Listener, NodeLaunch, RunError, Stop, Tls, TlsError};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_supervisor::lifetime::{self, NeverServed};

@@ -6,7 +6,7 @@ use mutirao_dashboard::{
     ABSENT, ClusterState, JobsOverview, LOST, MasterOverview, OperatorAlert, THROUGHPUT_STEP, WorkerOverview,
 };
 use mutirao_os::PROGRAM;
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -8,7 +8,7 @@ mod path;
 
 use std::ops::Range;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::quote;
 use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted, shell_word};
 pub use path::PathTemplate;

@@ -30,7 +30,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;

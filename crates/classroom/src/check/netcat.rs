@@ -3,7 +3,7 @@
 //!
 //! The command terminates on its own, and works with the OpenBSD, macOS, nmap and traditional versions of netcat.
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::dialect::kind;
 use crate::socket::{ChannelKind, LoggedChannel, TranscriptEvent, TranscriptStep};

@@ -5,7 +5,7 @@
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::thread::sleep;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::*;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, HELLO_FLAG, Part};
 use mutirao_wire::{
     Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts, JobStatus,

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mutirao_loans::whole::{MAX_NEEDS, Saturation, ServiceDemand};
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 

@@ -5,7 +5,7 @@
 //! the connection cancels it.
 
 use mutirao_farm::calls::{CallCandidate, CallKey, CallRoute};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{RequestFailure, RequestOutcome, RequestPolicy};
 use mutirao_wire::gossip::Profile;

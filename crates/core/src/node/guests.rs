@@ -2,7 +2,7 @@
 //! history.
 
 use mutirao_loans::slots::{LendingRule, SlotLoans};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::RunId;
 use mutirao_wire::guests::{GuestView, GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::time::Time;

@@ -6,7 +6,7 @@
 
 use mutirao_peers::gossip::GossipMember;
 use mutirao_peers::peer::GossipStatus;
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::{FULL_MESH_LIMIT, LinkId};
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};

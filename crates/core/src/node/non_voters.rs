@@ -2,7 +2,7 @@
 
 use mutirao_peers::peer::RegistryPeer;
 use mutirao_peers::registry::Registry;
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::masters::Participation;
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::non_voters::{MAX_NON_VOTERS, NonVoter, NonVoterCause, NonVoters};

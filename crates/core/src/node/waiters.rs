@@ -1,6 +1,6 @@
 //! Tracks the client requests that are waiting for a job to finish or become durable, and times them out.
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::paged_index::PagedIndex;
 use mutirao_state_machine::ring_set::RingSet;

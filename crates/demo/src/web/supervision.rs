@@ -14,7 +14,7 @@ use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_client::connection::Connection;
 use mutirao_runtime::Listener;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 //! The call to each node is a *part*, which has its own [`CallKey`] and is never retried. A peer's part also covers
 //! that peer's workers. A broadcast continues if its client disconnects, so that it is not left half done.
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use copy::{CopyState, SharedCopy};
 use mutirao_os::{FileStamp, shows_changes};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 pub use view::ReadyDataset;
 
 use crate::link::{ObjectPart, ObjectSink};

@@ -4,7 +4,7 @@
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::checkpoint::{INHERITED, rank_of};
 
 use super::index::StoreIndex;

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use serde::{Deserialize, Serialize};
 
 use super::{AccessScope, Folder, StoreDisk, StoreFileName};

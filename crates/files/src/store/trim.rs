@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::index::FileId;
 use super::{ObjectStore, StoreFileName};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mutirao_auth::nonce;
 use mutirao_os::{FileStamp, create_scratch_dir, nanoseconds_of, shows_changes};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::{PARAMS_FILE, STDIN_FILE};
 pub use outputs::RunOutputs;
 

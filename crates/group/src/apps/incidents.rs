@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppSync, InstanceReport};
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;

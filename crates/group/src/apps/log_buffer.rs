@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::apps::LogLine;
 use mutirao_wire::{AppName, literal};
 

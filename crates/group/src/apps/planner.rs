@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::apps::{AppRecord, InstanceState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{AppName, Command};

@@ -1,6 +1,6 @@
 //! The leader's view of the apps for users, which explains the state of each instance.
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{AppName, literal};

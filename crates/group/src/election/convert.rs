@@ -4,7 +4,7 @@
 //! property), and `raft` needs only its size and the content of voter changes. An entry's data is therefore a
 //! placeholder of about the right length.
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, Envelope, LedgerEntry,
     LedgerItem, NewMember, RaftId, SnapshotHead, VoterChange, VoterSets,

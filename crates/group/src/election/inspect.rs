@@ -1,6 +1,6 @@
 //! Read access to the state of an engine, and its invariants.
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::{LedgerEntry, RaftId};
 use raft::StateRole;
 

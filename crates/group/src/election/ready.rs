@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::GroupWrite;
 use mutirao_wire::{Elect, ElectKind, LedgerEntry, LedgerItem, RaftId, SnapshotHead};
 use raft::StateRole;

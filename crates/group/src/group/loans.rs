@@ -3,7 +3,7 @@
 //! Only members may request these entries. The leader chooses each orphan's new owner by the loads reported in
 //! heartbeats, so that a failed master's workers are spread across the group.
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::masters::RegistryView;

@@ -1,6 +1,6 @@
 //! A user-facing view of a lab's circles, built only from this master's local files.
 
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 
 use super::lab_state::LabState;
 use super::member_list::MembershipStatus;

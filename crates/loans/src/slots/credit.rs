@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::ServerId;
 use mutirao_wire::credit::{CreditTotals, MAX_TOTAL};
 use mutirao_wire::slots::LoanSide;

@@ -1,6 +1,6 @@
 //! Read-only views of the registry for client redirects, the consensus group, loans and users.
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_state_machine::masters::{MasterView, RegistryView};
 use mutirao_state_machine::{LinkId, masters};
 use mutirao_wire::time::Time;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::{Identity, JobNumber};
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::time::{Seconds, Time};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_core::{CoreInput, FileEvent, InputContent};
 use mutirao_files::{LARGE_BYTES, Object};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 

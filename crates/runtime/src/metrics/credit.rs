@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::credit::CreditTotals;
 
 use super::page::MetricValue::{Gauge, TotalSeconds};

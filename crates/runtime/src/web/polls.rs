@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_core::CoreInput;
 use mutirao_http::{PollResult, Response, ServerRegistration};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::blocking::{BlockingStream, http};
 use mutirao_wire::gossip::WebServer;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use mutirao_os::FileStamp;
 use mutirao_process::sandbox::SandboxSpec;
 use mutirao_process::tree::{ProcessTree, TreeExit, spawn_small_thread};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::checkpoint::UnsavedOutput;
 
 pub use self::validity::CheckpointValidity;

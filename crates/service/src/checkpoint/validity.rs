@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::Stream;
 use mutirao_wire::checkpoint::UnsavedOutput;
 

@@ -38,7 +38,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 use directory::{ManifestChanges, ManifestDirectory};
 use manifest::ProgramManifest;
 pub use manifest::manifest_help;
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 pub use python::PYTHON_MODULE;
 use runner::{ProgramRunner, RunnerCommand};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, fs};
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::{MAX_DIRS, SetupCache, SetupEntry, contents};
 

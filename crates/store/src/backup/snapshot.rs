@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crc32fast::Hasher;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::{BackupLabel, CHECKSUM, ChecksumReader, FORMAT, LABEL, checksum, invalid};
 use crate::DataDir;

@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use crate::state_dir::io_error;
 use crate::{Cipher, DataDir, StateError, disk};

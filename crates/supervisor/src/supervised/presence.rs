@@ -11,7 +11,7 @@ use mutirao_lab::profile::MemberProfile;
 use mutirao_lab::roster::{LabRoster, MemberRole};
 use mutirao_lab::{LabResult, now};
 use mutirao_runtime::in_process::NodeControls;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 /// Registers the handler with a master. Returns a function that records a contact with the member of a given id.
 pub(super) fn serve(home: LabHome, controls: &NodeControls) -> io::Result<impl Fn(&str, &MachineInfo) + Send + use<>> {

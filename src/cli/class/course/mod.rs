@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_store::default_base;
 use mutirao_wire::course::{Envelope, Party, Payload, TaskResult, TeamManifest};
 use mutirao_wire::text::printable;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use serde::Serialize;

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
 use mutirao_wire::slots::{

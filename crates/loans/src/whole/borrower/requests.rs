@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::text::counted;
 use mutirao_wire::time::{Backoff, Time};

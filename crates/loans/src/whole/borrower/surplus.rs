@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

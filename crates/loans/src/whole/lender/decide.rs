@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
 
 use super::fairness::{CompetingBorrower, fair_share};

@@ -1,7 +1,7 @@
 //! Recalls lent workers when this master becomes saturated, when it is another borrower's turn, or at an operator's
 //! request.
 
-use mutirao_sorted::{Order, SortedSet};
+use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::text::counted;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};

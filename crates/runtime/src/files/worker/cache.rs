@@ -12,7 +12,7 @@ use std::time::Duration;
 use mutirao_files::local::{LocalObjects, ObjectOrigin};
 use mutirao_files::store::{AccessScope, ObjectStore};
 use mutirao_files::{LARGE_BYTES, Object};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 
 use super::RunFiles;
 

@@ -10,7 +10,7 @@ use mutirao_files::link::{ObjectSink, TransferPeer};
 use mutirao_files::{Object, TreePath, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_service::setup::{JobCondaEnv, SetupJobFiles};
-use mutirao_sorted::Order;
+use mutirao_sorted::SliceOrder;
 use mutirao_wire::conda;
 use mutirao_wire::setup::SetupSpec;
 

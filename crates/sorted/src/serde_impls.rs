@@ -1,4 +1,4 @@
-//! Writes and reads a map with serde, as a `BTreeMap` is written and read. Of two equal keys, the last one counts.
+//! Serde support for `SortedMap`, in the same format as `BTreeMap`. If a key is repeated, the last value wins.
 
 use std::fmt;
 use std::marker::PhantomData;
