@@ -118,7 +118,7 @@ fn must_run_locally(line: &str, projects: &[PathBuf]) -> bool {
     };
     let words = shell::words([line]);
     // A sub-make needs the jobserver, and would hold a slot while its own lines wait for one.
-    ["make", "gmake", "sudo"].iter().any(|program| shell::names_program(line, program))
+    ["make", "gmake", "sudo"].iter().any(|program| shell::mentions_program(line, program))
         || words.iter().any(is_unshared)
         || shell::may_use_variable(&words, "TMPDIR")
         || line.len() > mutirao_wire::MAX_JSON_BYTES / 2

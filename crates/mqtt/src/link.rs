@@ -194,7 +194,7 @@ impl BrokerLink {
                     if started_at.elapsed() > 2 * RECONNECT_BACKOFF.longest { 0 } else { failures.saturating_add(1) };
                 // Back off slowly once connected: the outbox needs several connections to find the messages that make a
                 // broker disconnect.
-                thread::sleep(RECONNECT_BACKOFF.pause(if self.connection.is_up { failures / 8 } else { failures }));
+                thread::sleep(RECONNECT_BACKOFF.delay(if self.connection.is_up { failures / 8 } else { failures }));
             }
         }
     }

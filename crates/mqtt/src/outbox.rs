@@ -201,7 +201,7 @@ impl MqttOutbox {
         while self
             .unconfirmed
             .front()
-            .is_some_and(|sent| sent.at + CONFIRM_TIMEOUT.pause(self.late_confirmations) <= until)
+            .is_some_and(|sent| sent.at + CONFIRM_TIMEOUT.delay(self.late_confirmations) <= until)
             && let Some(SentPublication { packet, item, .. }) = self.unconfirmed.pop_front()
         {
             self.abandoned.push(packet);
@@ -315,7 +315,7 @@ impl MqttOutbox {
 
     /// Whether the oldest unconfirmed message has used up half of its timeout.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        self.unconfirmed.front().is_some_and(|sent| sent.at + CONFIRM_TIMEOUT.pause(self.late_confirmations) / 2 <= now)
+        self.unconfirmed.front().is_some_and(|sent| sent.at + CONFIRM_TIMEOUT.delay(self.late_confirmations) / 2 <= now)
     }
 
     /// Whether the first `count` messages that were queued have all left the queue.

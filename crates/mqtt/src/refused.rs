@@ -111,7 +111,7 @@ impl RefusedMessages {
     }
 
     fn retry_delay(&self, earlier: u32) -> Duration {
-        if self.causes_disconnect { DISCONNECT_BACKOFF } else { RETRY_BACKOFF }.pause(earlier)
+        if self.causes_disconnect { DISCONNECT_BACKOFF } else { RETRY_BACKOFF }.delay(earlier)
     }
 
     /// Whether this retained topic is already held. It is sent with its latest payload, so one entry is enough.

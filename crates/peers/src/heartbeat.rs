@@ -338,7 +338,7 @@ impl HeartbeatSender {
     fn back_off(&mut self, now: Time, rng: &mut Rng) {
         let limit = self.interval.clamp(MAX_BACKOFF_RANGE.0, MAX_BACKOFF_RANGE.1);
         let limit = if self.unanswered_links > MAX_UNANSWERED { limit.max(UNANSWERED_BACKOFF) } else { limit };
-        let delay = Backoff::new(FIRST_BACKOFF, limit).pause(self.failures);
+        let delay = Backoff::new(FIRST_BACKOFF, limit).delay(self.failures);
         self.failures = self.failures.saturating_add(1);
         self.channel = HeartbeatLink::Idle { due: now + rng.jittered(delay) };
         debug_assert!(micros(self.deadline().since(now)) > 0, "an attempt that failed is never repeated at once");

@@ -1,16 +1,16 @@
-//! What lies below the messages: time and durations, text as people save it, shell text, the splitting of bytes into
-//! lines, and the limits of the protocol.
+//! Building blocks below the protocol messages: time and durations, text decoding, shell text analysis, line framing,
+//! and the protocol limits.
 //!
-//! Something belongs here if it needs no message. It knows no socket, clock, thread or source of randomness. Other
-//! crates reach it through `wire`.
+//! Code belongs here if it does not depend on any message type. This crate uses no sockets, clocks, threads or
+//! randomness. Other crates reach it through `wire`.
 
-mod documents;
+mod json_hints;
+mod json_stream;
 pub mod limits;
 pub mod line;
-mod mistake;
 pub mod shell;
 pub mod text;
 pub mod time;
 
-pub use documents::Documents;
-pub use mistake::json_mistake;
+pub use json_hints::json_mistake;
+pub use json_stream::JsonStream;

@@ -1,9 +1,9 @@
-//! All analysis of shell text: it splits, quotes and searches command lines.
+//! Splits, quotes and searches shell command lines.
 //!
-//! The functions take the arguments of a command or a line, accept any text, and never fail. [`Reader`] follows quotes,
-//! comments and here-documents as a shell does. The functions that split and search are heuristics: they also look into
-//! quoted text, which may be code for another program, and expand nothing. Their answers decide where jobs run and which
-//! files they get, so a change can alter the identities of stored jobs.
+//! The functions take the arguments of a command or a line, accept any text, and never fail. [`ShellLexer`] follows
+//! quotes, comments and here-documents as a shell does. The functions that split and search are heuristics: they also
+//! look into quoted text, which may be code for another program, and expand nothing. Their answers decide where jobs
+//! run and which files they get, so a change can alter the identities of stored jobs.
 
 mod bashisms;
 mod expansion;
@@ -17,14 +17,14 @@ pub use bashisms::bashisms;
 pub use expansion::{expanded, is_simple, unexpanded_words};
 pub use quoting::{quoted, quoted_line, readable_line, shell_word};
 pub use search::{
-    appended_paths, created_directories, may_use_variable, names_file, names_program, names_variable,
+    appended_paths, created_directories, may_use_variable, mentions_file, mentions_program, mentions_variable,
     runs_python_on_path, words_after,
 };
 pub use split::{between_quotes, possible_paths, words};
-pub use syntax::{Document, Reader, Within, is_in_name};
-pub use variables::{Use, ignores_directory, selects_software, used_variables};
+pub use syntax::{HereDoc, ShellLexer, SyntaxContext, is_name_char};
+pub use variables::{VariableUse, ignores_directory, selects_software, used_variables};
 
-/// The shell that reads the lines on the workers.
+/// The shell that runs command lines on the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shell {
     Sh,
@@ -36,12 +36,12 @@ pub enum Shell {
 impl Shell {
     const ALL: [Shell; 3] = [Shell::Sh, Shell::Bash, Shell::Cmd];
 
-    /// The shell that `--shell` names.
+    /// Parses the value of `--shell`.
     pub fn parse(name: &str) -> Result<Shell, &'static str> {
         Shell::ALL.into_iter().find(|shell| shell.words()[0] == name).ok_or("expected sh, bash or cmd")
     }
 
-    /// The program and the arguments that come before a line.
+    /// The program and arguments that precede the command line, such as `sh -c`.
     pub fn words(self) -> &'static [&'static str] {
         match self {
             Shell::Sh => &["sh", "-c"],
@@ -50,12 +50,13 @@ impl Shell {
         }
     }
 
-    /// The shell that a command starts with its [`words`](Shell::words), and the remaining arguments, the line first.
-    pub fn of_command<'a, 'w>(command: &'a [&'w str]) -> Option<(Shell, &'a [&'w str])> {
+    /// Recognises a command that begins with a shell's [`words`](Shell::words). Returns the shell and the remaining
+    /// arguments, starting with the command line.
+    pub fn from_command<'a, 'w>(command: &'a [&'w str]) -> Option<(Shell, &'a [&'w str])> {
         Shell::ALL.into_iter().find_map(|shell| Some((shell, command.strip_prefix(shell.words())?)))
     }
 
-    /// Takes the meaning from the next character, in the shell and before a placeholder.
+    /// The escape character, both for the shell itself and before a placeholder.
     pub fn escape(self) -> char {
         if self == Shell::Cmd { '^' } else { '\\' }
     }
@@ -69,10 +70,10 @@ mod tests {
     fn a_shell_is_recognised_by_exactly_its_words() {
         for shell in Shell::ALL {
             let command = [shell.words(), &["a | b", "name"]].concat();
-            assert_eq!(Shell::of_command(&command), Some((shell, &["a | b", "name"][..])));
+            assert_eq!(Shell::from_command(&command), Some((shell, &["a | b", "name"][..])));
         }
         for command in [&["sh", "script"][..], &["bash", "-ec", "a"], &["cmd", "/C", "a"], &[]] {
-            assert_eq!(Shell::of_command(command), None);
+            assert_eq!(Shell::from_command(command), None);
         }
     }
 }

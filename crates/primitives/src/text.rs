@@ -1,60 +1,60 @@
-//! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte
-//! order mark), and what peers say.
+//! Decodes and sanitises external text: files saved by editors, spreadsheets and shells (UTF-8 or UTF-16, with or
+//! without a byte order mark), and strings from peers.
 
 mod decoder;
 
 use std::io::Read;
 use std::str::Utf8Error;
 
-pub use decoder::{Decoder, Line, Lines};
+pub use decoder::{TextDecoder, TextLine, TextLines};
 
 /// Converts to UTF-8 without a byte order mark. Bytes that are neither UTF-8 nor UTF-16 are returned unchanged.
 pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     let mut decoded = Vec::new();
-    if Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
+    if TextDecoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
 }
 
-/// Decodes a text file. CR ends the lines of one that has no LF, and a Ctrl-Z at its end is left out. The error names
-/// the cause and how to fix the file.
+/// Decodes a text file. In a file without LF, CR ends the lines. A trailing Ctrl-Z is dropped. An error gives the cause
+/// and how to fix the file.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let mut text = decode_exactly(bytes)?;
     text.truncate(text.trim_end_matches('\x1a').len());
     Ok(if text.contains('\n') { text } else { text.replace('\r', "\n") })
 }
 
-/// Like [`decode`], but keeps every character, as a password needs it.
+/// Like [`decode`], but preserves every character, as passwords require.
 pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, String> {
     let mut decoded = Vec::with_capacity(bytes.len());
-    Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
+    TextDecoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
     String::from_utf8(decoded).map_err(|error| {
         let good = error.utf8_error().valid_up_to();
-        let what = not_utf8(error.utf8_error());
+        let reason = not_utf8(error.utf8_error());
         let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line}: {what}")
+        format!("line {line}: {reason}")
     })
 }
 
-/// Explains bytes that are not UTF-8.
+/// Returns the error message for invalid UTF-8.
 pub fn not_utf8(error: Utf8Error) -> String {
-    let place = error.valid_up_to() + 1;
-    format!("not UTF-8 at byte {place}, perhaps Latin-1 or Windows-1252; save the file as UTF-8")
+    let position = error.valid_up_to() + 1;
+    format!("not UTF-8 at byte {position}, perhaps Latin-1 or Windows-1252; save the file as UTF-8")
 }
 
-/// Explains a parse error at byte `fault` if a word processor has put a typographic quote there.
-pub fn typographic_quote(text: &str, fault: usize) -> Option<String> {
-    let quote = text.get(fault..)?.trim_start().chars().next()?;
-    let is_one = matches!(quote, '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '«' | '»' | '″');
-    is_one.then(|| format!("the typographic quote {quote} where the plain quote \" is expected"))
+/// Returns a hint if the parse error at byte `offset` was caused by a typographic quote.
+pub fn typographic_quote(text: &str, offset: usize) -> Option<String> {
+    let quote = text.get(offset..)?.trim_start().chars().next()?;
+    let is_typographic = matches!(quote, '“' | '”' | '„' | '‟' | '‘' | '’' | '‚' | '«' | '»' | '″');
+    is_typographic.then(|| format!("the typographic quote {quote} where the plain quote \" is expected"))
 }
 
 /// Escapes control characters except newlines, so that text from a peer cannot control the terminal.
 pub fn printable(text: &str) -> String {
-    let steers = |c: char| c.is_control() && c != '\n';
-    if !text.contains(steers) {
+    let needs_escape = |c: char| c.is_control() && c != '\n';
+    if !text.contains(needs_escape) {
         return text.to_owned();
     }
     text.chars().fold(String::with_capacity(text.len()), |mut out, c| {
-        if steers(c) {
+        if needs_escape(c) {
             out += &format!("\\u{:04x}", u32::from(c));
         } else {
             out.push(c);
@@ -63,12 +63,12 @@ pub fn printable(text: &str) -> String {
     })
 }
 
-/// `text` on one line, without characters that control the terminal.
+/// Replaces newlines with spaces, and escapes other control characters.
 pub fn one_line(text: &str) -> String {
     printable(text).replace('\n', " ")
 }
 
-/// A size for people: `640 B`, `12.5 KiB`, `1.0 GiB`.
+/// Formats a size for display: `640 B`, `12.5 KiB`, `1.0 GiB`.
 pub fn bytes_text(bytes: u64) -> String {
     let mut amount = bytes as f64;
     let mut unit = "B";
@@ -82,7 +82,7 @@ pub fn bytes_text(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }
 }
 
-/// A number with a noun whose plural ends in `s`, such as `1 job` or `2 jobs`.
+/// Formats a count with a regularly pluralised noun: `1 job`, `2 jobs`.
 pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
@@ -127,12 +127,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_a_peer_says_steers_the_terminal() {
+    fn text_from_a_peer_cannot_control_the_terminal() {
         assert_eq!(printable("a\x1b[2J\u{9b}2Jé\n"), "a\\u001b[2J\\u009b2Jé\n");
     }
 
     #[test]
-    fn what_cannot_be_read_is_never_replaced() {
+    fn undecodable_bytes_are_never_replaced() {
         let error = decode(b"a = 1\nname = 'S\xe3o'\n".to_vec()).unwrap_err();
         assert!(error.starts_with("line 2: not UTF-8") && error.contains("save the file as UTF-8"), "{error}");
         let half_emoji = [0xff, 0xfe, 0x3c, 0xd8, b'a', 0];

@@ -6,14 +6,14 @@
 //! the wire. Only durations do.
 
 mod backoff;
-mod words;
+mod duration_text;
 
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 pub use backoff::Backoff;
-pub use words::{age_text, exact_text, parse_duration, scaled, split_unit, spoken};
+pub use duration_text::{age_text, exact_duration_text, human_duration, parse_duration, scale_decimal, split_unit};
 
 /// A point in time: whole microseconds since an arbitrary epoch of this process' clock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -22,7 +22,7 @@ pub struct Time(u64);
 impl Time {
     /// The epoch itself. Simulations start here.
     pub const ZERO: Time = Time(0);
-    /// Later than any event. As a deadline it means "none".
+    /// A time later than any event. As a deadline, it means "never".
     pub const FAR: Time = Time(u64::MAX);
 
     /// The point `us` microseconds after the epoch.
@@ -46,7 +46,7 @@ pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Shows a duration in seconds with one decimal, such as `7.2`. Rounds down.
+/// Displays a duration in seconds, rounded down to one decimal, such as `7.2`.
 pub struct Seconds(pub Duration);
 
 impl fmt::Display for Seconds {

@@ -83,7 +83,7 @@ impl BackendHealth {
                 cause.clone_into(&mut self.reason);
                 self.failures += 1;
                 if let Some(repeats) = self.failures.checked_sub(FAILURES_TO_EJECT) {
-                    self.ramp_up_at = Some(now + EJECTION_BACKOFF.pause(repeats));
+                    self.ramp_up_at = Some(now + EJECTION_BACKOFF.delay(repeats));
                     self.was_ejected = true;
                     self.ejections += 1;
                 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mutirao_process::tree::ProcessTree;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::time::spoken;
+use mutirao_wire::time::human_duration;
 use mutirao_wire::{AttemptProgress, Call, Json, MAX_JOB_TIME, MAX_OUTPUT_BYTES, Stream, Watch};
 use serde_json::Value;
 
@@ -533,7 +533,7 @@ impl ActiveRun {
     pub(super) fn stop_failure(&self, why: RunStopReason) -> Failure {
         Failure::broken(match why {
             RunStopReason::TimedOut => {
-                let limit = spoken(self.service_limit.unwrap_or(self.run.timeout + self.raised().extra_time));
+                let limit = human_duration(self.service_limit.unwrap_or(self.run.timeout + self.raised().extra_time));
                 let is_job_limit = self.service_limit.is_none() && self.run.attempt.is_some();
                 let option = if is_job_limit { " (--job-timeout)" } else { "" };
                 format!("no result within {limit}{option}; stopped")

@@ -17,7 +17,7 @@ use mutirao_wire::JobOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::checkpoint::max_stop_time;
 use mutirao_wire::files::FileInstructions;
-use mutirao_wire::time::{Time, spoken};
+use mutirao_wire::time::{Time, human_duration};
 use mutirao_wire::time_left::{TimeLeft, time_for_jobs};
 
 use super::WorkerNotice;
@@ -232,7 +232,7 @@ impl WorkerMachine {
             return;
         }
         if state.close_reason.is_none() && now < state.hands_back_at(None) {
-            let why = format!("it was idle for {}", spoken(state.limits.when_idle.unwrap_or_default()));
+            let why = format!("it was idle for {}", human_duration(state.limits.when_idle.unwrap_or_default()));
             return self.stop_accepting(&why, now);
         }
         state.is_stopping = true;

@@ -124,7 +124,7 @@ impl MasterSession {
     /// each link without an answer, so that a slow master is not flooded with connections, up to
     /// [`super::session::ANSWER_TIMEOUT`].
     pub(super) fn answer_timeout(&self) -> Duration {
-        Backoff::new(self.base_timeout(), super::session::ANSWER_TIMEOUT).pause(self.unanswered)
+        Backoff::new(self.base_timeout(), super::session::ANSWER_TIMEOUT).delay(self.unanswered)
     }
 
     /// The answer timeout without backoff, derived from the round-trip time.

@@ -19,7 +19,7 @@ const MAX_FAILOVER: usize = 16;
 /// The backoff after `failures` + 1 consecutive failures. It starts at `first` and doubles up to 30 s. Jitter shortens
 /// it by up to 10%, so that a master's workers do not all reconnect at once.
 pub(super) fn backoff(first: Duration, failures: u32, rng: &mut Rng) -> Duration {
-    rng.jittered(Backoff::new(first, MAX_BACKOFF).pause(failures))
+    rng.jittered(Backoff::new(first, MAX_BACKOFF).delay(failures))
 }
 
 /// The next step in a round through the list of masters.

@@ -45,7 +45,7 @@ impl WorkerMachine {
             return;
         }
         let is_stable = |since: &Option<Time>| {
-            since.is_some_and(|at| at + FAILOVER_DELAY.pause(self.minority_failover.moves) <= now)
+            since.is_some_and(|at| at + FAILOVER_DELAY.delay(self.minority_failover.moves) <= now)
         };
         let candidates: Vec<_> =
             self.minority_failover.others.iter().filter(|(_, since)| is_stable(since) && is_urgent).collect();

@@ -544,7 +544,7 @@ impl WorkerMachine {
         let due = match session.drops {
             0 if !refused => now,
             drops if is_native_owner => {
-                let delay = Backoff::new(RECONNECT_BACKOFF, CONNECT_TIMEOUT).pause(drops.saturating_sub(1));
+                let delay = Backoff::new(RECONNECT_BACKOFF, CONNECT_TIMEOUT).delay(drops.saturating_sub(1));
                 (since + delay).max(now + self.rng.jittered(RECONNECT_BACKOFF))
             }
             drops => now + backoff(FIRST_ROUND_DELAY, drops.saturating_sub(1), &mut self.rng),

@@ -10,7 +10,7 @@ use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::{DurationArg, parse_count};
 use mutirao_os::PROGRAM;
-use mutirao_wire::text::Decoder;
+use mutirao_wire::text::TextDecoder;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};
 
@@ -166,7 +166,7 @@ fn issue(args: TokenArgs) -> TokenCommandResult {
 fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> TokenCommandResult {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
-            let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
+            let text = io::read_to_string(TextDecoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
             Some(AnyClaims::inspect(&Token::new(text))?)
         }
         Some(path) => {

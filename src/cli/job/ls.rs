@@ -326,7 +326,7 @@ pub(crate) fn command_text(job: &JobRecord) -> String {
     let Some(params) = &job.params else { return String::new() };
     let spec = if runs_command(&job.view) { CommandSpec::parse(params) } else { CommandSpec::default() };
     let words = Vec::from_iter(spec.command.iter().map(String::as_str));
-    match Shell::of_command(&words) {
+    match Shell::from_command(&words) {
         _ if words.is_empty() => spec.line.unwrap_or_else(|| params.to_string()),
         Some((_, &[line])) => line.to_owned(),
         _ => quoted_line(&words),

@@ -19,7 +19,7 @@ use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::{StableText, format_stable};
-use mutirao_wire::time::exact_text;
+use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{
     After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
     QueueName, RecordsQuery, ServiceName, Submit, literal,
@@ -315,7 +315,7 @@ pub(crate) fn note_time_limit(master: &mut dyn RequestChannel, job: &JobId) {
     let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
     let limit = match record_of(master, job, short).and_then(|record| record.timeout) {
         Some(limit) if limit >= MAX_JOB_TIME => return,
-        Some(limit) => exact_text(limit.as_millis() as u64),
+        Some(limit) => exact_duration_text(limit.as_millis() as u64),
         None => "the master's default, normally 10 min".to_owned(),
     };
     eprintln!("note: the time limit of a command is {limit}; --job-timeout sets another, or none");

@@ -31,7 +31,7 @@ use mutirao_client::waiting::check_no_worker;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::text::{Decoder, printable};
+use mutirao_wire::text::{TextDecoder, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName, batch, checkpoint};
 use tempfile::SpooledTempFile;
@@ -189,7 +189,7 @@ impl<'a> JobFile<'a> {
         } else {
             Box::new(File::open(path).map_err(read_error)?)
         };
-        let mut text = SpoolingReader::new(Decoder::new(source));
+        let mut text = SpoolingReader::new(TextDecoder::new(source));
         let mut reader = JobFileReader::new(&mut text);
         let mut stats = JobFileStats::default();
         let saved = &args.files.saved(&args.job);

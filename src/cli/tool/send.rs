@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use clap::Args;
 use mutirao_cli_support::credentials;
 use mutirao_client::connection::{Connection, ConnectionError};
-use mutirao_wire::text::{Decoder, printable};
+use mutirao_wire::text::{TextDecoder, printable};
 use serde_json::Value;
 
 use crate::cli::exit;
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &SendArgs) -> u8 {
     let client = Connection::new(to.first_reachable(), to.timeout.0).with_credentials(credentials::current());
     let mut session = SendSession { client, style, out: &mut out };
     let outcome = if lines.is_empty() {
-        session.lines(BufReader::new(Decoder::new(io::stdin())).lines(), args.follow)
+        session.lines(BufReader::new(TextDecoder::new(io::stdin())).lines(), args.follow)
     } else {
         session.lines(lines.iter().map(|line| Ok(line.clone())), args.follow)
     };

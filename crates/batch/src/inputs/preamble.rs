@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mutirao_wire::text::Line;
+use mutirao_wire::text::TextLine;
 
 use super::rows::SEPARATORS;
 
@@ -11,7 +11,10 @@ const MAX_LINES: usize = 200;
 
 /// Reads up to the header, and returns what it has read without the preamble. If no row is clearly the header, nothing
 /// is dropped.
-pub(super) fn skip(lines: &mut impl Iterator<Item = io::Result<Line>>, columns: &[String]) -> io::Result<Vec<Line>> {
+pub(super) fn skip(
+    lines: &mut impl Iterator<Item = io::Result<TextLine>>,
+    columns: &[String],
+) -> io::Result<Vec<TextLine>> {
     let mut read = Vec::new();
     let mut widest = 0;
     for line in lines.take(if columns.is_empty() { 0 } else { MAX_LINES }) {
@@ -26,7 +29,7 @@ pub(super) fn skip(lines: &mut impl Iterator<Item = io::Result<Line>>, columns: 
         // Accept a header only if all earlier rows are narrower. An equally wide row may be data, which must not be
         // dropped.
         if columns.iter().all(has_column) && fields.len() > widest {
-            read.retain(|above: &Line| above.bytes.starts_with(b"sep=") || above.bytes.starts_with(b"\"sep="));
+            read.retain(|above: &TextLine| above.bytes.starts_with(b"sep=") || above.bytes.starts_with(b"\"sep="));
             read.push(line);
             break;
         }

@@ -6,7 +6,7 @@ use std::iter;
 use std::path::Path;
 
 use mutirao_wire::MAX_JSON_BYTES;
-use mutirao_wire::text::{Decoder, Lines};
+use mutirao_wire::text::{TextDecoder, TextLines};
 
 use super::{LazyItems, check_encoding, warn};
 
@@ -26,7 +26,7 @@ pub(super) fn open(path: &Path, null: bool) -> Result<LazyItems<Vec<u8>>, String
 /// The decoded lines, without their line breaks.
 pub(super) fn lines(source: impl Read) -> impl Iterator<Item = Result<Vec<u8>, String>> {
     let mut has_warned = false;
-    Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
+    TextLines::new(TextDecoder::for_file_names(source), MAX_JSON_BYTES).map(move |line| {
         let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
         if line.bytes.contains(&0) {
             return Err("the input has a NUL byte; add -0 if NUL bytes separate the inputs".to_owned());

@@ -6,7 +6,7 @@
 use std::io::Read;
 use std::vec;
 
-use mutirao_wire::text::{Decoder, Line, Lines};
+use mutirao_wire::text::{TextDecoder, TextLine, TextLines};
 use mutirao_wire::{MAX_JSON_BYTES, quote};
 
 use super::{InputValues, check_encoding, is_decimal_comma, preamble};
@@ -18,8 +18,8 @@ pub(super) const SEPARATORS: [u8; 4] = *b"|,;\t";
 #[derive(Debug)]
 pub(super) struct CsvRows<R> {
     /// The lines that were read in search of the header.
-    lookahead: vec::IntoIter<Line>,
-    lines: Lines<R>,
+    lookahead: vec::IntoIter<TextLine>,
+    lines: TextLines<R>,
     /// The field separator. `None` for a single column, in which a decimal comma needs no quotes.
     separator: Option<u8>,
     /// Whether the first row has blanks around its separators, as in a table that was typed by hand.
@@ -38,7 +38,7 @@ impl<R: Read> CsvRows<R> {
     /// Reads the header. An unnamed column is named by its number, or like `column1` if that is taken. `columns` lists
     /// those that the command uses, which helps to distinguish the header from a title.
     pub(super) fn new(source: R, columns: &[String]) -> Result<CsvRows<R>, String> {
-        let mut lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
+        let mut lines = TextLines::new(TextDecoder::new(source), MAX_JSON_BYTES);
         let lookahead = preamble::skip(&mut lines, columns).map_err(|error| error.to_string())?.into_iter();
         let mut rows = CsvRows {
             lookahead,
@@ -74,7 +74,7 @@ impl<R: Read> CsvRows<R> {
         Err("the table is empty; expected the names of the columns in its first row".to_owned())
     }
 
-    fn next_line(&mut self) -> Result<Option<Line>, String> {
+    fn next_line(&mut self) -> Result<Option<TextLine>, String> {
         self.lookahead.next().map(Ok).or_else(|| self.lines.next()).transpose().map_err(|error| error.to_string())
     }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use mutirao_sorted::{SliceOrder, SortedMap};
 use mutirao_wire::quote;
-use mutirao_wire::shell::{Document, Reader, Shell, Within, bashisms, is_in_name, quoted, shell_word};
+use mutirao_wire::shell::{HereDoc, Shell, ShellLexer, SyntaxContext, bashisms, is_name_char, quoted, shell_word};
 pub use path::PathTemplate;
 
 /// The modifiers that may follow a value's name. They select the whole value, the value without its extension, without
@@ -61,7 +61,7 @@ fn selected(index: Option<isize>, count: usize) -> Range<usize> {
 #[derive(Debug)]
 struct Substitution {
     placeholder: Placeholder,
-    within: Within,
+    within: SyntaxContext,
     /// The text up to the next placeholder.
     after: String,
 }
@@ -69,7 +69,7 @@ struct Substitution {
 /// A replacement for a range of bytes in the command.
 enum TemplateEdit {
     Text(String),
-    Substitution(Placeholder, Within),
+    Substitution(Placeholder, SyntaxContext),
 }
 
 /// A command with its placeholders.
@@ -98,10 +98,10 @@ impl CommandTemplate {
         let escape = shell.escape();
         let mut warnings = Vec::new();
         let mut edits = Vec::new();
-        let mut reader = Reader::new(command, shell);
-        while let Some((before, rest)) = reader.look() {
+        let mut reader = ShellLexer::new(command, shell);
+        while let Some((before, rest)) = reader.peek() {
             let at = before.len();
-            let within = reader.within();
+            let within = reader.context();
             if let Some(name) = braced(before, rest) {
                 let has_backslash = (at - before.trim_end_matches(escape).len()) % 2 == 1;
                 match placeholder(name, origin, names) {
@@ -134,7 +134,7 @@ impl CommandTemplate {
                 None => end..command.len(),
             };
             edits.push((range.start..range.start, TemplateEdit::Text(" ".to_owned())));
-            edits.push((range, TemplateEdit::Substitution(Placeholder::Part(0, None), reader.within())));
+            edits.push((range, TemplateEdit::Substitution(Placeholder::Part(0, None), reader.context())));
         }
         let may_evaluate = shell == Shell::Bash && EVALUATING.iter().any(|text| command.contains(text));
         let mut template = CommandTemplate {
@@ -201,7 +201,8 @@ impl CommandTemplate {
             is_for_shell |= SECOND_SHELLS.iter().any(|shell| before.contains(shell));
             let Placeholder::Part(part, index) = substitution.placeholder else { continue };
             // The quotes of `sh -c '...' _ "{}"` and `sh -c "cat '{}'"` already keep the value whole.
-            let is_code = is_for_shell && substitution.within == Within::Double && !before.ends_with(['"', '\'']);
+            let is_code =
+                is_for_shell && substitution.within == SyntaxContext::DoubleQuotes && !before.ends_with(['"', '\'']);
             for value in &values[selected(index, values.len())] {
                 let name = value.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
                 if PARTS[part].ends_with('.') && name.len() > 1 && memchr::memrchr(b'.', name) == Some(0) {
@@ -240,7 +241,7 @@ impl CommandTemplate {
                 line += if nth > 0 { " " } else { "" };
                 let word = quoted(value);
                 let is_plain = word.as_bytes() == value;
-                if !is_plain && substitution.within == Within::Arithmetic {
+                if !is_plain && substitution.within == SyntaxContext::Arithmetic {
                     return Err(format!("`{}` is no number, but stands in $(( ))", quote(&word, 40)));
                 }
                 if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
@@ -252,11 +253,11 @@ impl CommandTemplate {
                 }
                 // A plain word would become a part of the name in `$NAME{}`, and a file descriptor in `{}>out`.
                 let would_join =
-                    line.trim_end_matches(is_in_name).ends_with('$') || substitution.after.starts_with(['<', '>']);
+                    line.trim_end_matches(is_name_char).ends_with('$') || substitution.after.starts_with(['<', '>']);
                 // In a here-document, a plain word could be mistaken for the delimiter.
                 if (is_plain || self.is_inline)
                     && !would_join
-                    && !matches!(substitution.within, Within::Document | Within::LiteralDocument)
+                    && !matches!(substitution.within, SyntaxContext::HereDoc | SyntaxContext::LiteralHereDoc)
                 {
                     line += &word;
                     continue;
@@ -264,11 +265,14 @@ impl CommandTemplate {
                 let index = (first + nth) * PARTS.len() + part;
                 assignments.insert(index, format!("_in{index}={word}; "));
                 line += &match substitution.within {
-                    Within::Double | Within::Arithmetic | Within::Document | Within::LiteralDocument => {
+                    SyntaxContext::DoubleQuotes
+                    | SyntaxContext::Arithmetic
+                    | SyntaxContext::HereDoc
+                    | SyntaxContext::LiteralHereDoc => {
                         format!("${{_in{index}}}")
                     }
-                    Within::Escapes => format!("'\"$_in{index}\"$'"),
-                    Within::Single => format!("'\"$_in{index}\"'"),
+                    SyntaxContext::AnsiCQuotes => format!("'\"$_in{index}\"$'"),
+                    SyntaxContext::SingleQuotes => format!("'\"$_in{index}\"'"),
                     _ => format!("\"$_in{index}\""),
                 };
             }
@@ -294,8 +298,8 @@ impl CommandText<'_> {
 
 /// Unquotes the delimiter of a here-document that has placeholders, so that variables expand, and escapes its text
 /// instead.
-fn allow_variables(command: &str, document: &Document, edits: &mut Vec<(Range<usize>, TemplateEdit)>) {
-    let Document { opening, body, closing, .. } = document;
+fn allow_variables(command: &str, document: &HereDoc, edits: &mut Vec<(Range<usize>, TemplateEdit)>) {
+    let HereDoc { opening, body, closing, .. } = document;
     if !edits.iter().any(|(range, edit)| matches!(edit, TemplateEdit::Substitution(..)) && body.contains(&range.start))
     {
         return;

@@ -15,7 +15,7 @@ use mutirao_files::{Object, TreeNode, TreePath, listing};
 use mutirao_os::{FileStamp, state_directory};
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::shell::shell_word;
-use mutirao_wire::text::{Decoder, bytes_text, printable, to_utf8};
+use mutirao_wire::text::{TextDecoder, bytes_text, printable, to_utf8};
 
 use super::{bundle, format_paths, is_dash, note};
 
@@ -133,7 +133,7 @@ impl InputFiles {
             copy.rewind().and_then(|()| (&copy).take(4).read_to_end(&mut start)).and_then(|_| copy.rewind())?;
             match to_utf8(start.clone()) == start {
                 true => self.scan.add_stream(name(PARAMS_FILE), &copy, None),
-                false => self.scan.add_stream(name(PARAMS_FILE), Decoder::new(&copy), None),
+                false => self.scan.add_stream(name(PARAMS_FILE), TextDecoder::new(&copy), None),
             }
         };
         add().map_err(with_path(path))?;

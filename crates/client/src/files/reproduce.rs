@@ -198,7 +198,8 @@ fn is_identifier(key: &str) -> bool {
 fn opens_input_itself(spec: &CommandSpec, input: &str) -> bool {
     let is_on_path = spec.command.first().is_some_and(|program| !program.contains('/'));
     let mut texts = spec.texts().skip(is_on_path.into());
-    input != STDIN_FILE && texts.any(|text| shell::names_file(text, input) || shell::names_variable(text, "INPUT"))
+    input != STDIN_FILE
+        && texts.any(|text| shell::mentions_file(text, input) || shell::mentions_variable(text, "INPUT"))
 }
 
 /// A line for `sha256sum --check`, which marks escaped names with a backslash.

@@ -79,7 +79,7 @@ impl TickMonitor {
             };
             let new = StuckMachine { ticks: 0, until: now, logged: false };
             let stuck = self.stuck.entry(machine).or_insert(new);
-            stuck.until = now + STUCK_BACKOFF.pause(stuck.ticks);
+            stuck.until = now + STUCK_BACKOFF.delay(stuck.ticks);
             stuck.ticks = stuck.ticks.saturating_add(1);
             let what = format!("after a tick at {now:?} the {machine} is still due, since {due:?}");
             if stuck.ticks >= LOG_AFTER_TICKS && !stuck.logged {

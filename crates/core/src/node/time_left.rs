@@ -4,7 +4,7 @@ use mutirao_queue::queue::{JobClassId, OUTLASTED_REASON};
 use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_wire::Attempt;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::time::{Time, exact_text, spoken};
+use mutirao_wire::time::{Time, exact_duration_text, human_duration};
 
 use super::dispatch::requirements_of;
 use super::subjects::{JobHandler, WaitExplainer};
@@ -37,11 +37,14 @@ impl WaitExplainer<'_> {
             return Some((Cause::Busy, "waits: the workers on which it would have enough time are busy".to_owned()));
         }
         let why = if need.usual > need.limit.max(need.lost) {
-            format!("the {} that the jobs of its batch usually take (give it a --checkpoint)", spoken(need.usual))
+            format!(
+                "the {} that the jobs of its batch usually take (give it a --checkpoint)",
+                human_duration(need.usual)
+            )
         } else if need.limit.is_zero() {
-            format!("a job that the end of a worker has already stopped after {}", spoken(need.lost))
+            format!("a job that the end of a worker has already stopped after {}", human_duration(need.lost))
         } else {
-            let limit = exact_text(need.limit.as_secs() * 1000);
+            let limit = exact_duration_text(need.limit.as_secs() * 1000);
             format!("its time limit of {limit} (state a shorter one, or give it a --checkpoint)")
         };
         Some((Cause::NoTime, format!("waits: no worker has enough time left for {why}")))

@@ -448,7 +448,7 @@ impl InstanceRunner {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         let before =
             if it.report.state == Ready && now >= it.since + BACKOFF_RESET_TIME { 0 } else { it.report.failures };
-        let delay = RESTART_BACKOFF.pause(before);
+        let delay = RESTART_BACKOFF.delay(before);
         it.report.failures = before.saturating_add(1);
         it.report.restarts = it.report.restarts.saturating_add(1);
         let text = format!("{why}; restart in {} s", Seconds(delay));

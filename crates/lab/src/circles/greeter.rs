@@ -98,7 +98,7 @@ impl GreetingSchedule {
         let mut due = Vec::new();
         let mut regular: SortedMap<&String, (bool, Duration, &CircleMemberKey)> = SortedMap::new();
         for (key, peer) in self.peers.iter().filter(|(_, peer)| !peer.is_in_flight) {
-            let delay = if peer.needs_pairing { UNPAIRED_BACKOFF } else { ABSENT_BACKOFF }.pause(peer.tries);
+            let delay = if peer.needs_pairing { UNPAIRED_BACKOFF } else { ABSENT_BACKOFF }.delay(peer.tries);
             let delay = if peer.triggers.is_founder { delay.min(MAX_FOUNDER_DELAY) } else { delay };
             if peer.has_changed || (peer.needs_pairing || peer.is_absent) && now >= peer.last_greeted + delay {
                 due.push(key.clone());

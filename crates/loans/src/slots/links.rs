@@ -392,7 +392,7 @@ impl SlotLinks {
             target.link = None;
             let is_offline = is_in_circle && target.failures >= CIRCLE_FAST_RETRIES;
             target.retry_at =
-                now + if is_offline { CIRCLE_RECONNECT_DELAY } else { RECONNECT_BACKOFF.pause(target.failures) };
+                now + if is_offline { CIRCLE_RECONNECT_DELAY } else { RECONNECT_BACKOFF.delay(target.failures) };
             target.failures = target.failures.saturating_add(1);
             let is_new_error = target.last_error.as_deref() != Some(reason);
             if target.grant.is_some() && side == LoanSide::Borrower && is_new_error {

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{self, Path};
 
 use mutirao_process::start_error;
-use mutirao_wire::shell::names_program;
+use mutirao_wire::shell::mentions_program;
 
 use super::os::{self, is_executable, may_signal_all};
 
@@ -82,7 +82,9 @@ pub(super) fn changes_user(command: &[OsString]) -> Option<&'static str> {
     if may_signal_all() {
         return None;
     }
-    CHANGE_USER.into_iter().find(|program| command.iter().any(|text| names_program(&text.to_string_lossy(), program)))
+    CHANGE_USER
+        .into_iter()
+        .find(|program| command.iter().any(|text| mentions_program(&text.to_string_lossy(), program)))
 }
 
 #[cfg(all(test, unix))]

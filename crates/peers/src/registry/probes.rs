@@ -277,7 +277,7 @@ impl Registry {
             probes.load_due = now;
             probes.load_failures = 0;
         } else {
-            probes.load_due = now + Backoff::new(LOAD_BACKOFF.0, LOAD_BACKOFF.1).pause(probes.load_failures);
+            probes.load_due = now + Backoff::new(LOAD_BACKOFF.0, LOAD_BACKOFF.1).delay(probes.load_failures);
             probes.load_failures = probes.load_failures.saturating_add(1);
         }
         probes.load = Some(outcome);

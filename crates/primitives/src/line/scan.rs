@@ -1,11 +1,11 @@
-//! Finds the end of each message in input that is not simply one object per line, and skips what belongs to no message.
+//! Finds message boundaries in input that is not simply one object per line, and skips the bytes between messages.
 //!
 //! A message is one object. It may span several lines, and the next one may follow without a newline. The scan skips a
 //! UTF-8 byte order mark, NULs, and a length before an object, in digits or in binary (`DataOutputStream.writeUTF`,
 //! `struct.pack`).
 //!
-//! An array is kept together like an object, so that it is refused once and not line by line. Input that cannot be JSON
-//! ends with its line. The lines after it are dropped if they can only be the rest of it.
+//! An array is kept together like an object, so that it is refused once rather than line by line. Input that cannot be
+//! JSON ends at its newline. Later lines are dropped if they can only be its continuation.
 //!
 //! The scan looks only at brackets, strings and the first byte of each line. The parser decides whether an object is
 //! well-formed.
@@ -17,68 +17,68 @@ use crate::limits::{OBJECT_PAUSE, SILENCE_ENDS_LINE};
 
 /// What to do with the next byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum ScanStep {
     /// The byte belongs to the current line.
     Take,
-    /// Neither the byte nor anything before it belongs to a line.
+    /// Discard the byte and everything buffered before it.
     Drop,
-    /// The byte begins a line. What came before it belongs to no line.
-    Anew,
+    /// The byte starts a line. Discard everything buffered before it.
+    StartLine,
     /// The line has ended before the byte, which may begin the next line.
     EndBefore,
     /// The byte ends the line, but is not part of it.
     EndAfter,
 }
 
-/// The state of the scan: what has come of the current line.
-// Every connection has one, so it takes only eight bytes.
+/// The state of the byte-by-byte scan of the current line.
+// Every connection has a scanner, so it is kept to eight bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Scan {
-    state: State,
-    /// How many brackets are open. In `State::Mark` and `State::Length`, how many bytes have come.
+pub(super) struct Scanner {
+    state: ScanState,
+    /// The number of open brackets. In `ScanState::Bom` and `ScanState::Length`, the number of bytes read.
     depth: u8,
-    /// The last byte outside strings that is not blank.
+    /// The last non-whitespace byte outside strings.
     last: u8,
-    /// Where the next byte stands: on the same line as `last`, or on a later one.
-    place: Place,
-    extent: Extent,
-    kind: Kind,
-    /// One bit for each open bracket, set if it is that of an array. The lowest bit is for the innermost bracket.
+    /// Whether the next byte is on the same line as `last`, or on a later one.
+    position: LinePosition,
+    extent: LineExtent,
+    kind: ObjectKind,
+    /// A bit stack of the open brackets: 1 for an array, 0 for an object. The lowest bit is the innermost bracket.
     arrays: u16,
 }
 
-/// What is special about the current object.
+/// Special cases that apply to the current object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ObjectKind {
     Plain,
-    /// Its first key is in lower case, as in the envelopes that programs write. If it breaks off after a colon, an
-    /// object at the beginning of the next line is the next message.
+    /// The first key is in lower case, as in the envelope format. If such an object is cut off after a colon, an object
+    /// at the start of the next line is the next message.
     Envelope,
-    /// More brackets have been open than `arrays` has bits, so `arrays` can no longer be used.
+    /// The nesting has exceeded the width of `arrays`, so that field is no longer valid.
     Deep,
 }
 
-/// What is known about the newlines in the current line.
+/// Whether the current message is expected to end at the next newline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Extent {
+enum LineExtent {
     /// The next newline probably ends the line.
-    Usual,
-    /// The text up to the next newline is known not to be JSON as a whole.
-    Closely,
-    /// A newline has come inside the brackets.
-    Lines,
+    SingleLine,
+    /// The text up to the next newline has already failed to parse as JSON.
+    Rescan,
+    /// A newline has occurred inside the brackets.
+    MultiLine,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    /// Nothing has come yet.
+enum ScanState {
+    /// No byte has been read yet.
     Start,
     /// The first bytes of a byte order mark.
-    Mark,
+    Bom,
     /// Digits, which may be the length of an object that follows.
     Digits,
-    /// One other byte, which may be the first of a binary length.
-    Odd,
+    /// A single unrecognised byte, which may start a binary length prefix.
+    OtherByte,
     /// Bytes that may be a binary length.
     Length,
     /// A `{` after a binary length. It may still be the last byte of that length.
@@ -86,7 +86,7 @@ enum State {
     /// Inside brackets, but outside strings.
     Inside,
     /// Inside a string.
-    Text,
+    InString,
     /// Inside a string, after a backslash.
     Escape,
     /// All brackets are closed.
@@ -95,285 +95,292 @@ enum State {
     Broken,
     /// The line has no brackets, or has other text after them.
     Other,
-    /// At the beginning of a line that may be the rest of refused input.
-    Rest,
-    /// Within a line that is the rest of refused input.
-    RestLine,
+    /// At the start of a line that may continue rejected input.
+    Discard,
+    /// Inside a line that continues rejected input.
+    DiscardLine,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum LinePosition {
     /// On the same line.
-    Line,
+    SameLine,
     /// At the beginning of a later line.
-    Begin,
-    /// On a later line, after blanks.
+    LineStart,
+    /// On a later line, after whitespace.
     Indented,
 }
 
-/// Most bytes of a binary length.
+/// Maximum number of bytes of a binary length.
 const LENGTH_BYTES: u8 = 8;
 
-/// Most brackets that may be open. The parser accepts 128.
+/// Maximum number of brackets that may be open. The parser accepts 128.
 const MAX_DEPTH: u8 = 200;
 
-impl Scan {
-    pub(super) const START: Scan = Scan {
-        state: State::Start,
+impl Scanner {
+    pub(super) const START: Scanner = Scanner {
+        state: ScanState::Start,
         depth: 0,
         last: 0,
-        place: Place::Line,
-        extent: Extent::Usual,
-        kind: Kind::Plain,
+        position: LinePosition::SameLine,
+        extent: LineExtent::SingleLine,
+        kind: ObjectKind::Plain,
         arrays: 0,
     };
 
-    /// Like [`Scan::START`], for text that is known not to be JSON as a whole up to the next newline.
-    pub(super) const CLOSELY: Scan = Scan { extent: Extent::Closely, ..Scan::START };
+    /// Like [`Scanner::START`], for a line that has already failed to parse as JSON.
+    pub(super) const RESCAN: Scanner = Scanner { extent: LineExtent::Rescan, ..Scanner::START };
 
-    /// Whether no byte has come, and nothing is known about the next newline.
+    /// Whether no byte has been read, and nothing is known about the next newline.
     #[inline]
     pub(super) fn is_fresh(&self) -> bool {
-        self.state == State::Start && self.extent == Extent::Usual
+        self.state == ScanState::Start && self.extent == LineExtent::SingleLine
     }
 
-    /// Whether the next newline is likely to end a usual line.
+    /// Whether the next newline is likely to end an ordinary single-line message.
     #[inline]
-    pub(super) fn may_be_usual(&self) -> bool {
-        let is_usual =
-            matches!(self.state, State::Start | State::Inside | State::Text | State::Escape | State::Complete);
-        is_usual && self.extent == Extent::Usual
+    pub(super) fn may_be_single_line(&self) -> bool {
+        let is_usual = matches!(
+            self.state,
+            ScanState::Start | ScanState::Inside | ScanState::InString | ScanState::Escape | ScanState::Complete
+        );
+        is_usual && self.extent == LineExtent::SingleLine
     }
 
-    /// How long a silence ends the current line. `None` if the line still waits for its rest.
-    pub(super) fn patience(&self) -> Option<Duration> {
+    /// The idle time after which the current line ends. `None` if the line must wait for more bytes.
+    pub(super) fn idle_timeout(&self) -> Option<Duration> {
         match self.state {
-            State::Start => None,
-            State::Brace | State::Inside | State::Text | State::Escape => {
-                (self.extent == Extent::Lines).then_some(OBJECT_PAUSE)
+            ScanState::Start => None,
+            ScanState::Brace | ScanState::Inside | ScanState::InString | ScanState::Escape => {
+                (self.extent == LineExtent::MultiLine).then_some(OBJECT_PAUSE)
             }
-            State::Complete | State::Broken | State::Odd | State::Other => Some(SILENCE_ENDS_LINE),
-            State::Mark | State::Digits | State::Length | State::Rest | State::RestLine => Some(OBJECT_PAUSE),
+            ScanState::Complete | ScanState::Broken | ScanState::OtherByte | ScanState::Other => {
+                Some(SILENCE_ENDS_LINE)
+            }
+            ScanState::Bom | ScanState::Digits | ScanState::Length | ScanState::Discard | ScanState::DiscardLine => {
+                Some(OBJECT_PAUSE)
+            }
         }
     }
 
-    /// Ends the current text, because of a silence or the end of the stream. Returns whether the text is a line.
+    /// Ends the current text after an idle timeout or at the end of the stream. Returns whether the text is a line.
     pub(super) fn end(&mut self) -> bool {
-        let ended = std::mem::replace(self, Scan::START);
+        let ended = std::mem::replace(self, Scanner::START);
         match ended.state {
-            State::Complete => true,
-            State::Start | State::Rest | State::RestLine | State::Mark => false,
-            State::Length if ended.last == 0 => false,
+            ScanState::Complete => true,
+            ScanState::Start | ScanState::Discard | ScanState::DiscardLine | ScanState::Bom => false,
+            ScanState::Length if ended.last == 0 => false,
             _ => {
-                self.state = State::Rest;
+                self.state = ScanState::Discard;
                 true
             }
         }
     }
 
-    /// Takes the next byte, and returns what to do with it.
-    pub(super) fn step(&mut self, byte: u8) -> Step {
+    /// Advances the scanner by one byte, and returns what to do with that byte.
+    pub(super) fn step(&mut self, byte: u8) -> ScanStep {
         match self.state {
-            State::Start => self.start(byte),
-            State::Mark => match (self.depth, byte) {
-                (1, 0xbb) => self.go(State::Mark, 2),
-                (2, 0xbf) => self.restart(Step::Drop),
-                _ => self.other(byte),
+            ScanState::Start => self.step_start(byte),
+            ScanState::Bom => match (self.depth, byte) {
+                (1, 0xbb) => self.transition(ScanState::Bom, 2),
+                (2, 0xbf) => self.restart(ScanStep::Drop),
+                _ => self.step_other(byte),
             },
-            State::Digits => match byte {
-                b'0'..=b'9' | b' ' | b'\t' | b'\r' | b':' => Step::Take,
-                b'{' => self.begin(byte, State::Inside),
-                0 => self.visible_length(),
-                _ => self.other(byte),
+            ScanState::Digits => match byte {
+                b'0'..=b'9' | b' ' | b'\t' | b'\r' | b':' => ScanStep::Take,
+                b'{' => self.begin_value(byte, ScanState::Inside),
+                0 => self.printable_length_prefix(),
+                _ => self.step_other(byte),
             },
-            State::Odd if byte == 0 => self.visible_length(),
-            State::Odd | State::Other => self.other(byte),
-            State::Length => self.length(byte),
-            State::Brace if byte == b'{' => Step::Anew,
-            State::Brace => {
-                self.state = State::Inside;
-                self.inside(byte)
+            ScanState::OtherByte if byte == 0 => self.printable_length_prefix(),
+            ScanState::OtherByte | ScanState::Other => self.step_other(byte),
+            ScanState::Length => self.step_length(byte),
+            ScanState::Brace if byte == b'{' => ScanStep::StartLine,
+            ScanState::Brace => {
+                self.state = ScanState::Inside;
+                self.step_inside(byte)
             }
-            State::Inside => self.inside(byte),
-            State::Text | State::Escape if byte == b'\n' => self.broken(byte),
-            State::Text => {
+            ScanState::Inside => self.step_inside(byte),
+            ScanState::InString | ScanState::Escape if byte == b'\n' => self.step_broken(byte),
+            ScanState::InString => {
                 if std::mem::replace(&mut self.last, b'"') == b'{' && self.depth == 1 && byte.is_ascii_lowercase() {
-                    self.kind = Kind::Envelope;
+                    self.kind = ObjectKind::Envelope;
                 }
                 match byte {
-                    b'"' => self.state = State::Inside,
-                    b'\\' => self.state = State::Escape,
+                    b'"' => self.state = ScanState::Inside,
+                    b'\\' => self.state = ScanState::Escape,
                     _ => {}
                 }
-                Step::Take
+                ScanStep::Take
             }
-            State::Escape => {
-                self.state = State::Text;
-                Step::Take
+            ScanState::Escape => {
+                self.state = ScanState::InString;
+                ScanStep::Take
             }
-            State::Complete => match byte {
-                b'\n' => self.restart(Step::EndAfter),
-                byte if is_blank(byte) => Step::Take,
-                // Another object follows, or something that may stand before one.
+            ScanState::Complete => match byte {
+                b'\n' => self.restart(ScanStep::EndAfter),
+                byte if is_blank(byte) => ScanStep::Take,
+                // Another object follows, or a prefix of one (a length or a byte order mark).
                 b'{' | b'0'..=b'9' | 0..0x20 | 0xef => {
-                    *self = Scan { extent: self.extent, ..Scan::START };
-                    Step::EndBefore
+                    *self = Scanner { extent: self.extent, ..Scanner::START };
+                    ScanStep::EndBefore
                 }
-                _ => self.other(byte),
+                _ => self.step_other(byte),
             },
-            State::Broken => self.broken(byte),
-            State::Rest => match byte {
-                b'\n' | b'\r' | 0 => Step::Drop,
+            ScanState::Broken => self.step_broken(byte),
+            ScanState::Discard => match byte {
+                b'\n' | b'\r' | 0 => ScanStep::Drop,
                 b'{' | b'[' | 0xef => {
-                    *self = Scan::START;
-                    self.start(byte)
+                    *self = Scanner::START;
+                    self.step_start(byte)
                 }
                 _ => {
-                    self.state = State::RestLine;
-                    Step::Drop
+                    self.state = ScanState::DiscardLine;
+                    ScanStep::Drop
                 }
             },
-            State::RestLine => {
+            ScanState::DiscardLine => {
                 if byte == b'\n' {
-                    self.state = State::Rest;
+                    self.state = ScanState::Discard;
                 }
-                Step::Drop
+                ScanStep::Drop
             }
         }
     }
 
-    fn go(&mut self, state: State, depth: u8) -> Step {
+    fn transition(&mut self, state: ScanState, depth: u8) -> ScanStep {
         self.state = state;
         self.depth = depth;
-        Step::Take
+        ScanStep::Take
     }
 
-    /// Treats what has come as the beginning of a binary length, although it begins with a visible character.
-    fn visible_length(&mut self) -> Step {
+    /// Treats the bytes read so far as the start of a binary length, even though the first is a printable character.
+    fn printable_length_prefix(&mut self) -> ScanStep {
         self.last = b'0';
-        self.go(State::Length, 2)
+        self.transition(ScanState::Length, 2)
     }
 
-    fn restart(&mut self, step: Step) -> Step {
-        *self = Scan::START;
+    fn restart(&mut self, step: ScanStep) -> ScanStep {
+        *self = Scanner::START;
         step
     }
 
-    fn start(&mut self, byte: u8) -> Step {
+    fn step_start(&mut self, byte: u8) -> ScanStep {
         match byte {
-            b'\n' => self.restart(Step::Drop),
-            byte if is_blank(byte) => Step::Drop,
-            b'{' | b'[' => self.begin(byte, State::Inside),
-            0xef => self.go(State::Mark, 1),
+            b'\n' => self.restart(ScanStep::Drop),
+            byte if is_blank(byte) => ScanStep::Drop,
+            b'{' | b'[' => self.begin_value(byte, ScanState::Inside),
+            0xef => self.transition(ScanState::Bom, 1),
             // TLS begins with one of these bytes.
-            0x15 | 0x16 => self.go(State::Other, 0),
-            0..0x20 => self.go(State::Length, 1),
-            b'0'..=b'9' => self.go(State::Digits, 0),
-            // UTF-8 never has these bytes, but UTF-16 begins with them. So all that follows is no UTF-8 either.
-            0xfe | 0xff => self.go(State::Broken, 1),
-            _ => self.go(State::Odd, 0),
+            0x15 | 0x16 => self.transition(ScanState::Other, 0),
+            0..0x20 => self.transition(ScanState::Length, 1),
+            b'0'..=b'9' => self.transition(ScanState::Digits, 0),
+            // These bytes never occur in UTF-8, but start a UTF-16 byte order mark, so the rest is not UTF-8 either.
+            0xfe | 0xff => self.transition(ScanState::Broken, 1),
+            _ => self.transition(ScanState::OtherByte, 0),
         }
     }
 
-    /// Takes the first bracket of a line.
-    fn begin(&mut self, bracket: u8, state: State) -> Step {
-        *self = Scan { state, extent: self.extent, ..Scan::START };
+    /// Handles the first bracket of a line.
+    fn begin_value(&mut self, bracket: u8, state: ScanState) -> ScanStep {
+        *self = Scanner { state, extent: self.extent, ..Scanner::START };
         self.open(bracket);
-        Step::Anew
+        ScanStep::StartLine
     }
 
     fn open(&mut self, bracket: u8) {
         self.depth += 1;
         if u32::from(self.depth) > u16::BITS {
-            self.kind = Kind::Deep;
+            self.kind = ObjectKind::Deep;
         }
         self.arrays = self.arrays << 1 | u16::from(bracket == b'[');
         self.last = bracket;
     }
 
-    /// Takes a byte of what may be a binary length. `last` is 0 until one of the bytes looks like a visible character.
-    fn length(&mut self, byte: u8) -> Step {
+    /// Handles a byte of a possible binary length prefix. `last` stays 0 until one of its bytes is printable.
+    fn step_length(&mut self, byte: u8) -> ScanStep {
         match byte {
-            b'{' => return self.begin(byte, State::Brace),
-            b'\n' if self.last == 0 => return self.restart(Step::Drop),
-            _ if byte == b'\n' || self.depth == LENGTH_BYTES => return self.other(byte),
+            b'{' => return self.begin_value(byte, ScanState::Brace),
+            b'\n' if self.last == 0 => return self.restart(ScanStep::Drop),
+            _ if byte == b'\n' || self.depth == LENGTH_BYTES => return self.step_other(byte),
             0..0x20 => {}
             _ => self.last = byte,
         }
         self.depth += 1;
-        Step::Take
+        ScanStep::Take
     }
 
-    fn inside(&mut self, byte: u8) -> Step {
+    fn step_inside(&mut self, byte: u8) -> ScanStep {
         if byte == b'\n' {
-            self.place = Place::Begin;
-            self.extent = Extent::Lines;
-            return Step::Take;
+            self.position = LinePosition::LineStart;
+            self.extent = LineExtent::MultiLine;
+            return ScanStep::Take;
         }
         if is_blank(byte) {
-            if self.place == Place::Begin && byte != b'\r' {
-                self.place = Place::Indented;
+            if self.position == LinePosition::LineStart && byte != b'\r' {
+                self.position = LinePosition::Indented;
             }
-            return Step::Take;
+            return ScanStep::Take;
         }
-        let place = std::mem::replace(&mut self.place, Place::Line);
-        let breaks_off = (self.kind, self.last, place, byte) == (Kind::Envelope, b':', Place::Begin, b'{');
-        if breaks_off || (place != Place::Line && !self.goes_on_with(byte)) {
-            // The brackets before were never closed, and this byte begins the next message.
-            if place == Place::Begin && matches!(byte, b'{' | b'[') {
-                return self.restart(Step::EndBefore);
+        let position = std::mem::replace(&mut self.position, LinePosition::SameLine);
+        let is_truncated =
+            (self.kind, self.last, position, byte) == (ObjectKind::Envelope, b':', LinePosition::LineStart, b'{');
+        if is_truncated || (position != LinePosition::SameLine && !self.can_continue_with(byte)) {
+            // The previous message was never closed, and this byte starts the next one.
+            if position == LinePosition::LineStart && matches!(byte, b'{' | b'[') {
+                return self.restart(ScanStep::EndBefore);
             }
-            return self.broken(byte);
+            return self.step_broken(byte);
         }
         match byte {
-            b'"' => self.state = State::Text,
+            b'"' => self.state = ScanState::InString,
             b'{' | b'[' if self.depth < MAX_DEPTH => self.open(byte),
-            b'}' | b']' if self.kind == Kind::Deep || (self.arrays & 1 == 1) == (byte == b']') => {
+            b'}' | b']' if self.kind == ObjectKind::Deep || (self.arrays & 1 == 1) == (byte == b']') => {
                 self.depth -= 1;
                 self.arrays >>= 1;
                 self.last = byte;
                 if self.depth == 0 {
-                    self.state = State::Complete;
+                    self.state = ScanState::Complete;
                 }
             }
             b',' | b':' | b'0'..=b'9' | b'-' | b'+' | b'.' | b'a'..=b'z' | b'E' => self.last = byte,
-            _ => return self.broken(byte),
+            _ => return self.step_broken(byte),
         }
-        Step::Take
+        ScanStep::Take
     }
 
     /// Whether `byte` can follow `last` at the beginning of a new line, while brackets are open.
-    fn goes_on_with(&self, byte: u8) -> bool {
+    fn can_continue_with(&self, byte: u8) -> bool {
         let is_value = matches!(byte, b'"' | b'{' | b'[' | b'-' | b'0'..=b'9' | b't' | b'f' | b'n');
         match self.last {
             b'{' => matches!(byte, b'"' | b'}'),
             b'[' => is_value || byte == b']',
-            b',' if self.kind != Kind::Deep && self.arrays & 1 == 0 => byte == b'"',
+            b',' if self.kind != ObjectKind::Deep && self.arrays & 1 == 0 => byte == b'"',
             b',' | b':' => is_value,
             _ => matches!(byte, b',' | b':' | b'}' | b']'),
         }
     }
 
-    /// Takes a byte of a line that has brackets but is not JSON. The line ends at its newline.
+    /// Handles a byte of a line that has brackets but is not JSON. The line ends at its newline.
     ///
-    /// If brackets are still open there, the following lines may be the rest of it.
-    fn broken(&mut self, byte: u8) -> Step {
-        self.state = State::Broken;
+    /// If brackets are still open at the newline, the following lines may continue the invalid message.
+    fn step_broken(&mut self, byte: u8) -> ScanStep {
+        self.state = ScanState::Broken;
         match byte {
             b'\n' => {
-                let state = if self.depth > 0 { State::Rest } else { State::Start };
-                *self = Scan { state, ..Scan::START };
-                return Step::EndAfter;
+                let state = if self.depth > 0 { ScanState::Discard } else { ScanState::Start };
+                *self = Scanner { state, ..Scanner::START };
+                return ScanStep::EndAfter;
             }
             b'{' | b'[' => self.depth = self.depth.saturating_add(1),
             b'}' | b']' => self.depth = self.depth.saturating_sub(1),
             _ => {}
         }
-        Step::Take
+        ScanStep::Take
     }
 
-    fn other(&mut self, byte: u8) -> Step {
-        self.state = State::Other;
-        if byte == b'\n' { self.restart(Step::EndAfter) } else { Step::Take }
+    fn step_other(&mut self, byte: u8) -> ScanStep {
+        self.state = ScanState::Other;
+        if byte == b'\n' { self.restart(ScanStep::EndAfter) } else { ScanStep::Take }
     }
 }

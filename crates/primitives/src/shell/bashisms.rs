@@ -1,8 +1,8 @@
-//! Finds what only bash understands in a line for `sh`. On Debian and Ubuntu that is dash, which reads most of it as
-//! something else, or skips the command, and may still end with the exit code 0.
+//! Finds bash-only syntax in a command line for `sh`. On Debian and Ubuntu `sh` is dash, which misreads most such
+//! syntax or skips the command, and may still exit with code 0.
 
 use super::Shell;
-use super::syntax::{Reader, Within, begins_word, is_in_name};
+use super::syntax::{ShellLexer, SyntaxContext, begins_word, is_name_char};
 
 const OPERATORS: [&str; 7] = ["&>", "|&", "<<<", "<(", ">(", "$'", "$["];
 
@@ -37,49 +37,50 @@ const VARIABLES: [&str; 11] = [
     "PIPESTATUS",
 ];
 
-/// The parts of a line that `sh` may misread, in their order and each once.
+/// Returns the bash-only constructs in `line`, in order and without duplicates.
 pub fn bashisms(line: &str) -> Vec<String> {
     let mut found = Vec::new();
-    let mut reader = Reader::new(line, Shell::Sh);
-    while let Some((before, rest)) = reader.look() {
-        let within = reader.within();
-        let text = variable(before, rest, within).or_else(|| within.is_code().then(|| syntax(before, rest))?);
+    let mut lexer = ShellLexer::new(line, Shell::Sh);
+    while let Some((before, rest)) = lexer.peek() {
+        let context = lexer.context();
+        let text =
+            bash_variable(before, rest, context).or_else(|| context.is_code().then(|| bash_syntax(before, rest))?);
         if let Some(text) = text.map(|text| text.trim().to_owned())
-            && !reader.is_escaped
+            && !lexer.is_escaped
             && !found.contains(&text)
         {
             found.push(text);
         }
-        reader.advance();
+        lexer.advance();
     }
     found
 }
 
 fn first_name(text: &str) -> &str {
-    text.split(|letter| !is_in_name(letter)).next().unwrap_or_default()
+    text.split(|ch| !is_name_char(ch)).next().unwrap_or_default()
 }
 
-/// The variable of bash with which `rest` begins, unless the line has set it.
-fn variable(before: &str, rest: &str, within: Within) -> Option<String> {
-    let name = first_name(match within {
-        Within::Single | Within::Comment | Within::LiteralDocument => return None,
-        Within::Arithmetic if !before.ends_with(is_in_name) => rest,
+/// The bash-only variable at the start of `rest`, unless the line has assigned it.
+fn bash_variable(before: &str, rest: &str, context: SyntaxContext) -> Option<String> {
+    let name = first_name(match context {
+        SyntaxContext::SingleQuotes | SyntaxContext::Comment | SyntaxContext::LiteralHereDoc => return None,
+        SyntaxContext::Arithmetic if !before.ends_with(is_name_char) => rest,
         _ => rest.strip_prefix('$')?.trim_start_matches('{'),
     });
-    // In bash, `SECONDS=0` starts the count.
+    // `SECONDS=0` resets bash's timer, so assigning it does not make it portable.
     let is_set = || !matches!(name, "SECONDS" | "RANDOM") && before.contains(&format!("{name}="));
     (VARIABLES.contains(&name) && !is_set()).then(|| format!("${name}"))
 }
 
-/// The syntax of bash with which `rest` begins.
-fn syntax(before: &str, rest: &str) -> Option<String> {
+/// The bash-only syntax at the start of `rest`, if any.
+fn bash_syntax(before: &str, rest: &str) -> Option<String> {
     let starts = |text: &&str| rest.starts_with(text);
     if let Some(operator) = OPERATORS.into_iter().find(starts) {
         return Some(operator.to_owned());
     }
     if let Some((inside, _)) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
         let is_range =
-            inside.split_once("..").is_some_and(|(first, last)| first.ends_with(is_in_name) && !last.is_empty());
+            inside.split_once("..").is_some_and(|(first, last)| first.ends_with(is_name_char) && !last.is_empty());
         let expands = (is_range || inside.contains(',')) && !inside.contains([' ', '\n']) && !before.ends_with('$');
         return expands.then(|| format!("{{{inside}}}"));
     }
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_dash_would_misread_is_named() {
+    fn syntax_that_dash_would_misread_is_reported() {
         for (line, named) in [
             ("work {} &> log", "`&>`"),
             ("if [ $(cat {}) == a ]; then :; fi", "`==`"),

@@ -1,23 +1,24 @@
 //! Guesses the paths that a script builds from variables. Nothing is run, and the result may be wrong.
 
-use super::is_in_name;
+use super::is_name_char;
 
-/// The longest result of [`expanded`] in bytes, so that repeated assignments cannot fill the memory.
+/// Maximum length of a result of [`expanded`], in bytes, so that repeated assignments cannot exhaust memory.
 const MAX_BYTES: usize = 4096;
 
-/// The words of a script without quotes and operators. Variables and assignments stay whole.
+/// Splits a script into words, dropping quotes and operators. Variables and assignments are kept intact.
 pub fn unexpanded_words(text: &str) -> impl Iterator<Item = String> {
-    let words = text.split(|letter: char| letter.is_whitespace() || ";&|<>()`,[]".contains(letter));
+    let words = text.split(|ch: char| ch.is_whitespace() || ";&|<>()`,[]".contains(ch));
     words.filter(|word| !word.is_empty()).map(|word| word.replace(['"', '\''], ""))
 }
 
-/// A word with its `~`, `$NAME` and `${NAME...}` replaced. Unknown variables are empty, and so is an overlong result.
+/// Expands `~`, `$NAME` and `${NAME...}` in a word. Unknown variables expand to nothing. Returns an empty string if the
+/// result is too long.
 pub fn expanded(word: &str, value_of: &dyn Fn(&str) -> Option<String>) -> String {
     let word = word.strip_prefix("~/").map_or_else(|| word.to_owned(), |rest| format!("$HOME/{rest}"));
     let mut rest = word.as_str();
     let mut result = String::new();
     while let Some((before, after)) = rest.split_once('$') {
-        let name = after.trim_start_matches('{').split(|letter| !is_in_name(letter)).next().unwrap_or_default();
+        let name = after.trim_start_matches('{').split(|ch| !is_name_char(ch)).next().unwrap_or_default();
         result += before;
         result += &value_of(name).unwrap_or_default();
         if result.len() > MAX_BYTES {

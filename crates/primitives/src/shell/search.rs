@@ -1,4 +1,5 @@
-//! Searches shell text for programs, files and variables. Comments and quoted text are searched too, scripts are not.
+//! Searches shell text for programs, files and variables. Comments and quoted text are included; script files are not
+//! read.
 
 use super::quoting::escape_single_quotes;
 use super::split::{QUOTES, split};
@@ -7,12 +8,12 @@ fn program_name(word: &str) -> &str {
     word.rsplit('/').next().unwrap_or(word)
 }
 
-/// Whether a word of the text is this program, in any directory.
-pub fn names_program(text: &str, program: &str) -> bool {
+/// Whether `text` mentions `program`, with or without a directory.
+pub fn mentions_program(text: &str, program: &str) -> bool {
     split(text, "").any(|word| program_name(word) == program)
 }
 
-/// Whether the arguments of a command name the Python on the `PATH`, before anything that selects another one.
+/// Whether a command runs the Python on the `PATH` without first selecting another interpreter.
 pub fn runs_python_on_path<'a>(arguments: impl IntoIterator<Item = &'a str>) -> bool {
     let selects_another = |word: &str| {
         matches!(program_name(word), "activate" | "uv" | "pixi" | "conda" | "mamba" | "micromamba")
@@ -26,35 +27,39 @@ pub fn runs_python_on_path<'a>(arguments: impl IntoIterator<Item = &'a str>) -> 
     words.any(|word| matches!(word, "python" | "python3" | "/usr/bin/python3") || is_script(word))
 }
 
-/// Whether the text has this file name, plain or quoted, and not just as a part of a longer name.
-pub fn names_file(text: &str, name: &str) -> bool {
-    [name, &escape_single_quotes(name), &name.replace(' ', r"\ ")].iter().any(|spelling| has_whole(text, spelling))
+/// Whether `text` contains the file name, quoted or not, other than as part of a longer name.
+pub fn mentions_file(text: &str, name: &str) -> bool {
+    [name, &escape_single_quotes(name), &name.replace(' ', r"\ ")]
+        .iter()
+        .any(|spelling| contains_whole_name(text, spelling))
 }
 
-/// Whether the text has the unmodified value of a variable as a name of its own, in the syntax of any shell.
-pub fn names_variable(text: &str, name: &str) -> bool {
-    [format!("${name}"), format!("${{{name}}}"), format!("%{name}%")].iter().any(|spelling| has_whole(text, spelling))
+/// Whether the text uses a variable's unmodified value as a whole file name, in the syntax of any shell.
+pub fn mentions_variable(text: &str, name: &str) -> bool {
+    [format!("${name}"), format!("${{{name}}}"), format!("%{name}%")]
+        .iter()
+        .any(|spelling| contains_whole_name(text, spelling))
 }
 
-/// Like [`names_variable`], but `$NAME.bak`, `${NAME%.csv}` and even `$NAMES` count too.
+/// Like [`mentions_variable`], but `$NAME.bak`, `${NAME%.csv}` and even `$NAMES` count too.
 pub fn may_use_variable(words: &[String], name: &str) -> bool {
     let spellings = [format!("${name}"), format!("${{{name}"), format!("%{name}%")];
     words.iter().any(|word| spellings.iter().any(|spelling| word.contains(spelling)))
 }
 
-fn has_whole(text: &str, part: &str) -> bool {
-    let is_in_file_name = |letter: char| letter.is_alphanumeric() || "._-".contains(letter);
+fn contains_whole_name(text: &str, part: &str) -> bool {
+    let is_in_file_name = |ch: char| ch.is_alphanumeric() || "._-".contains(ch);
     let is_alone =
         |at: usize| !text[..at].ends_with(is_in_file_name) && !text[at + part.len()..].starts_with(is_in_file_name);
     text.match_indices(part).any(|(at, _)| is_alone(at))
 }
 
-/// Those of the [`words`](super::words) that directly follow `marker`, such as `>` or `-o`.
+/// The [`words`](super::words) that directly follow `marker`, such as `>` or `-o`.
 pub fn words_after<'a>(words: &'a [String], marker: &'a str) -> impl Iterator<Item = &'a str> {
     words.windows(2).filter(move |pair| pair[0] == marker).map(|pair| pair[1].as_str())
 }
 
-/// The words that follow `>>` in a line, and the operands of `tee -a`.
+/// Returns the paths that a line appends to with `>>` or `tee -a`.
 pub fn appended_paths(line: &str) -> Vec<String> {
     let first_word = |rest: &str| super::split::unquoted_words(rest, true).into_iter().next();
     let mut paths = Vec::from_iter(line.split(">>").skip(1).filter_map(first_word));
@@ -91,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_program_is_found_in_any_directory_and_after_any_operator() {
-        let has_sudo = |text| names_program(text, "sudo");
+        let has_sudo = |text| mentions_program(text, "sudo");
         assert_eq!(["sudo a", "a&&/usr/bin/sudo b", "a $(sudo b)"].map(has_sudo), [true; 3]);
         assert_eq!(["sudoku", "cat sudo/a", "a --with=sudo", "echo 'sudo'"].map(has_sudo), [false; 4]);
     }
@@ -105,14 +110,14 @@ mod tests {
 
     #[test]
     fn a_file_is_found_however_it_is_quoted_but_not_within_a_longer_name() {
-        assert!(names_file("dd if=./a.mp3", "a.mp3") && names_file(r"cat a\ b", "a b"));
-        assert!(names_file(r"cat 'it'\''s'", "it's"));
-        assert!(!names_file("cat data.mp3 a.mp3.gz", "a.mp3"));
+        assert!(mentions_file("dd if=./a.mp3", "a.mp3") && mentions_file(r"cat a\ b", "a b"));
+        assert!(mentions_file(r"cat 'it'\''s'", "it's"));
+        assert!(!mentions_file("cat data.mp3 a.mp3.gz", "a.mp3"));
     }
 
     #[test]
     fn a_modified_variable_may_be_used_but_is_not_named() {
-        let found = |text| (names_variable(text, "IN"), may_use_variable(&words([text]), "IN"));
+        let found = |text| (mentions_variable(text, "IN"), may_use_variable(&words([text]), "IN"));
         assert_eq!(["cat \"$IN\"", "cat ${IN}", "type %IN%"].map(found), [(true, true); 3]);
         assert_eq!(["cat $IN.bak", "cat ${IN%.csv}", "cat $INK"].map(found), [(false, true); 3]);
         assert_eq!(found("cat IN"), (false, false));

@@ -1,35 +1,36 @@
 //! Splits shell text into words, without expanding anything.
 
-/// These end a word outside quotes, as whitespace does.
+/// Control operators, which end an unquoted word as whitespace does.
 const CONTROL: &str = ";|&()`";
 
 pub(super) const QUOTES: &str = "'\"";
 
-/// These stand before a path, as in `<in`, `>out` and `--file=name`.
+/// Characters that may precede a path, as in `<in`, `>out` and `--file=name`.
 const BEFORE_PATH: &str = "<>=";
 
-fn ends_word(letter: char, separators: &str) -> bool {
-    letter.is_whitespace() || CONTROL.contains(letter) || separators.contains(letter)
+fn ends_word(ch: char, separators: &str) -> bool {
+    ch.is_whitespace() || CONTROL.contains(ch) || separators.contains(ch)
 }
 
-/// Splits at whitespace, control operators and these `separators`, even within quotes. No word is empty.
+/// Splits at whitespace, control operators and `separators`, even within quotes. Skips empty words.
 pub(super) fn split<'a>(text: &'a str, separators: &'a str) -> impl Iterator<Item = &'a str> {
-    text.split(|letter| ends_word(letter, separators)).filter(|word| !word.is_empty())
+    text.split(|ch| ends_word(ch, separators)).filter(|word| !word.is_empty())
 }
 
-/// The words in the arguments of a command, without quotes and operators. Quotes do not join words, because they may
-/// hold code. Each `>` is kept as a word, so that callers can recognise outputs.
+/// Splits a command's arguments into words, dropping quotes and operators. Quoted text is split too, because it may be
+/// code. Each `>` is kept as a word, so that callers can recognise outputs.
 pub fn words<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let line = Vec::from_iter(arguments).join(" ").replace('>', " > ");
     split(&line, "'\"<=").map(str::to_owned).collect()
 }
 
-/// The text before, between and after the quotes. A part may be a name with spaces.
+/// Splits `text` at quote characters only, so that names with spaces stay intact.
 pub fn between_quotes(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|letter| QUOTES.contains(letter))
+    text.split(|ch| QUOTES.contains(ch))
 }
 
-/// Every part of a line that may be a path, some of them more than once. `with_overwritten`: also those after `>`.
+/// Returns every part of a line that could be a path, possibly with duplicates. Targets of `>` are included only if
+/// `with_overwritten` is set.
 pub fn possible_paths(line: &str, with_overwritten: bool) -> Vec<String> {
     let mut paths = Vec::new();
     // Quotes may hold one name with spaces, or code with several names.
@@ -49,13 +50,13 @@ pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> 
     let mut quote = None;
     // The number of `>` before the word.
     let mut arrows = 0;
-    let mut letters = line.chars().chain([' ']);
-    while let Some(letter) = letters.next() {
-        match (letter, quote) {
-            _ if quote == Some(letter) => quote = None,
-            ('\'' | '"', None) => quote = Some(letter),
-            ('\\', None) if cfg!(unix) => word.extend(letters.next()),
-            (_, None) if ends_word(letter, BEFORE_PATH) => {
+    let mut chars = line.chars().chain([' ']);
+    while let Some(ch) = chars.next() {
+        match (ch, quote) {
+            _ if quote == Some(ch) => quote = None,
+            ('\'' | '"', None) => quote = Some(ch),
+            ('\\', None) if cfg!(unix) => word.extend(chars.next()),
+            (_, None) if ends_word(ch, BEFORE_PATH) => {
                 if !word.is_empty() {
                     if arrows != 1 || with_overwritten {
                         words.push(word.clone());
@@ -63,9 +64,9 @@ pub(super) fn unquoted_words(line: &str, with_overwritten: bool) -> Vec<String> 
                     word.clear();
                     arrows = 0;
                 }
-                arrows += usize::from(letter == '>');
+                arrows += usize::from(ch == '>');
             }
-            _ => word.push(letter),
+            _ => word.push(ch),
         }
     }
     words.push(word);

@@ -1,93 +1,93 @@
-//! Follows a line as a shell reads it, far enough to tell what surrounds each character.
+//! A minimal shell lexer that tracks the context (quotes, comment, here-document) of each character in a command line.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::Shell;
 
-/// What surrounds a character most closely.
+/// The innermost syntactic construct around a character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Within {
-    /// Commands: the line itself, or parentheses.
+pub enum SyntaxContext {
+    /// Ordinary shell code, at the top level or in parentheses.
     Code,
     Backticks,
-    Single,
+    SingleQuotes,
     /// The `$'...'` of bash.
-    Escapes,
-    Double,
+    AnsiCQuotes,
+    DoubleQuotes,
     /// `$(( ))` or `(( ))`.
     Arithmetic,
     Comment,
     /// A here-document in which the shell replaces variables.
-    Document,
+    HereDoc,
     /// A here-document whose delimiter has quotes.
-    LiteralDocument,
+    LiteralHereDoc,
 }
 
-impl Within {
+impl SyntaxContext {
     /// Whether commands can begin here.
     pub fn is_code(self) -> bool {
-        matches!(self, Within::Code | Within::Backticks)
+        matches!(self, SyntaxContext::Code | SyntaxContext::Backticks)
     }
 
-    /// Whether operators have no meaning here.
+    /// Whether operators are literal text in this context.
     pub fn is_text(self) -> bool {
-        !self.is_code() && self != Within::Arithmetic
+        !self.is_code() && self != SyntaxContext::Arithmetic
     }
 }
 
-/// A here-document. The ranges are bytes of the line.
+/// A here-document. The ranges are byte offsets into the command line.
 #[derive(Debug, Default)]
-pub struct Document {
-    /// The delimiter behind `<<`, with its quotes.
+pub struct HereDoc {
+    /// The delimiter after `<<`, including its quotes.
     pub opening: Range<usize>,
     pub body: Range<usize>,
-    /// The line with the delimiter, without its line break. It is empty if there is none.
+    /// The closing delimiter line, without its line break. Empty if the here-document is unterminated.
     pub closing: Range<usize>,
     pub is_literal: bool,
     delimiter: String,
     strips_tabs: bool,
 }
 
-/// A position in a line.
-pub struct Reader<'a> {
+/// A cursor over a command line that tracks the syntactic context.
+pub struct ShellLexer<'a> {
     line: &'a str,
     shell: Shell,
-    /// In bytes. The caller may move it past a placeholder.
+    /// The byte offset of the cursor. The caller may move it past a placeholder.
     pub at: usize,
-    open: Vec<Within>,
-    /// Whether an escape character takes the meaning from the next character.
+    open: Vec<SyntaxContext>,
+    /// Whether the next character is escaped.
     pub(super) is_escaped: bool,
-    /// The documents that begin after the next line break.
-    announced: VecDeque<Document>,
-    /// Those that are being read, each with the length of `open` outside it.
-    begun: Vec<(Document, usize)>,
-    /// Those that have ended.
-    pub documents: Vec<Document>,
+    /// The here-documents that begin after the next line break.
+    pending_docs: VecDeque<HereDoc>,
+    /// The here-documents being read, each with the length of `open` outside it.
+    open_docs: Vec<(HereDoc, usize)>,
+    /// The here-documents that have ended.
+    pub documents: Vec<HereDoc>,
 }
 
-impl<'a> Reader<'a> {
-    pub fn new(line: &'a str, shell: Shell) -> Reader<'a> {
-        Reader {
+impl<'a> ShellLexer<'a> {
+    pub fn new(line: &'a str, shell: Shell) -> ShellLexer<'a> {
+        ShellLexer {
             line,
             shell,
             at: 0,
             open: Vec::new(),
             is_escaped: false,
-            announced: VecDeque::new(),
-            begun: Vec::new(),
+            pending_docs: VecDeque::new(),
+            open_docs: Vec::new(),
             documents: Vec::new(),
         }
     }
 
-    /// What surrounds the next character.
-    pub fn within(&self) -> Within {
-        self.open.last().copied().unwrap_or(Within::Code)
+    /// The context of the next character.
+    pub fn context(&self) -> SyntaxContext {
+        self.open.last().copied().unwrap_or(SyntaxContext::Code)
     }
 
-    /// The text before the position, and the rest. `None` at the end.
-    pub fn look(&mut self) -> Option<(&'a str, &'a str)> {
-        while let Some((document, depth)) = self.begun.pop_if(|(document, _)| document.body.end <= self.at) {
+    /// Returns the text before and after the cursor, or `None` at the end.
+    pub fn peek(&mut self) -> Option<(&'a str, &'a str)> {
+        while let Some((document, depth)) = self.open_docs.pop_if(|(document, _)| document.body.end <= self.at) {
             self.at = self.at.max(document.closing.end);
             self.open.truncate(depth);
             self.documents.push(document);
@@ -97,77 +97,83 @@ impl<'a> Reader<'a> {
 
     /// Reads one character.
     pub fn advance(&mut self) {
-        use Within::{Arithmetic, Backticks, Code, Comment, Document, Double, Escapes, LiteralDocument, Single};
+        use SyntaxContext::{
+            AnsiCQuotes, Arithmetic, Backticks, Code, Comment, DoubleQuotes, HereDoc, LiteralHereDoc, SingleQuotes,
+        };
 
         let (before, rest) = self.line.split_at(self.at);
-        let Some(letter) = rest.chars().next() else { return };
-        self.at += letter.len_utf8();
-        let within = self.within();
+        let Some(ch) = rest.chars().next() else { return };
+        self.at += ch.len_utf8();
+        let context = self.context();
         let escape = self.shell.escape();
         let follows_dollar = before.ends_with('$') && !before.ends_with("\\$");
-        match (within, letter) {
+        match (context, ch) {
             _ if self.is_escaped => self.is_escaped = false,
             // `cmd.exe` has only double quotes, and no escapes within them.
-            _ if self.shell == Shell::Cmd && letter != '"' && (within == Double || letter != escape) => {}
+            _ if self.shell == Shell::Cmd && ch != '"' && (context == DoubleQuotes || ch != escape) => {}
             (Comment | Code | Backticks, '\n') => {
                 self.open.pop_if(|last| *last == Comment);
-                self.begin_document();
+                self.begin_heredoc();
             }
-            (Code | Arithmetic, ')') | (Single | Escapes, '\'') | (Double, '"') | (Backticks, '`') => {
+            (Code | Arithmetic, ')') | (SingleQuotes | AnsiCQuotes, '\'') | (DoubleQuotes, '"') | (Backticks, '`') => {
                 _ = self.open.pop()
             }
-            (Single | Comment | LiteralDocument, _) => {}
-            _ if letter == escape => self.is_escaped = true,
-            (Escapes, _) => {}
+            (SingleQuotes | Comment | LiteralHereDoc, _) => {}
+            _ if ch == escape => self.is_escaped = true,
+            (AnsiCQuotes, _) => {}
             (_, '(') if follows_dollar => self.open.push(Code),
             (_, '`') => self.open.push(Backticks),
-            (Double | Document, _) => {}
+            (DoubleQuotes | HereDoc, _) => {}
             (_, '(') => {
                 let opening = if self.shell == Shell::Bash { "(" } else { "$(" };
-                self.open.push(if within == Arithmetic || before.ends_with(opening) { Arithmetic } else { Code });
+                self.open.push(if context == Arithmetic || before.ends_with(opening) { Arithmetic } else { Code });
             }
-            (_, '\'') => self.open.push(if follows_dollar && self.shell == Shell::Bash { Escapes } else { Single }),
-            (_, '"') => self.open.push(Double),
+            (_, '\'') => {
+                self.open.push(if follows_dollar && self.shell == Shell::Bash { AnsiCQuotes } else { SingleQuotes })
+            }
+            (_, '"') => self.open.push(DoubleQuotes),
             (Code, '#') if begins_word(before) && !is_in_variable(before) => self.open.push(Comment),
-            (Code | Backticks, '<') if rest.starts_with("<<") && !before.ends_with('<') => self.announce_document(),
+            (Code | Backticks, '<') if rest.starts_with("<<") && !before.ends_with('<') => {
+                self.read_heredoc_delimiter()
+            }
             _ => {}
         }
     }
 
     /// Reads from the second `<` to the end of the delimiter, if there is one.
-    fn announce_document(&mut self) {
+    fn read_heredoc_delimiter(&mut self) {
         let rest = &self.line[self.at + 1..];
         let word = rest.strip_prefix('-').unwrap_or(rest).trim_start_matches([' ', '\t']);
-        let mut document = Document { strips_tabs: rest.starts_with('-'), ..Document::default() };
+        let mut document = HereDoc { strips_tabs: rest.starts_with('-'), ..HereDoc::default() };
         let mut quote = None;
         let mut length = word.len();
-        let mut letters = word.char_indices();
-        while let Some((at, letter)) = letters.next() {
-            match (quote, letter) {
-                _ if quote == Some(letter) => quote = None,
-                (None, '\'' | '"') => quote = Some(letter),
-                (None, '\\') => document.delimiter.extend(letters.next().map(|(_, next)| next)),
-                (None, _) if " \t\n;&|<>()`".contains(letter) => {
+        let mut chars = word.char_indices();
+        while let Some((at, ch)) = chars.next() {
+            match (quote, ch) {
+                _ if quote == Some(ch) => quote = None,
+                (None, '\'' | '"') => quote = Some(ch),
+                (None, '\\') => document.delimiter.extend(chars.next().map(|(_, next)| next)),
+                (None, _) if " \t\n;&|<>()`".contains(ch) => {
                     length = at;
                     break;
                 }
-                _ => document.delimiter.push(letter),
+                _ => document.delimiter.push(ch),
             }
         }
         if length > 0 {
             let start = self.line.len() - word.len();
             self.at = start + length;
             let is_literal = document.delimiter.len() != length;
-            self.announced.push_back(Document { opening: start..self.at, is_literal, ..document });
+            self.pending_docs.push_back(HereDoc { opening: start..self.at, is_literal, ..document });
         }
     }
 
-    fn begin_document(&mut self) {
-        let Some(mut document) = self.announced.pop_front() else { return };
+    fn begin_heredoc(&mut self) {
+        let Some(mut document) = self.pending_docs.pop_front() else { return };
         document.closing = self.line.len()..self.line.len();
         let mut start = self.at;
         for line in self.line[self.at..].split('\n') {
-            if line.trim_start_matches(|letter| document.strips_tabs && letter == '\t') == document.delimiter {
+            if line.trim_start_matches(|ch| document.strips_tabs && ch == '\t') == document.delimiter {
                 document.closing = start..start + line.len();
                 break;
             }
@@ -175,20 +181,20 @@ impl<'a> Reader<'a> {
         }
         document.body = self.at..document.closing.start;
         let depth = self.open.len();
-        self.open.push(if document.is_literal { Within::LiteralDocument } else { Within::Document });
-        self.begun.push((document, depth));
+        self.open.push(if document.is_literal { SyntaxContext::LiteralHereDoc } else { SyntaxContext::HereDoc });
+        self.open_docs.push((document, depth));
     }
 }
 
-/// Whether a new word begins after this code.
+/// Whether a new word starts right after the text `before`.
 pub(super) fn begins_word(before: &str) -> bool {
     let earlier = before.strip_suffix([' ', '\t', '\n', ';', '&', '|', '(', '`']);
     before.is_empty() || earlier.is_some_and(|earlier| !earlier.ends_with('\\'))
 }
 
 /// Whether the name of a variable may contain this character.
-pub fn is_in_name(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
+pub fn is_name_char(ch: char) -> bool {
+    ch.is_ascii_alphanumeric() || ch == '_'
 }
 
 fn is_in_variable(before: &str) -> bool {
@@ -197,37 +203,39 @@ fn is_in_variable(before: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Within::{Arithmetic, Backticks, Code, Comment, Double, Escapes, LiteralDocument, Single};
+    use super::SyntaxContext::{
+        AnsiCQuotes, Arithmetic, Backticks, Code, Comment, DoubleQuotes, LiteralHereDoc, SingleQuotes,
+    };
     use super::*;
 
-    /// What surrounds each `@`.
-    fn surroundings(shell: Shell, line: &str) -> Vec<Within> {
-        let mut reader = Reader::new(line, shell);
+    /// The context of each `@` in the line.
+    fn contexts(shell: Shell, line: &str) -> Vec<SyntaxContext> {
+        let mut lexer = ShellLexer::new(line, shell);
         let mut found = Vec::new();
-        while let Some((_, rest)) = reader.look() {
+        while let Some((_, rest)) = lexer.peek() {
             if rest.starts_with('@') {
-                found.push(reader.within());
+                found.push(lexer.context());
             }
-            reader.advance();
+            lexer.advance();
         }
         found
     }
 
     #[test]
     fn quotes_substitutions_and_comments_nest() {
-        let found = surroundings(Shell::Sh, r#"'@' "@ $(a @) `@`" $((@)) \'@ # '@"#);
-        assert_eq!(found, [Single, Double, Code, Backticks, Arithmetic, Code, Comment]);
+        let found = contexts(Shell::Sh, r#"'@' "@ $(a @) `@`" $((@)) \'@ # '@"#);
+        assert_eq!(found, [SingleQuotes, DoubleQuotes, Code, Backticks, Arithmetic, Code, Comment]);
     }
 
     #[test]
     fn a_here_document_ends_at_its_delimiter() {
-        let found = surroundings(Shell::Sh, "a <<X @\n'@\nX\nb <<'Y'\n$(@\nY\n@");
-        assert_eq!(found, [Code, Within::Document, LiteralDocument, Code]);
+        let found = contexts(Shell::Sh, "a <<X @\n'@\nX\nb <<'Y'\n$(@\nY\n@");
+        assert_eq!(found, [Code, SyntaxContext::HereDoc, LiteralHereDoc, Code]);
     }
 
     #[test]
     fn each_shell_has_its_own_quotes() {
-        let found = Shell::ALL.map(|shell| surroundings(shell, r#"$'@' "@""#));
-        assert_eq!(found, [[Single, Double], [Escapes, Double], [Code, Double]]);
+        let found = Shell::ALL.map(|shell| contexts(shell, r#"$'@' "@""#));
+        assert_eq!(found, [[SingleQuotes, DoubleQuotes], [AnsiCQuotes, DoubleQuotes], [Code, DoubleQuotes]]);
     }
 }

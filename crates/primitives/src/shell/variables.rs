@@ -1,96 +1,104 @@
-//! Finds what a line takes from its surroundings: environment variables and the working directory.
+//! Finds a command line's dependencies on environment variables and on the working directory.
 
 use std::collections::BTreeMap;
 
 use super::Shell;
-use super::search::names_program;
+use super::search::mentions_program;
 use super::split::{QUOTES, split};
-use super::syntax::{Reader, Within, is_in_name};
+use super::syntax::{ShellLexer, SyntaxContext, is_name_char};
 
 /// How a line uses a variable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Use {
-    /// It expands the inherited value.
+pub enum VariableUse {
+    /// The line expands the inherited value.
     Certain,
-    /// It might set or test the variable itself, or leave it to a second shell.
+    /// The line might set or test the variable itself, or pass it to a nested shell.
     Possible,
 }
 
-/// These may precede a command or an assignment.
+/// Keywords that may precede a command or an assignment.
 const KEYWORDS: &str = "if then else elif while until do ! { time";
 
-/// These may set the variables that their arguments name.
+/// Commands that may set the variables named in their arguments.
 const SETTERS: &str = "for select read export local declare typeset readonly unset let getopts mapfile readarray";
 
-/// These may set any variable.
+/// Commands that may set any variable.
 const LOADERS: &str = ". source eval module ml";
 
-/// These expand variables in quoted text.
-const SECOND_SHELLS: &str = "sh bash zsh dash ksh eval envsubst trap";
+/// Commands that expand variables in quoted text.
+const NESTED_SHELLS: &str = "sh bash zsh dash ksh eval envsubst trap";
 
-fn is_among(list: &str, word: &str) -> bool {
+fn list_contains(list: &str, word: &str) -> bool {
     list.split(' ').any(|known| known == word)
 }
 
 fn leading_name(text: &str) -> &str {
-    let name = text.split(|letter| !is_in_name(letter)).next().unwrap_or_default();
+    let name = text.split(|ch| !is_name_char(ch)).next().unwrap_or_default();
     if name.starts_with(|first: char| first.is_ascii_digit()) { "" } else { name }
 }
 
-fn assigned(word: &str) -> Option<&str> {
+fn assigned_name(word: &str) -> Option<&str> {
     let name = leading_name(word);
     (!name.is_empty() && word[name.len()..].starts_with('=')).then_some(name)
 }
 
-/// The simple commands of a line, each as its assignments and keywords, and its other words. Quotes do not count.
+/// Splits a line into simple commands, ignoring quotes. Each is a pair: the leading assignments and keywords, and the
+/// remaining words.
 fn statements(line: &str) -> impl Iterator<Item = (Vec<&str>, Vec<&str>)> {
     line.split([';', '&', '|', '(', '`', '\n']).map(|statement| {
         let mut words = Vec::from_iter(statement.split_whitespace());
-        let prefix = words.iter().take_while(|word| is_among(KEYWORDS, word) || assigned(word).is_some()).count();
+        let prefix =
+            words.iter().take_while(|word| list_contains(KEYWORDS, word) || assigned_name(word).is_some()).count();
         let rest = words.split_off(prefix);
         (words, rest)
     })
 }
 
-/// The variables that a line for a POSIX shell reads, among those that are `wanted`.
-pub fn used_variables<'a>(line: &'a str, wanted: &dyn Fn(&str) -> bool) -> BTreeMap<&'a str, Use> {
+/// Returns the variables that a POSIX command line reads, filtered by `wanted`.
+pub fn used_variables<'a>(line: &'a str, wanted: &dyn Fn(&str) -> bool) -> BTreeMap<&'a str, VariableUse> {
     let mut found = BTreeMap::new();
     let mut quoted = Vec::new();
-    let mut reader = Reader::new(line, Shell::Bash);
-    while let Some((before, rest)) = reader.look() {
-        let within = reader.within();
-        let is_operand = within == Within::Arithmetic && !before.ends_with(is_in_name);
+    let mut lexer = ShellLexer::new(line, Shell::Bash);
+    while let Some((before, rest)) = lexer.peek() {
+        let context = lexer.context();
+        let is_operand = context == SyntaxContext::Arithmetic && !before.ends_with(is_name_char);
         let text = match rest.strip_prefix('$') {
             Some(text) => text.strip_prefix('{').map_or(text, |inner| inner.trim_start_matches(['#', '!'])),
             None if is_operand => rest,
             None => "",
         };
         let name = leading_name(text);
-        if !name.is_empty() && within != Within::Comment && wanted(name) {
+        if !name.is_empty() && context != SyntaxContext::Comment && wanted(name) {
             let after = text[name.len()..].trim_start_matches(':');
-            if reader.is_escaped || matches!(within, Within::Single | Within::Escapes | Within::LiteralDocument) {
+            if lexer.is_escaped
+                || matches!(
+                    context,
+                    SyntaxContext::SingleQuotes | SyntaxContext::AnsiCQuotes | SyntaxContext::LiteralHereDoc
+                )
+            {
                 quoted.push(name);
             } else if rest.starts_with("${") && after.starts_with(['-', '=', '+', '?']) {
-                found.insert(name, Use::Possible);
+                found.insert(name, VariableUse::Possible);
             } else {
-                let judge = || if may_set_or_test(line, name) { Use::Possible } else { Use::Certain };
-                found.entry(name).or_insert_with(judge);
+                let classify =
+                    || if may_set_or_test(line, name) { VariableUse::Possible } else { VariableUse::Certain };
+                found.entry(name).or_insert_with(classify);
             }
         }
-        reader.advance();
+        lexer.advance();
     }
-    if !quoted.is_empty() && SECOND_SHELLS.split(' ').any(|shell| names_program(line, shell)) {
-        quoted.into_iter().for_each(|name| _ = found.entry(name).or_insert(Use::Possible));
+    if !quoted.is_empty() && NESTED_SHELLS.split(' ').any(|shell| mentions_program(line, shell)) {
+        quoted.into_iter().for_each(|name| _ = found.entry(name).or_insert(VariableUse::Possible));
     }
     found
 }
 
 fn may_set_or_test(line: &str, name: &str) -> bool {
     // `[ -f $DIR/a ]` tests a file, not the variable.
-    let is_subject = |word: &&str| !word.contains('/') && word.split(|it| !is_in_name(it)).any(|part| part == name);
-    let is_set = |word: &&str| assigned(word) == Some(name);
+    let is_subject = |word: &&str| !word.contains('/') && word.split(|it| !is_name_char(it)).any(|part| part == name);
+    let is_set = |word: &&str| assigned_name(word) == Some(name);
     statements(line).any(|(prefix, words)| {
-        // A quoted value with blanks, or a pattern of `case`, may hide that an assignment comes first.
+        // Splitting can miss a leading assignment after a quoted value with spaces, or after a `case` pattern.
         let may_be_hidden =
             prefix.iter().any(|word| word.contains(['\'', '"'])) || words.iter().any(|it| it.ends_with(')'));
         prefix.iter().any(is_set)
@@ -99,13 +107,13 @@ fn may_set_or_test(line: &str, name: &str) -> bool {
                 [] => false,
                 ["[" | "[[" | "test" | "case", ..] => words.iter().any(is_subject),
                 ["printf", "-v", target, ..] => target == name,
-                [first, ..] if is_among(SETTERS, first) => words.iter().any(|word| leading_name(word) == name),
-                [first, ..] => is_among(LOADERS, first),
+                [first, ..] if list_contains(SETTERS, first) => words.iter().any(|word| leading_name(word) == name),
+                [first, ..] => list_contains(LOADERS, first),
             }
     })
 }
 
-/// Whether a line selects its own software, so that the active environment of its user does not matter.
+/// Whether a line activates its own software environment, which makes the user's active one irrelevant.
 pub fn selects_software(line: &str) -> bool {
     statements(line).any(|(_, words)| {
         matches!(
@@ -115,10 +123,11 @@ pub fn selects_software(line: &str) -> bool {
     }) || split(line, QUOTES).any(|word| word == "activate" || word.ends_with("/activate"))
 }
 
-/// Whether a line certainly does the same in every directory, because it has only commands such as `echo` and `sleep`.
+/// Whether a line is certainly independent of the working directory, because it only uses commands such as `echo` and
+/// `sleep`.
 pub fn ignores_directory(line: &str) -> bool {
     const COMMANDS: &str = "echo printf sleep true false : exit seq expr factor hostname uname nproc whoami id";
-    let is_harmless = |first: &&str| is_among(COMMANDS, first.trim_end_matches([')', '"']));
+    let is_harmless = |first: &&str| list_contains(COMMANDS, first.trim_end_matches([')', '"']));
     !line.contains(['<', '>', '*', '?', '[', '`', '~'])
         && !line.contains("PWD")
         && statements(line).all(|(prefix, words)| {
@@ -131,7 +140,7 @@ pub fn ignores_directory(line: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn check(expected: Option<Use>, lines: &[&str]) {
+    fn check(expected: Option<VariableUse>, lines: &[&str]) {
         for line in lines {
             assert_eq!(used_variables(line, &|name| name == "X").get("X").copied(), expected, "{line}");
         }
@@ -139,11 +148,17 @@ mod tests {
 
     #[test]
     fn an_expansion_is_certain_unless_the_line_might_set_or_test_the_variable() {
-        check(Some(Use::Certain), &["ls $X/a", "a \"b'${X%.c}'\"", "make X=$X", "echo $((X + 1))", "cat <<E\n$X\nE"]);
-        check(Some(Use::Certain), &["[ -f $X/a ] || b", "for f in $X; do a; done", "a ${X:2}", "cp $X ."]);
-        check(Some(Use::Possible), &["X=1; a $X", "for X in 1; do a $X; done", "a | while read -r X; do b $X; done"]);
-        check(Some(Use::Possible), &["a $X ${X:-b}", "if [ -n \"$X\" ]; then a $X; fi", ". ./vars; a $X"]);
-        check(Some(Use::Possible), &["bash -c 'a $X'", "A='b c' X=1; a $X", "case a in a) X=1;; esac; a $X"]);
+        check(
+            Some(VariableUse::Certain),
+            &["ls $X/a", "a \"b'${X%.c}'\"", "make X=$X", "echo $((X + 1))", "cat <<E\n$X\nE"],
+        );
+        check(Some(VariableUse::Certain), &["[ -f $X/a ] || b", "for f in $X; do a; done", "a ${X:2}", "cp $X ."]);
+        check(
+            Some(VariableUse::Possible),
+            &["X=1; a $X", "for X in 1; do a $X; done", "a | while read -r X; do b $X; done"],
+        );
+        check(Some(VariableUse::Possible), &["a $X ${X:-b}", "if [ -n \"$X\" ]; then a $X; fi", ". ./vars; a $X"]);
+        check(Some(VariableUse::Possible), &["bash -c 'a $X'", "A='b c' X=1; a $X", "case a in a) X=1;; esac; a $X"]);
         check(None, &["echo '$X' \\$X", "a $XY X # $X", "cat <<'E'\n$X\nE", "awk '{print $X}'", "$", "é${"]);
     }
 

@@ -1,20 +1,19 @@
-//! The one decoder for text that users bring. It reads no further than it must, so it also serves pipes.
+//! The decoder for all user-supplied text. It reads no further than necessary, so it also works on pipes.
 //!
-//! [`Decoder`] gives UTF-8 without a byte order mark, and [`Lines`] splits that at the line breaks of any system.
-//! Neither ever replaces a character or guesses a code page: bytes that are not UTF-8 pass unchanged, and the caller
-//! judges them.
+//! [`TextDecoder`] produces UTF-8 without a byte order mark, and [`TextLines`] splits it at LF, CRLF or CR. Neither
+//! replaces characters or guesses a code page: invalid UTF-8 is passed through for the caller to handle.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};
 
 /// The byte order mark of UTF-8.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BOM: &[u8] = "\u{feff}".as_bytes();
 
-/// Old programs of Windows end a file with Ctrl-Z.
+/// Old Windows programs end a file with Ctrl-Z.
 const CTRL_Z: u8 = 0x1a;
 
-/// The beginnings of files that are given by mistake, and what to say about them.
-const MISTAKES: [(&[u8], &str); 5] = [
+/// Magic bytes of files that users pass by mistake, each with its error message.
+const UNSUPPORTED_FORMATS: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "this is a spreadsheet such as .xlsx or .ods, or a ZIP archive; save it as CSV or text in UTF-8"),
     (b"\xd0\xcf\x11\xe0", "this is a file of Excel (.xls) or Word; save it as CSV or text in UTF-8"),
     (b"\x1f\x8b\x08", "this is compressed with gzip; unpack it first"),
@@ -24,51 +23,52 @@ const MISTAKES: [(&[u8], &str); 5] = [
 
 #[derive(Clone, Copy, Debug)]
 enum Encoding {
-    /// UTF-8, or else unknown.
+    /// UTF-8 or an unknown encoding, passed through unchanged.
     Bytes,
     Utf16(fn([u8; 2]) -> u16),
 }
 
-/// Reads text as UTF-8 without a byte order mark. Broken UTF-16 and files that are no text give an error of the kind
-/// `InvalidData`, which names the cause.
+/// A reader that converts text to UTF-8 without a byte order mark. Invalid UTF-16 and known binary formats fail with a
+/// descriptive `InvalidData` error.
 #[derive(Debug)]
-pub struct Decoder<R> {
+pub struct TextDecoder<R> {
     source: R,
-    has_names: bool,
-    /// `None` until enough has arrived to tell.
+    has_file_names: bool,
+    /// `None` until enough bytes have arrived to detect the encoding.
     encoding: Option<Encoding>,
     undecoded: Vec<u8>,
     decoded: VecDeque<u8>,
 }
 
-impl<R: Read> Decoder<R> {
-    /// For text. UTF-16 without a mark is recognised by a line break, or by a first character that is ASCII.
-    pub fn new(source: R) -> Decoder<R> {
-        Decoder { source, has_names: false, encoding: None, undecoded: Vec::new(), decoded: VecDeque::new() }
+impl<R: Read> TextDecoder<R> {
+    /// Creates a decoder for ordinary text. UTF-16 without a byte order mark is detected by a line break or by an ASCII
+    /// first character.
+    pub fn new(source: R) -> TextDecoder<R> {
+        TextDecoder { source, has_file_names: false, encoding: None, undecoded: Vec::new(), decoded: VecDeque::new() }
     }
 
-    /// For a list that may hold file names, which can look like UTF-16 without being that.
-    pub fn of_names(source: R) -> Decoder<R> {
-        Decoder { has_names: true, ..Decoder::new(source) }
+    /// Creates a decoder for a list that may contain file names, which can be mistaken for UTF-16.
+    pub fn for_file_names(source: R) -> TextDecoder<R> {
+        TextDecoder { has_file_names: true, ..TextDecoder::new(source) }
     }
 
-    /// Tells the encoding from the first bytes, and removes a byte order mark.
-    fn recognise(&mut self) -> io::Result<Encoding> {
+    /// Detects the encoding from the first bytes, and removes any byte order mark.
+    fn detect_encoding(&mut self) -> io::Result<Encoding> {
         let head = self.undecoded.as_slice();
-        if let Some((_, what)) = MISTAKES.iter().find(|(start, _)| head.starts_with(start)) {
-            return Err(invalid(*what));
+        if let Some((_, reason)) = UNSUPPORTED_FORMATS.iter().find(|(start, _)| head.starts_with(start)) {
+            return Err(invalid(*reason));
         }
         let little = Encoding::Utf16(u16::from_le_bytes);
         let big = Encoding::Utf16(u16::from_be_bytes);
         let units = head.as_chunks::<2>().0;
         let (encoding, mark) = match head {
-            _ if head.starts_with(MARK) => (Encoding::Bytes, MARK.len()),
+            _ if head.starts_with(BOM) => (Encoding::Bytes, BOM.len()),
             // In UTF-16, a line break has a NUL byte.
-            [.., b'\n'] if self.has_names && !head.contains(&0) => (Encoding::Bytes, 0),
+            [.., b'\n'] if self.has_file_names && !head.contains(&0) => (Encoding::Bytes, 0),
             [0xff, 0xfe, ..] => (little, 2),
             [0xfe, 0xff, ..] => (big, 2),
-            [1..=255, 0, ..] if !self.has_names => (little, 0),
-            [0, 1..=255, ..] if !self.has_names => (big, 0),
+            [1..=255, 0, ..] if !self.has_file_names => (little, 0),
+            [0, 1..=255, ..] if !self.has_file_names => (big, 0),
             _ if units.contains(b"\n\0") => (little, 0),
             _ if units.contains(b"\0\n") => (big, 0),
             _ => (Encoding::Bytes, 0),
@@ -77,7 +77,7 @@ impl<R: Read> Decoder<R> {
         Ok(encoding)
     }
 
-    /// Reads once from the source, and decodes what is complete. Returns whether more may follow.
+    /// Reads once from the source, and decodes all complete characters. Returns whether more input may follow.
     fn advance(&mut self) -> io::Result<bool> {
         let mut chunk = [0; 8192];
         let length = self.source.read(&mut chunk)?;
@@ -85,8 +85,8 @@ impl<R: Read> Decoder<R> {
         let is_open = length > 0;
         let encoding = match self.encoding {
             Some(encoding) => encoding,
-            None if is_open && (self.undecoded.len() < 2 || self.undecoded == MARK[..2]) => return Ok(true),
-            None => self.recognise()?,
+            None if is_open && (self.undecoded.len() < 2 || self.undecoded == BOM[..2]) => return Ok(true),
+            None => self.detect_encoding()?,
         };
         self.encoding = Some(encoding);
         let Encoding::Utf16(unit) = encoding else {
@@ -94,7 +94,7 @@ impl<R: Read> Decoder<R> {
             return Ok(is_open);
         };
         let mut units: Vec<u16> = self.undecoded.as_chunks::<2>().0.iter().map(|pair| unit(*pair)).collect();
-        // The first half of a surrogate pair waits for the second.
+        // Hold back a trailing high surrogate until its other half arrives.
         units.pop_if(|last| (0xd800..0xdc00).contains(last));
         match String::from_utf16(&units) {
             Ok(text) if is_open || self.undecoded.is_empty() => self.decoded.extend(text.as_bytes()),
@@ -109,48 +109,48 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-impl<R: Read> Read for Decoder<R> {
+impl<R: Read> Read for TextDecoder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.decoded.is_empty() && self.advance()? {}
         self.decoded.read(buffer)
     }
 }
 
-fn invalid(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.into())
+fn invalid(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
 /// A line of text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
-    /// Its number, from 1.
+pub struct TextLine {
+    /// The line number, starting at 1.
     pub number: u64,
-    /// Its content, without the line break.
+    /// The content, without the line break.
     pub bytes: Vec<u8>,
-    /// The first byte of its line break. `None` at the end of the text.
+    /// The first byte of the line terminator, or `None` at the end of the text.
     pub end: Option<u8>,
 }
 
-/// The lines of a text, each as soon as it has ended with LF, CRLF or CR. A Ctrl-Z at the end is left out, and so are
-/// the byte order marks of files that were joined.
+/// Yields each line as soon as its LF, CRLF or CR arrives. Drops a trailing Ctrl-Z and the byte order marks of
+/// concatenated files.
 #[derive(Debug)]
-pub struct Lines<R> {
-    source: BufReader<Decoder<R>>,
-    most: usize,
+pub struct TextLines<R> {
+    source: BufReader<TextDecoder<R>>,
+    max_bytes: usize,
     count: u64,
     is_after_cr: bool,
     has_ended: bool,
 }
 
-impl<R: Read> Lines<R> {
-    /// A line of more than `most` bytes is an error.
-    pub fn new(text: Decoder<R>, most: usize) -> Lines<R> {
-        Lines { source: BufReader::new(text), most, count: 0, is_after_cr: false, has_ended: false }
+impl<R: Read> TextLines<R> {
+    /// Creates a reader that fails on lines longer than `max_bytes`.
+    pub fn new(text: TextDecoder<R>, max_bytes: usize) -> TextLines<R> {
+        TextLines { source: BufReader::new(text), max_bytes, count: 0, is_after_cr: false, has_ended: false }
     }
 
-    fn read(&mut self) -> io::Result<Line> {
+    fn read(&mut self) -> io::Result<TextLine> {
         self.count += 1;
-        let mut line = Line { number: self.count, bytes: Vec::new(), end: None };
+        let mut line = TextLine { number: self.count, bytes: Vec::new(), end: None };
         while line.end.is_none() {
             let arrived = match self.source.fill_buf() {
                 Ok([]) => break,
@@ -165,13 +165,13 @@ impl<R: Read> Lines<R> {
             line.bytes.extend_from_slice(&arrived[..length]);
             line.end = arrived.get(length).copied();
             self.source.consume(length + usize::from(line.end.is_some()));
-            if line.bytes.len() > self.most {
-                return Err(invalid(format!("line {} is longer than {} bytes", line.number, self.most)));
+            if line.bytes.len() > self.max_bytes {
+                return Err(invalid(format!("line {} is longer than {} bytes", line.number, self.max_bytes)));
             }
         }
         self.is_after_cr = line.end == Some(b'\r');
-        if line.bytes.starts_with(MARK) {
-            line.bytes.drain(..MARK.len());
+        if line.bytes.starts_with(BOM) {
+            line.bytes.drain(..BOM.len());
         }
         if line.end.is_none() || line.bytes == [CTRL_Z] {
             line.bytes.pop_if(|last| *last == CTRL_Z);
@@ -180,10 +180,10 @@ impl<R: Read> Lines<R> {
     }
 }
 
-impl<R: Read> Iterator for Lines<R> {
-    type Item = io::Result<Line>;
+impl<R: Read> Iterator for TextLines<R> {
+    type Item = io::Result<TextLine>;
 
-    fn next(&mut self) -> Option<io::Result<Line>> {
+    fn next(&mut self) -> Option<io::Result<TextLine>> {
         if self.has_ended {
             return None;
         }
@@ -198,16 +198,16 @@ mod tests {
     use super::*;
 
     /// A pipe that gives one byte at a time, and fails where a real one would block.
-    struct Trickle<'a>(&'a [u8]);
+    struct BytewiseReader<'a>(&'a [u8]);
 
-    impl Read for Trickle<'_> {
+    impl Read for BytewiseReader<'_> {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             if self.0.is_empty() { Err(io::ErrorKind::WouldBlock.into()) } else { self.0.read(&mut buffer[..1]) }
         }
     }
 
     fn lines(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
-        let lines = Lines::new(Decoder::of_names(bytes), 20);
+        let lines = TextLines::new(TextDecoder::for_file_names(bytes), 20);
         lines.map(|line| line.map(|line| line.bytes).map_err(|error| error.to_string())).collect()
     }
 
@@ -215,7 +215,7 @@ mod tests {
     fn a_line_is_given_out_as_soon_as_its_last_byte_has_arrived() {
         let text = "\u{feff}a🎉\r\nb\r";
         for saved in [text.as_bytes().to_vec(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
-            let lines = Lines::new(Decoder::of_names(Trickle(&saved)), 20).take(2);
+            let lines = TextLines::new(TextDecoder::for_file_names(BytewiseReader(&saved)), 20).take(2);
             let lines: Vec<_> = lines.map(Result::unwrap).map(|line| (line.number, line.bytes)).collect();
             assert_eq!(lines, [(1, "a🎉".into()), (2, "b".into())]);
         }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named() {
+    fn non_text_files_are_identified_in_the_error() {
         assert!(lines(b"PK\x03\x04\x14\0").unwrap_err().contains(".xlsx"));
         assert!(lines(b"\xff\xfea\0\n\0b").unwrap_err().contains("UTF-16"));
         assert_eq!(lines(&[b'a'; 21]).unwrap_err(), "line 1 is longer than 20 bytes");

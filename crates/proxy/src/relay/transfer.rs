@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mutirao_http_framing::Head;
-use mutirao_wire::time::spoken;
+use mutirao_wire::time::human_duration;
 
 use super::access_log::{AccessLogEntry, LoggedRequest};
 use super::event_loop::LoopContext;
@@ -368,7 +368,7 @@ impl ProxiedRequest {
     /// Handles a timeout, attributing it to the side that stalled. `client_reads` says whether the client is consuming
     /// its output.
     pub(super) fn expire(&mut self, client_reads: bool, cx: &mut LoopContext) -> Result<(), ProxyFailure> {
-        let time = spoken(self.deadline(&cx.table.forwarding) - self.last_progress);
+        let time = human_duration(self.deadline(&cx.table.forwarding) - self.last_progress);
         let RequestStage::Assigned(attempt) = &self.stage else {
             return Err(ProxyFailure::new(
                 503,

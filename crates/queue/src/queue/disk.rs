@@ -194,7 +194,7 @@ impl WriteTracker {
             reason: reason.into(),
             through: last.ticket.max(self.failing.as_ref().map_or(Ticket(0), |failing| failing.through)),
             retries,
-            retry_at: now + RETRY_BACKOFF.pause(retries),
+            retry_at: now + RETRY_BACKOFF.delay(retries),
             probe_at: now + PROBE_INTERVAL,
         });
         (failed, is_first)
@@ -207,7 +207,7 @@ impl WriteTracker {
             None => FLUSH_BATCH,
             Some(failing) if idle && now >= failing.retry_at => {
                 failing.retries = failing.retries.saturating_add(1);
-                failing.retry_at = now + RETRY_BACKOFF.pause(failing.retries);
+                failing.retry_at = now + RETRY_BACKOFF.delay(failing.retries);
                 RETRY_BATCH
             }
             Some(_) => return Vec::new(),

@@ -399,7 +399,7 @@ impl Queue {
             self.remove_from_index(number);
             self.table.change(number, |job| {
                 job.state = JobState::Delayed;
-                job.since = SignedTime::at(now).after(RECALL_BACKOFF.pause(earlier.into()));
+                job.since = SignedTime::at(now).after(RECALL_BACKOFF.delay(earlier.into()));
                 job.failure_reason = Some(truncate_reason(format!(
                     "it was recalled {recalls} times, and has no --checkpoint: {reason}"
                 )));

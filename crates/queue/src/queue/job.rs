@@ -489,7 +489,7 @@ impl Job {
     /// The retry delay after attempt `nth` failed. It doubles with each attempt of a round.
     pub(super) fn retry_delay(&self, first: Duration, nth: u32) -> Duration {
         let doublings = self.counted_attempts(nth).saturating_sub(1) % self.attempts;
-        Backoff::new(first, MAX_RETRY_DELAY).pause(doublings.min(20))
+        Backoff::new(first, MAX_RETRY_DELAY).delay(doublings.min(20))
     }
 
     /// Moves the job to a final state. `attempt` is the number of attempts started, and `why` is the reason if it did

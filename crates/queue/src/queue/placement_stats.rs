@@ -367,7 +367,7 @@ impl PlacementStats {
             false => extends_streak && (is_failing || is_batch && !record.is_proven),
         };
         if (should_avoid || !is_ambiguous) && failure.paused_until.is_none() {
-            failure.paused_until = Some(now + fault.backoff().pause(failure.pauses));
+            failure.paused_until = Some(now + fault.backoff().delay(failure.pauses));
             failure.pauses = failure.pauses.saturating_add(1);
         }
         should_avoid && !std::mem::replace(&mut failure.is_avoided, true)

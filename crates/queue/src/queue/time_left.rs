@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::time::{Time, spoken};
+use mutirao_wire::time::{Time, human_duration};
 use mutirao_wire::time_left::{TimeLimitLosses, TimeRequirement};
 use mutirao_wire::{Attempt, JobStatus, Json, StoredOptions};
 
@@ -85,7 +85,7 @@ impl Queue {
     /// Requeues a running job because its worker has reached its time limit.
     pub(super) fn on_worker_expired(&mut self, number: JobNumber, attempt: &Attempt, has_outlasted: bool, now: Time) {
         let ran = Duration::from_secs(self.attempt_age(attempt, now).as_secs());
-        let why = format!("the time of its worker was up after {}, which does not count", spoken(ran));
+        let why = format!("the time of its worker was up after {}, which does not count", human_duration(ran));
         self.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         let Some(job) = self.table.get(number) else { return };
         let mut losses = job.time_limit_losses().unwrap_or_default();

@@ -20,7 +20,7 @@ use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_transport::Certificates;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, SniffedProtocol, detect_protocol};
+use mutirao_wire::{HEAD_DEADLINE, JsonStream, LINE_DEADLINE, SniffedProtocol, detect_protocol};
 use serde_json::Value;
 
 use crate::Listener;
@@ -208,7 +208,7 @@ impl ClassConnection<'_> {
 
     /// Reads reports until the connection ends. They are never answered, because their senders do not read.
     fn read_reports(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>) -> io::Result<()> {
-        let mut documents = Documents::new();
+        let mut documents = JsonStream::new();
         loop {
             let mut rest = &input[..];
             let now = self.now();
@@ -254,6 +254,6 @@ impl SupervisorBackend for ClassConnection<'_> {
     }
 
     fn report(&mut self, body: &[u8]) -> Result<(), String> {
-        self.receive(Documents::parse(body))
+        self.receive(JsonStream::parse(body))
     }
 }

@@ -25,7 +25,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::time::{Backoff, spoken};
+use mutirao_wire::time::{Backoff, human_duration};
 
 use super::SharedPrograms;
 use super::answers::{AnswerParser, ParsedOutput, as_call};
@@ -311,7 +311,7 @@ impl ProgramRunner {
     /// Schedules a restart with backoff.
     fn schedule_restart(&mut self, reason: String, uptime: Duration, is_down: bool) {
         let delay = restart_delay(&mut self.backoff, uptime);
-        log::warn!("service {}: {reason}; restarting in {}", self.manifest.offer.name, spoken(delay));
+        log::warn!("service {}: {reason}; restarting in {}", self.manifest.offer.name, human_duration(delay));
         self.start_at = Instant::now() + delay;
         self.down_reason = reason;
         if is_down || delay >= DOWN_THRESHOLD {
@@ -370,7 +370,7 @@ impl ProgramRunner {
         let overdue = self.in_flight.values().find(|pending| pending.running.is_none() && now >= pending.deadline);
         if let Some(pending) = overdue {
             if pending.is_health {
-                let reason = format!("no answer to its health check within {}", spoken(self.health_timeout()));
+                let reason = format!("no answer to its health check within {}", human_duration(self.health_timeout()));
                 self.mark_unhealthy(reason, now);
             } else {
                 self.terminate("another request had no result in time".to_owned(), self.restart_timing(), now);

@@ -169,7 +169,8 @@ fn names_file(command: &Command, file: &Path) -> bool {
     // A program name without a directory refers to `PATH`, not to an input.
     let program = Some(command.get_program()).filter(|program| Path::new(program).components().count() > 1);
     let mut texts = command.get_args().chain(program).map(OsStr::to_string_lossy);
-    name != STDIN_FILE && texts.any(|text| shell::names_file(&text, &name) || shell::names_variable(&text, "INPUT"))
+    name != STDIN_FILE
+        && texts.any(|text| shell::mentions_file(&text, &name) || shell::mentions_variable(&text, "INPUT"))
 }
 
 fn command_of(program: &str, arguments: &[impl AsRef<OsStr>]) -> Command {

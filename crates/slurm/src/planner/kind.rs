@@ -55,7 +55,7 @@ impl KindState {
     pub(super) fn fail(&mut self, failure: String, now: Time) {
         // Failures within the same backoff period count as one.
         if now >= self.paused_until {
-            self.paused_until = now + RETRY_BACKOFF.pause(self.failures);
+            self.paused_until = now + RETRY_BACKOFF.delay(self.failures);
             self.failures = self.failures.saturating_add(1);
         }
         self.failure = Some(failure);

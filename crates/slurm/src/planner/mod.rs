@@ -221,7 +221,7 @@ impl SlurmPlanner {
                 self.next_list_at = now + RETRY_BACKOFF.first;
             }
             SlurmInput::Listed(listing) => {
-                self.next_list_at = now + LIST_BACKOFF.pause(self.quiet_listings);
+                self.next_list_at = now + LIST_BACKOFF.delay(self.quiet_listings);
                 self.quiet_listings = self.quiet_listings.saturating_add(1);
                 self.must_list = listing.is_err();
                 self.listing_error = listing.map(|rows| self.on_listing(&rows, now)).err();

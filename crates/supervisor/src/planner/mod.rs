@@ -203,7 +203,7 @@ impl NodeTracker {
 
     fn may_start(&self, revision: &str, now: Time) -> bool {
         let is_retry = self.last_start.as_ref().is_some_and(|(last, _)| last == revision);
-        !self.has_child && (!is_retry || self.since_start(now) >= RESTART_BACKOFF.pause(self.early_exits))
+        !self.has_child && (!is_retry || self.since_start(now) >= RESTART_BACKOFF.delay(self.early_exits))
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::Json;
 use crate::declaration::schema::Schema;
-use crate::time::{exact_text, parse_duration, scaled, split_unit};
+use crate::time::{exact_duration_text, parse_duration, scale_decimal, split_unit};
 
 /// The allowed values of `lend`. Each is represented internally by its index.
 const LEND: [&str; 3] = ["everyone", "group", "nobody"];
@@ -143,7 +143,7 @@ impl SettingName {
     /// one that does not fit this setting, or has too many decimals.
     pub fn with_unit(self, text: &str) -> Option<Json> {
         let (number, unit) = split_unit(text.trim());
-        let whole = |factor| scaled(number, factor).filter(|(_, is_exact)| *is_exact).map(|(number, _)| number);
+        let whole = |factor| scale_decimal(number, factor).filter(|(_, is_exact)| *is_exact).map(|(number, _)| number);
         let number = match (self.unit(), unit) {
             (_, "") => return None,
             ("ms", _) => parse_duration(text.trim()).filter(|it| it.subsec_nanos() % 1_000_000 == 0)?.as_millis(),
@@ -160,7 +160,7 @@ impl SettingName {
         let text = value.as_str();
         match self.unit() {
             "ms" => match text.parse::<u64>() {
-                Ok(ms @ 1000..) => format!("{ms} ms ({})", exact_text(ms)),
+                Ok(ms @ 1000..) => format!("{ms} ms ({})", exact_duration_text(ms)),
                 _ => format!("{text} ms"),
             },
             "percent" => format!("{text} %"),

@@ -1,6 +1,6 @@
 //! The codec of one link, called its *edge*: decodes and encodes lines in the peer's dialect.
 
-use mutirao_primitives::line::{Framed, Lines, is_blank};
+use mutirao_primitives::line::{Framed, LineFramer, is_blank};
 
 use super::cycle::{self, CycleForm, Disposition};
 use super::loans::{self, HeldRegistration, KnownForms};
@@ -36,7 +36,7 @@ const MAX_UNUSABLE: u8 = 20;
 /// Before the next call, act on the message and render its answer into the same `out`. The codec writes some answers
 /// itself, so only this keeps answers in the order of their requests.
 pub struct Edge {
-    lines: Lines,
+    lines: LineFramer,
     /// Bare heartbeats answered since the last [`Edge::take_heartbeats`].
     heartbeats: u32,
     /// Lines ignored since the last [`Edge::take_ignored`].
@@ -126,7 +126,7 @@ impl Edge {
     }
 
     fn new(phase: EdgePhase, side: LinkSide, opened_as: Option<Dialect>) -> Edge {
-        let lines = Lines::new();
+        let lines = LineFramer::new();
         Edge {
             lines,
             heartbeats: 0,
@@ -184,10 +184,10 @@ impl Edge {
             }
             let before = *input;
             let decoded = match self.lines.next(input, now)? {
-                Framed::Unread(line) => match self.decode_line(prepared, &line, false, out) {
+                Framed::Unscanned(line) => match self.decode_line(prepared, &line, false, out) {
                     Ok(decoded) => decoded,
                     Err(NotJson) => {
-                        self.lines.reread(line, before, input);
+                        self.lines.rescan(line, before, input);
                         continue;
                     }
                 },
@@ -241,7 +241,7 @@ impl Edge {
     /// The time at which to call [`Edge::expire`], unless more input comes first.
     pub fn deadline(&self) -> Option<Time> {
         match self.phase {
-            EdgePhase::Sniffing => (!self.lines.is_idle()).then(|| self.lines.begun() + HEAD_DEADLINE),
+            EdgePhase::Sniffing => (!self.lines.is_idle()).then(|| self.lines.started_at() + HEAD_DEADLINE),
             EdgePhase::Lines => {
                 let held = self.held.as_ref().map(|held| held.until());
                 self.lines.deadline().into_iter().chain(held).min()
@@ -262,7 +262,7 @@ impl Edge {
             return Some(next);
         }
         let decoded = match self.lines.expire(now) {
-            Some(Framed::Line(line) | Framed::Unread(line)) => self.decode_final_line(prepared, &line, out),
+            Some(Framed::Line(line) | Framed::Unscanned(line)) => self.decode_final_line(prepared, &line, out),
             Some(Framed::TooLong) => Some(self.refuse_too_long(out)),
             Some(Framed::TooSlow) => Some(self.refuse_too_slow(out)),
             None => None,
@@ -369,7 +369,7 @@ impl Edge {
             let before = self.lines.tail();
             let mut input = input;
             if before.is_empty() {
-                Lines::skip_blanks(&mut input);
+                LineFramer::skip_blanks(&mut input);
             }
             (sniff::detect_protocol(&[before, &input[..input.len().min(sniff::MAX_SNIFF_BYTES)]].concat()), before)
         })
@@ -378,14 +378,14 @@ impl Edge {
     /// Consumes the first bytes until the protocol is known or `input` is exhausted.
     fn detect_protocol(&mut self, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         if self.lines.is_idle() {
-            Lines::skip_blanks(input);
+            LineFramer::skip_blanks(input);
         }
         // Keep at most the bytes of one HTTP method. If they are not HTTP, they are the beginning of a line.
         while let [byte, rest @ ..] = *input {
             let first = [self.lines.tail(), &[*byte]].concat();
             match sniff::detect_protocol(&first) {
                 SniffedProtocol::Undecided => {
-                    self.lines.keep(&[*byte], now);
+                    self.lines.append(&[*byte], now);
                     *input = rest;
                 }
                 SniffedProtocol::Lines => {
@@ -713,7 +713,7 @@ impl Edge {
 
     fn close(&mut self, reason: CloseReason) -> Decoded {
         self.phase = EdgePhase::Closed;
-        self.lines = Lines::new();
+        self.lines = LineFramer::new();
         self.held = None;
         Decoded::Close(reason)
     }

@@ -70,7 +70,7 @@ pub fn decode_datagram(bytes: &[u8], from: SocketAddr) -> Result<Datagram, Undec
         return Err(Undecodable::Noise);
     }
     // Some programs put a byte order mark before the object or a NUL after it.
-    let line = line::first_in(bytes).ok_or(Undecodable::Noise)?;
+    let line = line::first_message_in(bytes).ok_or(Undecodable::Noise)?;
     let fields: DatagramFields = serde_json::from_slice(&line).map_err(|_| invalid_json_error(&line, from))?;
     let word = fields.r#type.as_deref().or(fields.task.as_deref()).unwrap_or_default();
     match word.to_ascii_uppercase().as_str() {

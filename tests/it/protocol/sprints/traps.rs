@@ -3,7 +3,7 @@
 //!
 //! | pitfall | test |
 //! | --- | --- |
-//! | the lender's own port number, where several peers are at the requester's host | `core::loans::address`, `who_says_nothing_is_where_it_is_known_to_be` |
+//! | the lender's own port number, where several peers are at the requester's host | `core::loans::address`, `a_request_without_an_address_uses_the_known_one` |
 //! | redirects that are queued, pushed or sent to the worker's port; registrations and return notices with or without an ACK | `replay` |
 //! | one message per connection; pushed tasks; masters and workers in lower case; no newline; TASK REQUEST; keep-alive | `workers`, `masters` |
 //! | FIND_MASTER; master names whose alphabetical and numerical orders differ | `discovery` |

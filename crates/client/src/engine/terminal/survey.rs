@@ -13,7 +13,7 @@ use mutirao_os::FileStamp;
 use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version, read_script};
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::shell::{self, Use, is_in_name};
+use mutirao_wire::shell::{self, VariableUse, is_name_char};
 use mutirao_wire::terminal::{
     DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MODULES, TerminalSnapshot, checksum,
     exported_function_name, is_inherited, is_listed, setting_checksum,
@@ -55,7 +55,7 @@ const MAX_CACHED: usize = 1000;
 /// The variables, programs and files that a command line or script mentions.
 #[derive(Default)]
 struct ScriptMentions {
-    variables: BTreeMap<String, Use>,
+    variables: BTreeMap<String, VariableUse>,
     /// The programs, each with a checksum of its directory if that matters.
     programs: BTreeMap<String, Option<u32>>,
     files: Vec<String>,
@@ -127,8 +127,8 @@ impl TerminalSurvey {
             let is_given = spec.env.contains_key(name) || spec.inherited.is_some() && is_inherited(name);
             match usage {
                 _ if is_given => {}
-                Use::Certain => _ = terminal.required.insert(name.clone()),
-                Use::Possible => _ = terminal.optional.insert(name.clone()),
+                VariableUse::Certain => _ = terminal.required.insert(name.clone()),
+                VariableUse::Possible => _ = terminal.optional.insert(name.clone()),
             }
         }
         if spec.inherited.is_none() && spec.conda.is_none() {
@@ -205,7 +205,7 @@ impl TerminalSurvey {
             let interpreter = script.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
             let is_shell = is_makefile
                 || file.ends_with("sh")
-                || SHELLS.split(' ').any(|it| shell::names_program(interpreter, it));
+                || SHELLS.split(' ').any(|it| shell::mentions_program(interpreter, it));
             let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
             found = self.search(&Vec::from_iter(lines).join("\n"), is_shell, dir);
             interpreter.split(' ').for_each(|word| self.record_program(word, &mut found));
@@ -213,7 +213,7 @@ impl TerminalSurvey {
             // A script's variables are only possibly used: it may never reach that line, and may be meant to run
             // without a login session.
             found.variables.retain(|name, _| is_inherited(name));
-            found.variables.values_mut().for_each(|usage| *usage = Use::Possible);
+            found.variables.values_mut().for_each(|usage| *usage = VariableUse::Possible);
         } else {
             // A user's own binary may need libraries from an environment module. A Python invoked by its path does not.
             let is_executable = FileStamp::at(&path).is_ok_and(|stamp| stamp.mode & 0o111 != 0);
@@ -230,15 +230,15 @@ impl TerminalSurvey {
         let is_exported = |name: &str| self.exported.0.contains_key(name);
         for (at, lookup) in ENV_ACCESSORS.iter().flat_map(|lookup| text.match_indices(lookup)) {
             let rest = text[at + lookup.len()..].trim_start_matches(|letter| "([{.,'\"\\ ".contains(letter));
-            let name = rest.split(|letter| !is_in_name(letter)).next().unwrap_or_default();
+            let name = rest.split(|letter| !is_name_char(letter)).next().unwrap_or_default();
             if is_exported(name) && !rest[name.len()..].starts_with('=') {
-                found.variables.insert(name.to_owned(), Use::Possible);
+                found.variables.insert(name.to_owned(), VariableUse::Possible);
             }
         }
         if is_shell {
             let used = shell::used_variables(text, &is_exported);
             found.variables.extend(used.into_iter().map(|(name, usage)| (name.to_owned(), usage)));
-            found.calls_sbatch = shell::names_program(text, "sbatch");
+            found.calls_sbatch = shell::mentions_program(text, "sbatch");
             found.selects_software = shell::selects_software(text);
             shell::words([text]).iter().for_each(|word| self.record_program(word, &mut found));
         }
@@ -256,7 +256,7 @@ impl TerminalSurvey {
         if word.contains('/') || !word.starts_with(char::is_alphabetic) {
             return;
         }
-        found.variables.extend(self.functions.get(word).map(|variable| (variable.clone(), Use::Possible)));
+        found.variables.extend(self.functions.get(word).map(|variable| (variable.clone(), VariableUse::Possible)));
         if self.programs.len() < MAX_LOOKUPS && !self.programs.contains_key(word) {
             let dir = self.exported.0.get("PATH").and_then(|path| directory_of_program(word, path));
             self.programs.insert(word.to_owned(), dir);

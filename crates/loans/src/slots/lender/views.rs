@@ -96,7 +96,7 @@ pub(super) fn new_guest_view(
 fn command_text(method: &QualifiedMethod, params: &Json) -> String {
     let spec = if method.service.as_str() == "shell" { CommandSpec::parse(params) } else { CommandSpec::default() };
     let words = Vec::from_iter(spec.command.iter().map(String::as_str));
-    let text = match Shell::of_command(&words) {
+    let text = match Shell::from_command(&words) {
         _ if words.is_empty() => spec.line.unwrap_or_else(|| format!("{method} {params}")),
         Some((Shell::Sh | Shell::Bash, &[line])) => line.to_owned(),
         _ => readable_line(&words),

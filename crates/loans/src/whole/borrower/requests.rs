@@ -332,7 +332,7 @@ impl WorkerLoans {
             // Some peers have not been asked yet, so do not increase the backoff.
             self.ctx.rng.jittered(ROUND_DELAY)
         } else {
-            let delay = Backoff::new(ROUND_DELAY, MAX_ROUND_DELAY).pause(self.borrower.failed_rounds);
+            let delay = Backoff::new(ROUND_DELAY, MAX_ROUND_DELAY).delay(self.borrower.failed_rounds);
             self.borrower.failed_rounds = self.borrower.failed_rounds.saturating_add(1);
             self.ctx.rng.jittered(delay)
         };

@@ -17,7 +17,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::quote;
 use mutirao_wire::setup::time_limit;
-use mutirao_wire::time::spoken;
+use mutirao_wire::time::human_duration;
 use serde_json::{Value, json};
 
 use super::overuse::oom_reason;
@@ -290,7 +290,7 @@ impl CondaInstaller {
         let why = match (exceeded.or(denial), end.status) {
             _ if self.is_disk_full => "the disk of the worker has no room for it".to_owned(),
             (Some(why), _) => why,
-            _ if end.stopped => format!("it has not ended within {}", spoken(self.time_limit)),
+            _ if end.stopped => format!("it has not ended within {}", human_duration(self.time_limit)),
             (None, Some(status)) if status.success() => return Ok(()),
             (None, status) => status.map_or_else(|| "it was killed".to_owned(), describe_exit),
         };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use mutirao_os::fingerprints::{directory_of_program, read_script};
-use mutirao_wire::shell::{self, is_in_name};
+use mutirao_wire::shell::{self, is_name_char};
 
 pub(super) const ID_VARIABLES: [&str; 2] = ["SLURM_JOB_ID", "SLURM_JOBID"];
 
@@ -78,7 +78,7 @@ impl SlurmMentions {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        let has = |text: &String| text.contains(name) && text.split(|it| !is_in_name(it)).any(|word| word == name);
+        let has = |text: &String| text.contains(name) && text.split(|it| !is_name_char(it)).any(|word| word == name);
         self.texts.iter().any(has)
     }
 

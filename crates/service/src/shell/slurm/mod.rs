@@ -39,7 +39,7 @@ const PRIVATE_IDS: std::ops::Range<u64> = 100_000_000..1 << 31;
 /// Chooses the shell for an `sh` command line. Dash cannot import the `module` function and would carry on without it,
 /// so lines that use it get bash.
 pub(super) fn shell_for(line: &str) -> &'static str {
-    let loads_modules = || ["module", "ml"].iter().any(|name| shell::names_program(line, name));
+    let loads_modules = || ["module", "ml"].iter().any(|name| shell::mentions_program(line, name));
     if SlurmAllocation::current().is_some() && env::var_os("MODULESHOME").is_some() && loads_modules() {
         "bash"
     } else {

@@ -1,18 +1,17 @@
-//! Explains why a line is not valid JSON. The explanation names the cause and what to do. It covers common mistakes of
-//! programs and of people who type.
+//! Explains why a line is not valid JSON, and how to fix it. Covers common mistakes in programs and in hand-typed
+//! input.
 //!
-//! Only for lines that the parser has refused. So this code may be slow, and may give wrong explanations for valid
-//! lines.
+//! This only runs on lines that the parser has rejected, so it may be slow, and may misjudge valid lines.
 
 /// HTTP methods, to recognise an HTTP request.
 const METHODS: [&str; 7] = ["GET ", "POST ", "PUT ", "DELETE ", "HEAD ", "OPTIONS ", "PATCH "];
 
 /// Shorter lines get only the parser's own message, so that the answer is not much longer than the line.
-const SHORTEST: usize = 4;
+const MIN_LINE_BYTES: usize = 4;
 
-/// The cause, if it is a known mistake.
+/// Explains why the line is invalid JSON, if it contains a known mistake.
 pub fn json_mistake(line: &[u8]) -> Option<&'static str> {
-    if line.len() < SHORTEST {
+    if line.len() < MIN_LINE_BYTES {
         return None;
     }
     if line.starts_with(b"\x16\x03") || line.starts_with(b"\x15\x03") {
@@ -37,11 +36,11 @@ pub fn json_mistake(line: &[u8]) -> Option<&'static str> {
     if text.starts_with("HTTP/") || (METHODS.iter().any(|method| text.starts_with(method)) && text.contains("HTTP/")) {
         return Some("this is HTTP; expected lines of JSON");
     }
-    if text.starts_with(['{', '[', '"']) { in_value(text) } else { None }
+    if text.starts_with(['{', '[', '"']) { mistake_in_value(text) } else { None }
 }
 
-/// The first mistake in a JSON value.
-fn in_value(text: &str) -> Option<&'static str> {
+/// Explains the first mistake in a JSON value.
+fn mistake_in_value(text: &str) -> Option<&'static str> {
     let mut chars = text.char_indices().peekable();
     let mut depth = 0_usize;
     let mut last = ' ';
@@ -52,7 +51,7 @@ fn in_value(text: &str) -> Option<&'static str> {
             '"' => loop {
                 match chars.next() {
                     Some((_, '"')) => break,
-                    Some((at, '\\')) => match escape(&text[at + 1..]) {
+                    Some((at, '\\')) => match escape_length(&text[at + 1..]) {
                         Some(length) => chars.by_ref().take(length).for_each(drop),
                         None => return Some("a string has half a character in it: \\ud800 to \\udfff stand in pairs"),
                     },
@@ -115,7 +114,7 @@ fn is_key(text: &str) -> bool {
 
 /// How many characters follow the backslash of an escape. `None` if the escape is half of a surrogate pair and the
 /// other half is missing.
-fn escape(text: &str) -> Option<usize> {
+fn escape_length(text: &str) -> Option<usize> {
     let unit = |escape: Option<&str>| u16::from_str_radix(escape?.strip_prefix('u')?, 16).ok();
     match unit(text.get(..5)) {
         Some(0xd800..=0xdbff) => {
@@ -134,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mistakes_of_programs_and_keyboards_are_named() {
+    fn common_mistakes_are_explained() {
         for (line, named) in [
             (&b"{'TASK': 'HEARTBEAT'}"[..], "single quotes"),
             ("{\u{201c}TASK\u{201d}: \u{201c}HEARTBEAT\u{201d}}".as_bytes(), "typographic"),
@@ -166,14 +165,14 @@ mod tests {
             (b"\x15\x03\x03\0\x02\x02F", "TLS"),
             (b"\xac\xed\0\x05t\0\x14{\"TASK\":\"HEARTBEAT\"}", "Java"),
         ] {
-            let said = json_mistake(line).unwrap_or_else(|| panic!("{}", String::from_utf8_lossy(line)));
-            assert!(said.contains(named), "{}: {said}", String::from_utf8_lossy(line));
-            assert!(said.len() < 110, "{said}");
+            let hint = json_mistake(line).unwrap_or_else(|| panic!("{}", String::from_utf8_lossy(line)));
+            assert!(hint.contains(named), "{}: {hint}", String::from_utf8_lossy(line));
+            assert!(hint.len() < 110, "{hint}");
         }
     }
 
     #[test]
-    fn nothing_is_said_of_what_is_right_or_not_known() {
+    fn valid_json_and_unknown_mistakes_get_no_hint() {
         let right = "{\"A\":[true,false,null,-1.5e3,\"it's # // \\\" \\ud83d\\ude00 \\\\\"],\"b\":{}}";
         for line in [right, "hello?", "x", "GETTING STARTED", "[1 2]", "{\"a\" 1}"] {
             assert_eq!(json_mistake(line.as_bytes()), None, "{line}");

@@ -1,4 +1,4 @@
-//! Durations as people write and read them. Options, files, settings and URLs all have the same grammar.
+//! Parses and formats human-readable durations. Options, files, settings and URLs all use the same grammar.
 
 use std::time::Duration;
 
@@ -14,29 +14,29 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         "d" => 86_400_000,
         _ => return None,
     };
-    let (nanos, _) = scaled(number, millis * 1_000_000)?;
+    let (nanos, _) = scale_decimal(number, millis * 1_000_000)?;
     Some(Duration::new(u64::try_from(nanos / 1_000_000_000).ok()?, (nanos % 1_000_000_000) as u32))
 }
 
-/// Splits a text into the digits and points at its start, and the unit that follows them, perhaps after blanks.
+/// Splits `text` into a leading decimal number and its unit, ignoring whitespace between them.
 pub fn split_unit(text: &str) -> (&str, &str) {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     (number, unit.trim_start())
 }
 
-/// A number from [`split_unit`] times `factor`, rounded down, and whether that is exact. Uses no floating-point
-/// numbers, so that every machine gets the same result.
-pub fn scaled(number: &str, factor: u128) -> Option<(u128, bool)> {
+/// Multiplies a number from [`split_unit`] by `factor`. Returns the product rounded down, and whether it is exact.
+/// Avoids floating point, so that every machine gets the same result.
+pub fn scale_decimal(number: &str, factor: u128) -> Option<(u128, bool)> {
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    // Further decimals are far below a nanosecond.
+    // Digits beyond the 18th decimal place are far below a nanosecond.
     let kept = part.get(..18).filter(|_| !part.contains('.')).unwrap_or(part);
     let product = format!("{whole}{kept}").parse::<u128>().ok()?.checked_mul(factor)?;
     let one = 10_u128.pow(kept.len() as u32);
     Some((product / one, product.is_multiple_of(one)))
 }
 
-/// Formats a duration for people: `2 s`, `1.5 s`, `250 ms`, `10 min`.
-pub fn spoken(time: Duration) -> String {
+/// Formats a duration for display: `2 s`, `1.5 s`, `250 ms`, `10 min`.
+pub fn human_duration(time: Duration) -> String {
     let ms = time.as_millis();
     match ms {
         0 if !time.is_zero() => "1 ms".to_owned(),
@@ -48,7 +48,7 @@ pub fn spoken(time: Duration) -> String {
 }
 
 /// Formats milliseconds in the largest unit that divides them, else in seconds: `30 d`, `90 s`, `1.5 s`.
-pub fn exact_text(ms: u64) -> String {
+pub fn exact_duration_text(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
     match units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)) {
         Some((size, unit)) => format!("{} {unit}", ms / size),
@@ -84,13 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn times_are_said_as_people_say_them() {
-        let said = |ms| spoken(Duration::from_millis(ms));
+    fn durations_are_formatted_for_display() {
+        let text = |ms| human_duration(Duration::from_millis(ms));
         assert_eq!(
-            [said(0), said(250), said(2000), said(1550), said(600_000)],
+            [text(0), text(250), text(2000), text(1550), text(600_000)],
             ["0 ms", "250 ms", "2 s", "1.5 s", "10 min"]
         );
-        assert_eq!(spoken(Duration::from_micros(3)), "1 ms");
+        assert_eq!(human_duration(Duration::from_micros(3)), "1 ms");
     }
 
     #[test]

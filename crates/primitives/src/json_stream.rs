@@ -1,38 +1,40 @@
-//! Reads any JSON values from a stream, with the framing and the limits of lines. Errors name the sender's mistake.
+//! Reads arbitrary JSON values from a stream, with the same framing and limits as protocol lines. Errors explain the
+//! sender's mistake.
 
 use serde_json::Value;
 
-use super::line::{Framed, Lines};
+use super::line::{Framed, LineFramer};
 use crate::json_mistake;
 use crate::time::Time;
 
-/// The JSON values of one connection.
-pub struct Documents(Lines);
+/// Parses the bytes of one connection into JSON values.
+pub struct JsonStream(LineFramer);
 
-impl Documents {
-    pub fn new() -> Documents {
-        Documents(Lines::new())
+impl JsonStream {
+    pub fn new() -> JsonStream {
+        JsonStream(LineFramer::new())
     }
 
-    /// The next value, from the front of `input` or ended by silence. `None` once `input` is used up.
+    /// Returns the next value, which either ends in `input` or is ended by the idle timeout. `None` once `input` is
+    /// consumed.
     pub fn next(&mut self, input: &mut &[u8], now: Time) -> Option<Result<Value, String>> {
         loop {
             let from = *input;
             match self.0.next(input, now).or_else(|| self.0.expire(now))? {
-                Framed::Unread(line) => match serde_json::from_slice(&line) {
+                Framed::Unscanned(line) => match serde_json::from_slice(&line) {
                     Ok(value) => return Some(Ok(value)),
-                    Err(_) => self.0.reread(line, from, input),
+                    Err(_) => self.0.rescan(line, from, input),
                 },
-                Framed::Line(line) => return Some(Documents::parse(&line)),
+                Framed::Line(line) => return Some(JsonStream::parse(&line)),
                 Framed::TooLong => return Some(Err("it is longer than 64 KiB".into())),
                 Framed::TooSlow => return Some(Err("it did not end within a minute".into())),
             }
         }
     }
 
-    /// What is left when the stream has ended.
+    /// Parses the remaining bytes at the end of the stream.
     pub fn finish(&mut self) -> Option<Result<Value, String>> {
-        self.0.finish().map(|line| Documents::parse(&line))
+        self.0.finish().map(|line| JsonStream::parse(&line))
     }
 
     pub fn parse(bytes: &[u8]) -> Result<Value, String> {
