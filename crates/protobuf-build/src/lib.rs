@@ -1,18 +1,18 @@
-//! Takes the place of the published crate `protobuf-build`, of which the build script of `raft-proto` uses four
-//! functions.
+//! A replacement for the published `protobuf-build` crate, with the four functions that the build script of
+//! `raft-proto` uses.
 //!
-//! The published one runs `protoc`, a program that it carries for some systems and not for Macs with Apple Silicon.
-//! This one reads the `.proto` files in Rust, so that `raft` builds wherever Rust does. It is selected by
-//! `[patch.crates-io]` in the manifest of the project.
+//! The published crate runs a bundled `protoc`, which it lacks for Macs with Apple Silicon. This one parses the
+//! `.proto` files in pure Rust, so that `raft` builds wherever Rust does. The project's manifest selects it with
+//! `[patch.crates-io]`.
 //!
-//! Everything here runs in a build script: what goes wrong panics with its cause, and ends the build.
+//! Everything here runs in a build script, so any error panics with its cause and fails the build.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use protobuf_codegen_pure::{Codegen, Customize};
 
-/// What to generate.
+/// The configuration of the code generator.
 #[derive(Default)]
 pub struct Builder {
     files: Vec<PathBuf>,
@@ -20,7 +20,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Nothing yet.
+    /// Creates a builder without any files.
     pub fn new() -> Builder {
         Builder::default()
     }
@@ -32,7 +32,7 @@ impl Builder {
         self
     }
 
-    /// Where imported files are looked for.
+    /// Sets the directories in which imported files are searched.
     pub fn includes<T: ToString>(&mut self, directories: &[T]) -> &mut Builder {
         self.includes = directories
             .iter()
@@ -42,7 +42,7 @@ impl Builder {
         self
     }
 
-    /// Files that come with the generator are always found.
+    /// Does nothing, because the files that come with the generator are always available.
     pub fn include_google_protos(&mut self) -> &mut Builder {
         self
     }
@@ -68,8 +68,8 @@ impl Builder {
     }
 }
 
-/// Lets a message with an unknown value of an enumeration be refused, as the published crate does. The generator would
-/// take the first value of the enumeration for it: a message of another kind.
+/// Patches the generated code to reject unknown enum values, as the published crate does. The generator would
+/// substitute the enum's first value, which would turn the message into one of another kind.
 fn refuse_unknown_values(file: &Path) {
     const LENIENT: &str = "::protobuf::rt::read_proto3_enum_with_unknown_fields_into(";
     let text = fs::read_to_string(file).expect("the generator has written it");
