@@ -1,4 +1,5 @@
-//! No code belongs here. The manifest turns on the features of common dependencies that some crate or test needs.
+//! Unifies Cargo features across the workspace. This crate has no code: its manifest enables every feature of the
+//! common dependencies that any crate or test needs.
 //!
-//! Cargo chooses features for the crates that a command names. Without this list, `cargo run`, `cargo test` and each
-//! `cargo test -p` would build these dependencies with other features, and then all our crates again.
+//! Cargo resolves features only for the packages selected by a command. Without this crate, `cargo run`, `cargo test`
+//! and each `cargo test -p` would build those dependencies with different features, and then rebuild all our crates.
