@@ -1,4 +1,4 @@
-//! The library of d550743: this file compiles while all of it exists. Written by record.py; do not edit.
+//! What d550743 added to the library: this file compiles while it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;

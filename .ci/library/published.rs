@@ -1,4 +1,5 @@
 //! Compiles only while the library has everything that these commits published. record.py writes the modules.
+//! d550743 is the oldest, and each later one holds only what it adds.
 //!
 //! If one of them does not compile, a program of that release does not either: correct the library, never the record.
 

@@ -7,7 +7,8 @@ It follows the re-exports of the facade into the other crates. Rustdoc leaves ou
 
 It writes two files beside itself. RELEASE.rs compiles only while every path, signature, field, variant and trait
 implementation exists, and nothing exhaustive has grown; add it to published.rs. RELEASE.txt lists the public names, for
-surface.py; additions.txt then starts empty again.
+surface.py; additions.txt then starts empty again. Both hold only what no other record has, so all records count
+together, and none may be removed.
 """
 
 import json
@@ -39,7 +40,7 @@ PRELUDE = {"Box", "Clone", "Copy", "Default", "Eq", "Fn", "FnMut", "FnOnce", "Fr
 PRELUDE |= {"Option", "Ord", "PartialEq", "PartialOrd", "Send", "Sized", "String", "Sync", "Unpin", "Vec"}
 
 HEADER = """\
-//! The library of {release}: this file compiles while all of it exists. Written by record.py; do not edit.
+//! What {release} added to the library: this file compiles while it exists. Written by record.py; do not edit.
 #![cfg_attr(rustfmt, rustfmt::skip)]
 #![allow(warnings, clippy::all)]
 use mutirao as m;
@@ -428,6 +429,25 @@ def checks(library: Library, number: int) -> Iterator[str]:
     yield from implementations(library, number)
 
 
+def rust_items(code: str) -> list[str]:
+    """Splits generated Rust into its independent items. A line that begins with a space or `}` continues an item."""
+    return re.findall(r".+\n(?:[ }].*\n)*", code)
+
+
+def write_additions(directory: Path, release: str, code: str, names: list[str]) -> None:
+    """Writes the record of a release, without the items and lines that other records have."""
+
+    def recorded(suffix: str) -> str:
+        files = directory.glob(f"*.{suffix}")
+        return "".join(file.read_text() for file in files if file.stem not in (release, "additions", "published"))
+
+    known_items = set(rust_items(recorded("rs")))
+    new_items = [item for item in rust_items(code) if item not in known_items]
+    new_names = sorted(set(names) - set(recorded("txt").splitlines()))
+    (directory / f"{release}.rs").write_text(HEADER.format(release=release) + "".join(new_items))
+    (directory / f"{release}.txt").write_text("".join(f"{line}\n" for line in new_names))
+
+
 def main(release: str, directory: str) -> None:
     files = sorted(Path(directory).glob(f"{FACADE}*.json"))
     library = Library({file.stem: json.loads(file.read_text()) for file in files})
@@ -437,9 +457,7 @@ def main(release: str, directory: str) -> None:
         code += checks(library, number)
         members = sorted(set(library.members(number))) if library.is_own(number) else []
         names += [" ".join([f"mutirao{path[1:]}", *members]) for path in paths]
-    here = Path(__file__).parent
-    (here / f"{release}.rs").write_text(HEADER.format(release=release) + "\n".join(code) + "\n")
-    (here / f"{release}.txt").write_text("\n".join(sorted(names)) + "\n")
+    write_additions(Path(__file__).parent, release, "\n".join(code) + "\n", names)
 
 
 if __name__ == "__main__":
