@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::support::netns::{NetnsMachine, Switch, machines};
+use crate::support::netns::{NetnsMachine, Switch, machines, machines_alone};
 use crate::support::process::{TestProcess, command};
 use crate::support::site::SecuredDir;
 use crate::support::timeouts::LONG;
@@ -31,7 +31,17 @@ struct ThreeLabs {
 
 impl ThreeLabs {
     fn start() -> ThreeLabs {
-        let (_switch, machines) = machines(3);
+        ThreeLabs::on(machines(3))
+    }
+
+    /// Starts the labs while no other test runs, for sweeps of hundreds of jobs. Each job has its own session, which
+    /// Linux gives as much CPU as all nodes of all tests together. Beside another test's sweep, a master can starve for
+    /// so long that its client gives up.
+    fn start_alone() -> ThreeLabs {
+        ThreeLabs::on(machines_alone(3))
+    }
+
+    fn on((_switch, machines): (Switch, Vec<NetnsMachine>)) -> ThreeLabs {
         let mut labs =
             ThreeLabs { masters: Vec::new(), workers: Vec::new(), site: SecuredDir::new(), machines, _switch };
         for dir in ["laptop", "bin", "hall"] {
@@ -122,7 +132,7 @@ open("report.pdf", "w").write(f"{len(losses)} results, the worst {max(losses)}, 
 #[test]
 #[ignore = "needs root"]
 fn the_first_example_of_the_manual_runs_in_three_labs() {
-    let labs = ThreeLabs::start();
+    let labs = ThreeLabs::start_alone();
     labs.write("model.py", MODEL);
     labs.write("data/set/offset", "1000");
     labs.write("merge.py", MERGE);
@@ -145,7 +155,7 @@ fn the_first_example_of_the_manual_runs_in_three_labs() {
 #[test]
 #[ignore = "needs root"]
 fn a_sweep_of_500_points_runs_a_script_that_only_the_laptop_has() {
-    let labs = ThreeLabs::start();
+    let labs = ThreeLabs::start_alone();
     let laptop = labs.site.path("laptop");
     labs.write(
         "model.sh",
