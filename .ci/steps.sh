@@ -1,37 +1,44 @@
 # shellcheck shell=bash disable=SC2154
-# The steps of .ci/run, in the order in which they run. Each must work alone, on a machine that has nothing but Rust.
-# .ci/run supplies `step`, the exit code `$cannot_run` and an empty directory `$work` for each step.
+# The steps of .ci/run. Those of one kind run in this order. Each must work alone, on a machine that has nothing but Rust.
+# .ci/run supplies `step`, the exit code `$cannot_run`, an empty directory `$work` for each step, and `$shared` for the run.
 
-step plain format "the format of Rust" cargo fmt --all --check
-step plain scripts "lints and types of Python and JavaScript" scripts
-step plain clippy "lints of Rust" clippy
-step plain documentation "rustdoc, and names that became public by accident" documentation
-step plain build "the build of the tests" cargo test --no-run
+step first format "the format of Rust" cargo fmt --all --check
+step first build "the build of the tests" cargo test --no-run
+step first runtime "the tests of the runtime that need IPv6, multicast or a disk" runtime_tests
+
+# Cargo locks a directory while it builds there. So after `test` and `build-optimised`, which run side by side, the
+# foreground uses only target/sim, and the background only other directories.
+step background build-optimised "the optimised program, and the tests that use it" build_optimised --test={it,slow,root,simulation}
+step background environments "the wheel, and the environments of the Python tests" python_environments
+step background scripts "lints and types of Python and JavaScript" scripts
+step background clippy "lints of Rust" clippy
+step background documentation "rustdoc, and names that became public by accident" documentation
+step background library "the library of earlier releases" cargo test --test published
+step background disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
+step background long-units "the unit tests that take many seconds each" long_unit_tests
+step background models "searches of models, and the slow tests of the simulator" models
+
+# These run one at a time: they have time budgets, leases of a second, or guests, which get only the CPU that nobody else
+# wants. For the same reason, tests/root runs in five parts.
 step plain test "cargo test" cargo test
-step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
-step plain conda-local "conda environments, from a tiny local channel" conda_tests
-step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
-step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
-step plain disks "the logs, with a fault of the disk at every point" cargo test --lib -- --ignored tests::faults
-step plain long-units "the unit tests that take many seconds each" long_unit_tests
-step plain runtime "the tests of the runtime that need IPv6, multicast or a disk" runtime_tests
-step plain library "the library of earlier releases" cargo test --test published
 step plain simulations "simulated clusters under faults" simulations
-step plain models "searches of models, and the slow tests of the simulator" models
-
-# These need an idle machine: they measure times, have leases of a second, or have guests, which get only the CPU that
-# nobody else wants. For the same reason, tests/root runs in four parts.
-step plain time-limits "how soon real processes react" time_limits
+step plain parallel "everyday command lines, with each and with GNU parallel" gnu_parallel
 step plain compatibility "the data, routes and messages of earlier releases" compatibility
-step plain cuts "networks that are cut" root_tests cuts::
-step plain histories "settings and leases in networks that are cut" root_tests histories::
-step plain labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
-step plain root "the rest of tests/root" root_tests --skip cuts:: --skip histories:: --skip joining:: --skip tutorial::
 step plain forwarding "workers that forward inputs, with firewalls and faults" forwarding
 step plain confined "small real programs, confined and not" confined_programs light
-step plain python "the Python package, from its wheel" python_package
+step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
+step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
+step plain cuts "networks that are cut" root_tests cuts::
+step plain histories "settings and leases in networks that are cut" root_tests histories::
+step plain sweeps "hundreds of jobs across three labs" root_tests labs::
+step plain root "the rest of tests/root" root_tests --skip={cuts,histories,labs,joining,tutorial}::
+step plain conda-local "conda environments, from a tiny local channel" conda_tests
+step plain python-versions "a few tests of the Python package with the oldest and the newest Python and joblib" python_versions
 step plain snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
-step plain python-versions "a few of its tests with the oldest and the newest Python and joblib" python_versions
+step plain python "the Python package, from its wheel" python_package
+
+step quiet labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
+step quiet time-limits "how soon real processes react" time_limits
 
 step all plain-linux "cargo test as an ordinary user on a busy Linux without Landlock or IPv6" plain_linux
 step all other-programs "the tests of tests/it with Chromium, Redis, nginx and others" tests_with_other_programs
@@ -63,16 +70,21 @@ step all fuzz "a short run of each fuzz target" fuzz
 # Incremental compilation makes the first build slower. Set CARGO_INCREMENTAL=1 to share the build of plain `cargo test`.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_SIM_CODEGEN_UNITS=1
 export MUTIRAO_SIM_SECONDS=${MUTIRAO_SIM_SECONDS:-8}
-# Both optimised steps name the same packages. Otherwise their features differ, and Cargo builds crates twice.
-optimised=(--profile sim -p mutirao-group -p mutirao-loans -p mutirao-worker -p mutirao-sim)
 # The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`,
 # `conda-local` or `parallel`.
 with_other_programs=(http::attention::the_page http::browser call::cache:: mqtt:: json_suite:: desync_guardian prometheus promtool
     nginx haproxy pyjwt servers_behind_the_proxy other_programs_verify any_version_of_landlock)
 
 # Without a terminal nobody can press Ctrl-C, so a test that hangs is ended, and the other steps still run.
+cargo_seconds=1500
 if [ ! -t 1 ] && command -v timeout >/dev/null; then
-    cargo() { timeout --verbose 1500 cargo "$@" </dev/null; }
+    cargo() { timeout --verbose "$cargo_seconds" cargo "$@" </dev/null; }
+fi
+
+# A shim of pyenv, asdf or mise takes ten times as long to start as Python itself, and the tests start it thousands of times.
+if [[ $(command -v python3) == */shims/* ]] && real_python=$(python3 -c 'import sys; print(sys.executable)'); then
+    shims=$(dirname "$(command -v python3)")
+    PATH=${PATH/"$shims"/${real_python%/*}:$shims}
 fi
 
 # Ends a step that this machine cannot run.
@@ -110,15 +122,18 @@ needs() {
         return
     fi
     (
+        # The foreground and the background take turns.
+        flock 9
         # The services of the packages are not started: tests and benchmarks start their own servers, on free ports.
         if [ ! -e "$policy" ]; then
             trap 'rm -f /usr/sbin/policy-rc.d' EXIT
             printf '#!/bin/sh\nexit 101\n' >"$policy"
             chmod +x "$policy"
         fi
-        apt-get update -qq
-        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
-    )
+        [ -e "$shared/apt.updated" ] || apt-get update -qq
+        touch "$shared/apt.updated"
+        DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" 9>&-
+    ) 9>"$shared/apt.lock"
 }
 
 needs_small_programs() {
@@ -139,6 +154,11 @@ needs_namespaces() {
 # With the examples, the dependencies get the same features as for the tests, so nothing is built twice.
 build_programs() {
     cargo build --bins --examples
+}
+
+# Builds target/sim/mutirao, which is optimised and has debug assertions.
+build_optimised() {
+    cargo build --profile sim --bins --examples "$@"
 }
 
 # Copies the libraries of the tests into the directory of another build, which then need not compile the macros and
@@ -180,11 +200,11 @@ ignored_tests() {
     local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture conda:: each_parallel::) extended code=0
     if [ "$(id -u)" != 0 ]; then left_out+=(becomes_another_user); fi
     needs_small_programs
-    build_programs
+    build_optimised
     # The extended suite keeps the cores busy, so it runs apart from the others, many of which wait for short leases.
     mapfile -t extended < <(grep -rhA 2 'ignore = "extended suite' tests/it | sed -nE 's/^ *fn (\w+).*/::\1/p')
-    cargo test --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]}" || code=1
-    cargo test --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]/#/--skip=}" || code=1
+    cargo test --profile sim --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]}" || code=1
+    cargo test --profile sim --test it -- --ignored "${left_out[@]/#/--skip=}" "${extended[@]/#/--skip=}" || code=1
     return "$code"
 }
 
@@ -206,26 +226,26 @@ plain_linux() {
 conda_tests() {
     has micromamba || skip "needs micromamba"
     needs python3
-    build_programs
+    build_optimised
     # A guest installs at idle priority, so other tests would starve it.
-    cargo test --test it -- --ignored --test-threads 1 conda::
+    cargo test --profile sim --test it -- --ignored --test-threads 1 conda::
     micromamba create -y -q -p "$work/oldest" -c conda-forge --no-deps micromamba==1.5.0
-    PATH=$work/oldest/bin:$PATH cargo test --test it -- --ignored --test-threads 1 conda::a_confined conda::an_environment
+    PATH=$work/oldest/bin:$PATH cargo test --profile sim --test it -- --ignored --test-threads 1 conda::a_confined conda::an_environment
 }
 
 gnu_parallel() {
     needs parallel
-    cargo test --test it -- --ignored each_parallel::
+    cargo test --profile sim --test it -- --ignored each_parallel::
 }
 
 slow_tests() {
     needs_small_programs
     # Most of these run several nodes with short leases, which need their share of the cores.
-    cargo test --test slow -- --include-ignored --skip a_thousand --skip time_limits:: --test-threads 3
+    cargo test --profile sim --test slow -- --include-ignored --skip a_thousand --skip time_limits:: --test-threads 3
 }
 
 time_limits() {
-    cargo test --test slow -- --include-ignored --test-threads 2 time_limits::
+    cargo test --profile sim --test slow -- --include-ignored --test-threads 2 time_limits::
 }
 
 long_unit_tests() {
@@ -243,26 +263,31 @@ runtime_tests() {
 }
 
 simulations() {
-    cargo test "${optimised[@]}" --test simulation
-    # This checks only the command. The optimised tests run the same seeds and many more.
-    build_programs
-    target/debug/node simulate --seeds 1000000 --within 1
+    cargo test --profile sim --test simulation
+    # This checks only the command. The tests run the same seeds and many more.
+    build_optimised
+    target/sim/node simulate --seeds 1000000 --within 1
 }
 
 models() {
-    cargo test "${optimised[@]}" --lib -- --ignored --skip large_search
+    # Without `dependency-features`, the features would differ from those of the whole workspace, and Cargo would build all again.
+    local packages=(group loans worker sim dependency-features)
+    # It builds in a copy, so that the foreground need not wait for the lock of target/sim.
+    mkdir -p target/models
+    [ ! -d target/sim ] || cp -au target/sim target/models || rm -rf target/models
+    cargo test --profile sim --target-dir target/models "${packages[@]/#/--package=mutirao-}" --lib -- --ignored --skip large_search
 }
 
 compatibility() {
     needs faketime iproute2 python3 python3-venv
-    .ci/compatibility
+    MUTIRAO_CI_PROFILE=sim .ci/compatibility
 }
 
 root_tests() {
     needs_namespaces
     needs_small_programs
     needs exfat-fuse exfatprogs
-    cargo test --test root -- --ignored "$@"
+    cargo test --profile sim --test root -- --ignored "$@"
 }
 
 # Runs the `light`, `heavy` or `further` rows of .ci/programs.
@@ -288,14 +313,25 @@ confined_programs() {
             environments+=(--conda "$work/conda/$package")
         done
     fi
-    build_programs
-    python3 .ci/programs "${environments[@]}" "$1"
+    build_optimised
+    python3 .ci/programs --node target/sim/mutirao "${environments[@]}" "$1"
+}
+
+# Installs ahead what the later steps would otherwise install themselves.
+python_environments() {
+    needs python3 python3-venv
+    build_optimised
+    .ci/python target/sim/mutirao --prepare
+    has micromamba || return 0
+    .ci/python target/sim/mutirao --snakemake --prepare
+    .ci/python target/sim/mutirao --oldest --few --prepare
+    .ci/python target/sim/mutirao --newest --few --prepare
 }
 
 python_package() {
     needs iproute2 libpython3.11-testsuite python3 python3-venv
-    build_programs
-    .ci/python target/debug/mutirao "$@"
+    build_optimised
+    .ci/python target/sim/mutirao "$@"
 }
 
 snakemake_plugin() {
@@ -306,17 +342,16 @@ snakemake_plugin() {
 
 other_python() {
     has micromamba || skip "needs micromamba"
-    build_programs
-    .ci/python target/debug/mutirao "$@"
+    build_optimised
+    .ci/python target/sim/mutirao "$@"
 }
 
 python_versions() {
     local code=0
     has micromamba || skip "needs micromamba"
-    build_programs
-    # Both run at once. With a cache of its own, micromamba does not wait for the other one.
-    CONDA_PKGS_DIRS=$work/pkgs .ci/python target/debug/mutirao --oldest --few &>"$work/oldest.log" &
-    .ci/python target/debug/mutirao --newest --few || code=1
+    build_optimised
+    .ci/python target/sim/mutirao --oldest --few &>"$work/oldest.log" &
+    .ci/python target/sim/mutirao --newest --few || code=1
     wait $! || code=1
     cat "$work/oldest.log"
     return "$code"
@@ -378,9 +413,9 @@ forwarding() {
     needs_namespaces
     needs git python3
     unshare --map-root-user --net tc qdisc add dev lo root tbf rate 1mbit burst 4000 latency 1ms || skip "links cannot be limited here"
-    build_programs
+    build_optimised
     [ $# = 0 ] || build_release "$1"
-    timeout 900 python3 -B tests/forwarding.py target/debug/mutirao ${1:+"target/releases/$1/target/debug/mutirao"}
+    timeout 900 python3 -B tests/forwarding.py target/sim/mutirao ${1:+"target/releases/$1/target/debug/mutirao"}
 }
 
 openapi() {

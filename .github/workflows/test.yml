@@ -29,4 +29,4 @@ jobs:
         run: |
           cargo test --locked
           .ci/run ignored
-          cargo test --locked --test slow -- --test-threads 3 --skip time_limits::
+          cargo test --locked --profile sim --test slow -- --test-threads 3 --skip time_limits::
