@@ -43,6 +43,7 @@ mod intake;
 mod invariants;
 mod job;
 mod job_classes;
+mod job_control;
 mod list;
 mod lost_outputs;
 #[cfg(test)]
