@@ -230,7 +230,7 @@ conda_tests() {
     # A guest installs at idle priority, so other tests would starve it.
     cargo test --profile sim --test it -- --ignored --test-threads 1 conda::
     micromamba create -y -q -p "$work/oldest" -c conda-forge --no-deps micromamba==1.5.0
-    PATH=$work/oldest/bin:$PATH cargo test --profile sim --test it -- --ignored --test-threads 1 conda::a_confined conda::an_environment
+    PATH=$work/oldest/bin:$PATH cargo test --profile sim --test it -- --ignored --test-threads 1 conda::a_sandboxed conda::an_environment
 }
 
 gnu_parallel() {

@@ -17,7 +17,7 @@ use crate::event_loop::reactor::Reactor;
 use crate::sockets::connection::{ConnectionPhase, SocketConnection};
 
 const ALIVE: &str = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"self\"}\n";
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A recorded call of the watcher.
 enum WatcherCall {
@@ -54,13 +54,13 @@ fn settings(id: &str, peers: &[SocketAddr], timeout: Duration) -> Settings {
 
 fn node(id: &str, peers: &[SocketAddr]) -> (Running, Receiver<WatcherCall>) {
     let (sender, watcher_calls) = channel();
-    (start(listener(), settings(id, peers, TIMEOUT), RecordingWatcher(sender)).unwrap(), watcher_calls)
+    (start(listener(), settings(id, peers, DEADLINE), RecordingWatcher(sender)).unwrap(), watcher_calls)
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_write_timeout(Some(DEADLINE)).unwrap();
     stream
 }
 
@@ -82,7 +82,7 @@ fn read_line(reader: &mut impl BufRead) -> String {
 }
 
 fn wait_for(watcher_calls: &Receiver<WatcherCall>, what: &str, mut predicate: impl FnMut(&WatcherCall) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         match watcher_calls.recv_timeout(left) {
@@ -215,7 +215,7 @@ fn a_client_that_does_not_read_waits_and_others_do_not() {
 fn connections_beyond_the_limit_are_refused_until_one_closes() {
     let listener = listener();
     let address = listener.local_addr();
-    let mut reactor = Reactor::new(NodeLaunch::new(listener, settings("self", &[], TIMEOUT))).unwrap();
+    let mut reactor = Reactor::new(NodeLaunch::new(listener, settings("self", &[], DEADLINE))).unwrap();
     reactor.sockets.accept_gate.max_accepted = 2;
     let stopper = reactor.stopper();
     let thread = thread::spawn(move || reactor.run(&mut RecordingWatcher(channel().0)));
@@ -231,7 +231,7 @@ fn connections_beyond_the_limit_are_refused_until_one_closes() {
     let refusal = read_until_closed(&third);
     assert!(refusal.contains("\"ERROR\":\"BUSY\"") && refusal.contains("\"RETRY\":true"), "{refusal}");
     drop((first, third));
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     while ask(&mut connect(address)) != ALIVE {
         assert!(Instant::now() < deadline, "freed room was not given");
     }
@@ -283,7 +283,7 @@ fn a_peer_that_closes_after_each_answer_stays_alive() {
         start(listener(), settings("self", &[address], Duration::from_secs(5)), RecordingWatcher(sender)).unwrap();
     wait_for_event(&watcher_calls, EventKind::PeerAlive);
     for _ in 0..10 {
-        done.recv_timeout(TIMEOUT).unwrap();
+        done.recv_timeout(DEADLINE).unwrap();
     }
     while let Ok(seen) = watcher_calls.try_recv() {
         assert!(!matches!(seen, WatcherCall::Event(EventKind::PeerTimeout)), "it was taken for dead");
@@ -301,14 +301,14 @@ fn shutdown_answers_pending_requests_and_refuses_new_ones() {
     let begun = Instant::now();
     node.stop();
     assert_eq!(node.join().unwrap(), Stop::Graceful);
-    assert!(begun.elapsed() < TIMEOUT, "idle connections hold nobody up");
+    assert!(begun.elapsed() < DEADLINE, "idle connections hold nobody up");
     assert_eq!(read_line(&mut answers), "", "the connection has ended");
     assert_eq!(TcpStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }
 
 #[test]
 fn a_second_stop_request_ends_the_node_immediately() {
-    let reactor = Reactor::new(NodeLaunch::new(listener(), settings("self", &[], TIMEOUT))).unwrap();
+    let reactor = Reactor::new(NodeLaunch::new(listener(), settings("self", &[], DEADLINE))).unwrap();
     let stopper = reactor.stopper();
     stopper.stop();
     stopper.stop();
@@ -320,9 +320,9 @@ fn a_second_stop_request_ends_the_node_immediately() {
 fn paused_reactor() -> (Reactor, usize, TcpStream) {
     let listener = listener();
     let address = listener.local_addr();
-    let mut reactor = Reactor::new(NodeLaunch::new(listener, settings("self", &[], TIMEOUT))).unwrap();
+    let mut reactor = Reactor::new(NodeLaunch::new(listener, settings("self", &[], DEADLINE))).unwrap();
     let stream = connect(address);
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     while reactor.sockets.connections.inbound_count() == 0 {
         assert!(Instant::now() < deadline, "nobody was accepted");
         reactor.accept();
@@ -373,7 +373,7 @@ fn a_stalled_write_times_out_and_progress_resets_the_timeout() {
     let (mut reactor, slot, mut stream) = paused_reactor();
     reactor.fill_socket(slot);
     assert_eq!(reactor.advance(WRITE_DEADLINE - SECOND, slot), Some(ConnectionPhase::Open));
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     let moved = reactor.sockets.connections.get(slot).unwrap().last_progress;
     let stuck = |reactor: &mut Reactor| {
         let connection = reactor.sockets.connections.get(slot).unwrap();
@@ -423,7 +423,7 @@ fn an_event_of_a_closed_connection_is_ignored() {
     assert_eq!(reactor.sockets.connections.find(link), None);
     drop(stream);
     let _second = connect(address);
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + DEADLINE;
     while reactor.sockets.connections.inbound_count() == 0 {
         assert!(Instant::now() < deadline, "nobody was accepted");
         reactor.accept();

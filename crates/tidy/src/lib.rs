@@ -115,10 +115,10 @@ fn violations(rule: LintRule, files: &[SourceFile]) -> Vec<String> {
 fn assert_rule_holds(rule: LintRule, directories: &[&str], bad: &[(&str, &str)], good: &[(&str, &str)]) {
     let file = |(path, text): &(&str, &str)| SourceFile { path: (*path).to_owned(), text: (*text).to_owned() };
     for case in bad {
-        assert!(!rule(&file(case)).is_empty(), "the law does not bite on {case:?}");
+        assert!(!rule(&file(case)).is_empty(), "the rule does not reject {case:?}");
     }
     for case in good {
-        assert_eq!(rule(&file(case)), Vec::<String>::new(), "the law bites on what is allowed: {case:?}");
+        assert_eq!(rule(&file(case)), Vec::<String>::new(), "the rule rejects allowed code: {case:?}");
     }
     let found = violations(rule, &sources(directories));
     assert!(found.is_empty(), "{found:#?}");
@@ -269,7 +269,7 @@ fn no_time_limits(source: &SourceFile) -> Vec<String> {
     let measured = [concat!("elapsed", "() <"), concat!("took", " <")];
     let is_assertion = |code: &&str| code.contains("assert!(");
     let is_limit = |code: &&str| measured.iter().any(|words| code.contains(words));
-    let is_deadline = |code: &&str| has_word(code, "DEADLINE") || has_word(code, "PATIENCE");
+    let is_deadline = |code: &&str| has_word(code, "DEADLINE") || has_word(code, "LONG_DEADLINE");
     let limits = source.text.split(';').filter(is_assertion).filter(is_limit).filter(|code| !is_deadline(code));
     limits.map(|code| format!("a busy machine breaks this limit: `{}`", code.trim())).collect()
 }
@@ -430,7 +430,8 @@ fn the_engine_prints_nothing() {
 }
 
 /// The usual variable names for the text of a refusal, a failure or an event.
-const MESSAGE_NAMES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal", "error.to_string()"];
+const MESSAGE_NAMES: [&str; 8] =
+    ["detail", "reason", "why", "problem", "failure", "last_error", "refusal", "error.to_string()"];
 
 /// The code that may parse message text: a path prefix, and a substring of the line.
 const MESSAGE_PARSERS: &[(&str, &str)] = &[
@@ -447,7 +448,7 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     ("crates/demo/src/testbed.rs", "dashboard: "),
     // These only compose a message, from a published type that offers nothing but the text.
     ("crates/client/src/ask.rs", "try again"),
-    ("crates/core/src/node/statistics.rs", "HAS"),
+    ("crates/core/src/node/statistics.rs", "HAS_PREFIX"),
     ("crates/service/src/inner_call.rs", "IN_CALL"),
     ("crates/store/src/error.rs", "this version reads"),
     ("src/cli/proxy/backend.rs", "speaks HTTPS"),

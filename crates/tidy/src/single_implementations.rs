@@ -4,7 +4,7 @@
 
 use crate::{SourceFile, assert_rule_holds, has_word};
 
-/// The code that may read file times without a `Stamp`: a path prefix, and a substring of the line.
+/// The code that may read file times without a `FileStamp`: a path prefix, and a substring of the line.
 const MAY_READ_FILE_TIMES: &[(&str, &str)] = &[
     ("crates/os/src/stamp.rs", ""),
     // These uses compute a file's age, rather than detect changes to it.
@@ -59,7 +59,7 @@ fn reimplementations(
 
 fn no_custom_stamps(source: &SourceFile) -> Vec<String> {
     let reads_time = |line: &str| [".modified()", ".mtime()", ".ctime()"].iter().any(|call| line.contains(call));
-    reimplementations(source, reads_time, MAY_READ_FILE_TIMES, "`mutirao_os::Stamp`")
+    reimplementations(source, reads_time, MAY_READ_FILE_TIMES, "`mutirao_os::FileStamp`")
 }
 
 #[test]
@@ -74,17 +74,17 @@ fn no_custom_replacement(source: &SourceFile) -> Vec<String> {
     let replaces = |line: &str| {
         let is_temporary = ["temporary", "temp", "tmp", "draft", "hidden", "part"].iter().any(|it| has_word(line, it));
         // Other methods named `persist`, which retry a transfer, take a closure.
-        let persists = line.contains(".persist(") && !line.contains('|') && !line.contains("Commit");
+        let persists = line.contains(".persist(") && !line.contains('|') && !line.contains("CommitMode");
         persists || line.contains("fs::rename(") && is_temporary
     };
-    reimplementations(source, replaces, MAY_RENAME, "`mutirao_os::Commit`")
+    reimplementations(source, replaces, MAY_RENAME, "`mutirao_os::CommitMode`")
 }
 
 #[test]
 fn only_one_module_replaces_files() {
     let file = "crates/lab/src/a.rs";
     let bad = [(file, "fs::rename(&temporary, path)?;"), (file, "file.persist(&path)?;")];
-    let good = [(file, "fs::rename(&path, aside)?;"), (file, "Commit::DURABLE.persist(part, path)?;")];
+    let good = [(file, "fs::rename(&path, aside)?;"), (file, "CommitMode::DURABLE.persist(part, path)?;")];
     assert_rule_holds(no_custom_replacement, &["src", "crates"], &bad, &good);
 }
 

@@ -21,12 +21,12 @@ const CALLS: [&str; 18] = [
     "File::create(",
     "File::options(",
     "OpenOptions::new(",
-    "Commit::",
+    "CommitMode::",
     "os::replace(",
     "replace_private(",
     "remove_all(",
     "rename_new(",
-    "make_link(",
+    "create_symlink(",
     "set_mode(",
     "set_modified(",
     "set_len(",
@@ -111,7 +111,7 @@ fn python_leaves_the_files_of_users_to_the_bridge() {
         source("_files", r#"open(path, "w")"#),
         source("_workspace", "shutil.move(a, b)"),
     ] {
-        assert!(!no_direct_changes_in_python(&bad).is_empty(), "the law does not bite on {}", bad.text);
+        assert!(!no_direct_changes_in_python(&bad).is_empty(), "the rule does not reject {}", bad.text);
     }
     let packages = files_with("py", &["python/mutirao", "python/snakemake_executor_plugin_mutirao"]);
     assert!(packages.len() > 50);

@@ -581,10 +581,11 @@ fn cases_and_findings_have_texts_in_both_languages() {
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
     let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/classroom/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
-    let code = "mod caller crew detect dialect doubt guest health master optional peer stage worker"
-        .split(' ')
-        .map(|name| read(&format!("{name}.rs")))
-        .collect::<String>();
+    let code =
+        "mod borrowing detect dialect fake_masters fake_worker health master optional peer retry worker worker_pool"
+            .split(' ')
+            .map(|name| read(&format!("{name}.rs")))
+            .collect::<String>();
     for call in ["failed(\"", "differs(\"", "not_reached(\"", "not_applicable(\"", "2026(\"", "blame(\"", "flaw(\""] {
         for key in code.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
             assert!(["en", "pt"].iter().all(|language| texts["findings"][key][language][1].is_string()), "{key}");

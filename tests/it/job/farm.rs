@@ -130,7 +130,7 @@ fn the_same_key_twice_is_one_job_across_a_crash() {
 
 #[test]
 #[ignore = "extended suite: .ci/run ignored"]
-fn a_running_job_is_not_restarted_elsewhere_after_a_master_crash() {
+fn a_running_job_is_not_restarted_elsewhere_when_its_master_is_killed() {
     let mut master = TestMaster::start(&NO_TIMEOUTS);
     let options = [&NO_TIMEOUTS[..], &["--slots", "1", "--allow-exec"]].concat();
     let workers = ["w1", "w2"].map(|name| worker(&master, name, &options));

@@ -57,7 +57,7 @@ fn five_thousand_idle_connections_and_a_slow_drip_keep_nobody_from_an_answer() {
 #[test]
 #[ignore = "slow: waits until the node gives up on a client"]
 fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
-    const LONG_TIMEOUT: Duration = Duration::from_secs(90);
+    const LONG_DEADLINE: Duration = Duration::from_secs(90);
     let node = NodeProcess::start(&[]);
     let mut deaf = node.client().stream;
     deaf.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -75,7 +75,7 @@ fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
             }
         }
         node.assert_healthy();
-        assert!(started.elapsed() < LONG_TIMEOUT, "a deaf client is still connected");
+        assert!(started.elapsed() < LONG_DEADLINE, "a deaf client is still connected");
     }
     node.assert_healthy();
 }

@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    const DEADLINE: Duration = Duration::from_secs(20);
 
     fn mailbox() -> (Poll, LoopMailbox) {
         let poll = Poll::new().unwrap();
@@ -188,7 +188,7 @@ mod tests {
         assert!(mailbox.may_sleep());
         let sender = mailbox.sender.clone();
         let thread = std::thread::spawn(move || sender.send(LoopMessage::Input(Input::LoadSample(sample(5)))));
-        assert_eq!(woken(&mut poll, TIMEOUT), [Token(3)]);
+        assert_eq!(woken(&mut poll, DEADLINE), [Token(3)]);
         thread.join().unwrap();
         assert!(matches!(mailbox.take(), Some(LoopMessage::Input(Input::LoadSample(got))) if got == sample(5)));
         assert!(mailbox.take().is_none());
@@ -205,7 +205,7 @@ mod tests {
         for _ in 0..3 {
             mailbox.sender.send(LoopMessage::Input(Input::LoadSample(sample(1))));
         }
-        assert_eq!(woken(&mut poll, TIMEOUT), [Token(3)]);
+        assert_eq!(woken(&mut poll, DEADLINE), [Token(3)]);
     }
 
     #[test]
@@ -222,13 +222,13 @@ mod tests {
             .collect();
         let mut events = Events::with_capacity(4);
         let mut count = 0;
-        let give_up = Instant::now() + TIMEOUT;
+        let give_up = Instant::now() + DEADLINE;
         while count < 2 * NOTES {
             if mailbox.may_sleep() {
                 // A missed message would make the loop sleep for a long time.
                 let begun = Instant::now();
-                poll.poll(&mut events, Some(TIMEOUT)).unwrap();
-                assert!(begun.elapsed() < TIMEOUT, "slept over a note");
+                poll.poll(&mut events, Some(DEADLINE)).unwrap();
+                assert!(begun.elapsed() < DEADLINE, "slept over a note");
                 mailbox.mark_awake();
             }
             while mailbox.take().is_some() {

@@ -72,7 +72,7 @@ impl Transfers<'_> {
 
     /// Runs `step` on a background thread, and later `then` on the event loop with its result, or with an error if no
     /// thread can be spawned.
-    pub(crate) fn in_background<T: Send + 'static>(
+    pub(crate) fn spawn_blocking<T: Send + 'static>(
         &self,
         step: impl FnOnce() -> io::Result<T> + Send + 'static,
         then: impl FnOnce(&mut Transfers<'_>, io::Result<T>) + Clone + Send + 'static,

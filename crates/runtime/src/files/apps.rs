@@ -104,7 +104,7 @@ impl Transfers<'_> {
         let store = Arc::clone(&self.files.shared.sets);
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
-        self.in_background(fetch_all, |transfers, results| {
+        self.spawn_blocking(fetch_all, |transfers, results| {
             transfers.files.apps.is_fetching = false;
             for (result, set) in results.unwrap_or_default() {
                 let Some(stored) = transfers.files.apps.sets.get_mut(&set) else { continue };
@@ -186,7 +186,7 @@ impl Transfers<'_> {
                 drop(dir);
                 Ok(())
             };
-            self.in_background(remove, |_, _| {});
+            self.spawn_blocking(remove, |_, _| {});
         }
     }
 }

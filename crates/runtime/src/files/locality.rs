@@ -112,7 +112,7 @@ impl Transfers<'_> {
             }
             Ok(found)
         };
-        self.in_background(look_up, |transfers, found| {
+        self.spawn_blocking(look_up, |transfers, found| {
             transfers.notify_core(CoreInput::InputsFound(found.unwrap_or_else(|_| vec![Vec::new()])));
         });
     }

@@ -80,7 +80,7 @@ impl Transfers<'_> {
         }));
         let shared = Arc::clone(&self.files.shared);
         self.files.active_pushes += 1;
-        self.in_background(
+        self.spawn_blocking(
             move || {
                 for (remote, location) in variables {
                     let _lock = shared.pushing_variables.lock();

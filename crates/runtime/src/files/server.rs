@@ -127,7 +127,7 @@ impl Transfers<'_> {
             close(&mut *detached.stream)
         };
         self.files.active_requests += 1;
-        self.in_background(serve, |transfers, result| {
+        self.spawn_blocking(serve, |transfers, result| {
             transfers.files.active_requests -= 1;
             if let Some(set) = claimed {
                 transfers.files.claims.end(&set, transfers.scheduler.now);
@@ -183,7 +183,7 @@ impl Transfers<'_> {
             Ok(())
         };
         // A link ends when the other side closes it, so its error is expected.
-        self.in_background(serve, |transfers, _| _ = transfers.files.shared.links.fetch_sub(1, Relaxed));
+        self.spawn_blocking(serve, |transfers, _| _ = transfers.files.shared.links.fetch_sub(1, Relaxed));
     }
 }
 

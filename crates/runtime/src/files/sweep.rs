@@ -87,7 +87,7 @@ impl Transfers<'_> {
             let released = released.into_iter().filter(|set| shared.sets.has_set(set)).map(|set| (set, false));
             Ok((released.chain(idle).collect(), has_records))
         };
-        self.in_background(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
+        self.spawn_blocking(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
             let (mut unused, has_records) = found.unwrap_or_default();
             if has_records {
                 transfers.files.trim_soon(transfers.scheduler.now + TRIM_AFTER_RELEASE);
@@ -115,7 +115,7 @@ impl Transfers<'_> {
                 drop(deleting);
                 Ok(())
             };
-            transfers.in_background(remove, move |transfers, _| {
+            transfers.spawn_blocking(remove, move |transfers, _| {
                 transfers.files.claims.end_deleting();
                 transfers.files.sweep_at = next;
             });
@@ -148,7 +148,7 @@ impl Transfers<'_> {
             }
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
         };
-        self.in_background(trim, |transfers, took| {
+        self.spawn_blocking(trim, |transfers, took| {
             if let Err(error) = &took {
                 log::warn!(target: crate::LOG, "cannot delete files from the cache: {error}");
             }

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     const SHORT: Duration = Duration::from_millis(300);
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    const DEADLINE: Duration = Duration::from_secs(20);
 
     fn report_sender(listener: &TcpListener) -> ReportSender {
         ReportSender::new(Address::of(listener.local_addr().unwrap()), None)
@@ -163,9 +163,9 @@ mod tests {
         // The report is larger than the socket buffers on both sides.
         let reason = report_sender(&listener).deliver_within(&vec![b'x'; 64 << 20], SHORT).unwrap_err();
         assert_eq!(reason, "it accepted the connection, but did not accept the whole report in time");
-        assert!(begun.elapsed() < TIMEOUT, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < DEADLINE, "{:?}", begun.elapsed());
         // A report that fits into the buffers is accepted.
-        assert_eq!(report_sender(&listener).deliver_within(b"{}\n", TIMEOUT), Ok(()));
+        assert_eq!(report_sender(&listener).deliver_within(b"{}\n", DEADLINE), Ok(()));
     }
 
     #[test]

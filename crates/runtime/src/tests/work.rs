@@ -33,7 +33,7 @@ pub(super) struct LoopFixture {
 
 impl LoopFixture {
     pub(super) fn new(change: impl FnOnce(&mut Settings)) -> LoopFixture {
-        let mut settings = settings("self", &[], TIMEOUT);
+        let mut settings = settings("self", &[], DEADLINE);
         change(&mut settings);
         let listener = listener();
         let address = listener.local_addr();
@@ -51,13 +51,13 @@ impl LoopFixture {
     /// Steps the loop until `predicate` holds. Each new request resets the timeout, because many requests take a long
     /// time on a busy machine.
     pub(super) fn run_until(&mut self, what: &str, mut predicate: impl FnMut(&mut LoopFixture) -> bool) {
-        let mut deadline = Instant::now() + TIMEOUT;
+        let mut deadline = Instant::now() + DEADLINE;
         while !predicate(self) {
             assert!(Instant::now() < deadline, "waited in vain until {what}");
             let input_count = self.reactor.core.inputs_seen.len();
             assert_eq!(self.turn(), None, "it ended before {what}");
             if self.reactor.core.inputs_seen[input_count..].iter().any(|input| matches!(input, Input::Request { .. })) {
-                deadline = Instant::now() + TIMEOUT;
+                deadline = Instant::now() + DEADLINE;
             }
         }
     }
@@ -392,7 +392,7 @@ fn a_hanging_disk_is_reported_to_the_submitter_and_the_job_exists_once_written()
     let (asked, _saw) = channel();
     let (voice, voices) = channel();
     let (shown, events) = channel();
-    let mut settings = settings("self", &[], TIMEOUT);
+    let mut settings = settings("self", &[], DEADLINE);
     settings.jobs = Some(Box::new(FakeJobs(asked, voice)));
     let node = crate::start(listener(), settings, RecordingWatcher(shown)).unwrap();
     let notify = voices.recv().unwrap();
@@ -493,7 +493,7 @@ fn start(run: u64, method: &str) -> Output {
         service: ServiceName::new("fake").unwrap(),
         method: ServiceName::new(method).unwrap(),
         params: Json::new(run.to_string()).unwrap(),
-        timeout: TIMEOUT,
+        timeout: DEADLINE,
         attempt: None,
         output: Watch::Text,
     }))
@@ -727,7 +727,7 @@ fn answer(fixture: &mut LoopFixture) {
 
 fn client_socket() -> UdpSocket {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
     socket
 }
 

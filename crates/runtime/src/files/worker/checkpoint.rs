@@ -87,7 +87,7 @@ impl Transfers<'_> {
             saved: CheckpointSnapshot::default(),
         };
         self.files.saving += 1;
-        self.in_background(
+        self.spawn_blocking(
             move || saver.run(copying, &failure),
             |transfers, result| {
                 transfers.files.saving -= 1;

@@ -314,7 +314,7 @@ impl Transfers<'_> {
                 run_files.failure(&error)
             }))
         };
-        self.in_background(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
+        self.spawn_blocking(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
             Ok(inputs::PreparedInputs { checkout, params, waited, watch }) => {
                 if let Some(entry) = transfers.files.runs.get_mut(&id) {
                     entry.watch = watch;
@@ -344,7 +344,7 @@ impl Transfers<'_> {
             let run_files = Arc::clone(&entry.run_files);
             self.files.prefetching += 1;
             // Errors are ignored, because the next job fetches whatever is still missing.
-            self.in_background(move || inputs::prefetch(&run_files), |transfers, _| transfers.files.prefetching -= 1);
+            self.spawn_blocking(move || inputs::prefetch(&run_files), |transfers, _| transfers.files.prefetching -= 1);
         }
         self.start_checkpoint_saver(id);
     }

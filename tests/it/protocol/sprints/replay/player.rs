@@ -18,7 +18,7 @@ use crate::support::student::{StudentConn, StudentRead, python_json};
 use crate::support::wait::sleep;
 
 /// How long the replay may make no progress. The longest wait in any of the protocols is five seconds.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const LONG_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How often a replayed worker asks for work until it gets the recorded answer.
 const POLL: Duration = Duration::from_millis(100);
@@ -148,7 +148,7 @@ impl<'r> RecordingPlayer<'r> {
         self.last_progress = Instant::now();
         while self.done.contains(&false) {
             self.step(submit);
-            if self.last_progress.elapsed() > STALL_TIMEOUT {
+            if self.last_progress.elapsed() > LONG_DEADLINE {
                 let waits = self.done.iter().position(|done| !done).expect("something is not done");
                 let open: Vec<&RecordingEntry> = (0..self.done.len())
                     .filter(|at| !self.done[*at])
@@ -165,7 +165,7 @@ impl<'r> RecordingPlayer<'r> {
     pub(crate) fn play_until(&mut self, what: &str, mut ended: impl FnMut() -> bool) {
         let started = Instant::now();
         while !ended() {
-            assert!(started.elapsed() < STALL_TIMEOUT, "waited in vain for: {what}\n{}", self.log_text());
+            assert!(started.elapsed() < LONG_DEADLINE, "waited in vain for: {what}\n{}", self.log_text());
             self.step(&mut |_| ());
             sleep(Duration::from_millis(2));
         }
