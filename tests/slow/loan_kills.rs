@@ -63,28 +63,28 @@ macro_rules! cells {
 
 cells! {
     asked_and_the_borrower_dies: Asked, Borrower, Home;
-    asked_and_the_owner_dies: Asked, Owner, Done;
+    asked_and_the_lender_dies: Asked, Owner, Done;
     asked_and_the_worker_dies: Asked, Worker, Restart;
     agreed_and_the_borrower_dies: Agreed, Borrower, Home;
-    agreed_and_the_owner_dies: Agreed, Owner, Restart;
+    agreed_and_the_lender_dies: Agreed, Owner, Restart;
     agreed_and_the_worker_dies: Agreed, Worker, Done;
     redirected_and_the_borrower_dies: Redirected, Borrower, Home;
-    redirected_and_the_owner_dies: Redirected, Owner, Done;
+    redirected_and_the_lender_dies: Redirected, Owner, Done;
     redirected_and_the_worker_dies: Redirected, Worker, Restart;
     working_and_the_borrower_dies: Working, Borrower, Home;
-    working_and_the_owner_dies: Working, Owner, Done;
+    working_and_the_lender_dies: Working, Owner, Done;
     working_and_the_worker_dies: Working, Worker, Done;
     renewing_and_the_borrower_dies: Renewing, Borrower, Restart;
-    renewing_and_the_owner_dies: Renewing, Owner, Restart;
+    renewing_and_the_lender_dies: Renewing, Owner, Restart;
     renewing_and_the_worker_dies: Renewing, Worker, Restart;
     leaving_and_the_borrower_dies: Leaving, Borrower, Restart;
-    leaving_and_the_owner_dies: Leaving, Owner, Done;
+    leaving_and_the_lender_dies: Leaving, Owner, Done;
     leaving_and_the_worker_dies: Leaving, Worker, Done;
     recalled_and_the_borrower_dies: Recalled, Borrower, Home;
-    recalled_and_the_owner_dies: Recalled, Owner, Restart;
+    recalled_and_the_lender_dies: Recalled, Owner, Restart;
     recalled_and_the_worker_dies: Recalled, Worker, Restart;
     home_and_the_borrower_dies: Home, Borrower, Home;
-    home_and_the_owner_dies: Home, Owner, Done;
+    home_and_the_lender_dies: Home, Owner, Done;
     home_and_the_worker_dies: Home, Worker, Done;
 }
 

@@ -708,10 +708,10 @@ impl StateMachine for Registry {
     }
 
     fn check_invariants(&self) {
-        assert_eq!(self.deadlines.len(), self.peers.len(), "each row is on the agenda once");
+        assert_eq!(self.deadlines.len(), self.peers.len(), "each peer has one deadline");
         let mut links = 0;
         for (key, peer) in &self.peers {
-            assert!(self.deadlines.contains(&(peer.due_at, *key)), "{key:?} is on the agenda at its time");
+            assert!(self.deadlines.contains(&(peer.due_at, *key)), "{key:?} is scheduled at its deadline");
             assert_eq!(peer.due_at, peer.due(self.timeout, self.forget), "{key:?} is armed for what is due");
             assert!(
                 peer.last_seen.is_none_or(|seen| seen <= peer.silent_since),

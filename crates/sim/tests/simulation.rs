@@ -97,7 +97,10 @@ fn loans_keep_the_job_invariants_and_all_workers_come_home() {
     let Some(stats) = simulate(Kind::Loans) else { return };
     assert!(stats.loans > stats.runs, "worlds without loans prove little: {stats:?}");
     assert!(stats.crashes > stats.runs / 2 && stats.cuts > stats.runs, "{stats:?}");
-    assert!(stats.strange > 0 && stats.leaders > 0, "nobody met a stranger, or agreed on anything: {stats:?}");
+    assert!(
+        stats.strange > 0 && stats.leaders > 0,
+        "no node met a third-party program, or agreed on anything: {stats:?}"
+    );
 }
 
 #[test]

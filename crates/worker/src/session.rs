@@ -436,7 +436,7 @@ impl WorkerMachine {
     fn on_welcome(&mut self, link: LinkId, welcome: WorkerWelcome, now: Time) {
         let known = self.native_link().is_some();
         let name = quote(&welcome.name, MAX_NAME_BYTES);
-        let said = self.session_mut().and_then(|session| session.alive_sent_at).unwrap_or(now);
+        let sent_at = self.session_mut().and_then(|session| session.alive_sent_at).unwrap_or(now);
         self.ownership.mark_registered();
         self.ownership.mark_native_master();
         // Ignore a borrower's failover list, because only the owner's says where to go if the owner is lost.
@@ -444,7 +444,7 @@ impl WorkerMachine {
         let failover = Some(&welcome.failover[..]).filter(|_| !lent);
         self.join(AssigningMaster::Native(welcome.server_id.clone()), Some(&name), failover);
         let was_moving = self.ownership.moving.is_some();
-        self.apply_terms(&welcome.server_id, welcome.terms.map(|terms| *terms), said);
+        self.apply_terms(&welcome.server_id, welcome.terms.map(|terms| *terms), sent_at);
         self.master_timeout = welcome.timeout;
         if let Some(session) = self.session_mut() {
             session.on_alive_answered(now);
@@ -531,9 +531,9 @@ impl WorkerMachine {
     }
 
     /// Handles a message from a third-party master.
-    fn on_third_party_message(&mut self, link: LinkId, said: ThirdPartyMessage, now: Time) {
+    fn on_third_party_message(&mut self, link: LinkId, incoming: ThirdPartyMessage, now: Time) {
         let Some((_, mut stage)) = self.session_link() else { return };
-        match (stage, &said) {
+        match (stage, &incoming) {
             (SessionStage::Native { .. }, ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask) => {
                 return self.out.log(LogLevel::Debug, "QUERY or NO_TASK from a native master is ignored".to_owned());
             }
@@ -561,21 +561,21 @@ impl WorkerMachine {
         self.join_third_party();
         // Many masters close each link after one answer. Those links do not count as dropped.
         if let (ThirdPartyMessage::Query(_) | ThirdPartyMessage::NoTask | ThirdPartyMessage::Ack, Some(session)) =
-            (&said, self.session_mut())
+            (&incoming, self.session_mut())
         {
             session.drops = 0;
-            session.sends_no_task |= said == ThirdPartyMessage::NoTask;
+            session.sends_no_task |= incoming == ThirdPartyMessage::NoTask;
         }
-        if let (ThirdPartyMessage::NoTask, Some(usage)) = (&said, self.ownership.usage()) {
+        if let (ThirdPartyMessage::NoTask, Some(usage)) = (&incoming, self.ownership.usage()) {
             usage.found_no_task();
         }
-        if let ThirdPartyMessage::Query(_) = said {
+        if let ThirdPartyMessage::Query(_) = incoming {
             self.on_task_received(now);
             if matches!(stage, SessionStage::Idle { .. } | SessionStage::Listening { .. } | SessionStage::Working) {
                 self.mark_master_pushes();
             }
         }
-        match (stage, said) {
+        match (stage, incoming) {
             (_, ThirdPartyMessage::Query(_)) if self.refuses_jobs() => {
                 self.out.log(LogLevel::Info, "QUERY is ignored: this worker is draining or about to leave".to_owned());
             }

@@ -48,7 +48,7 @@ impl<T> Default for SpillMap<T> {
 impl<T: Serialize + DeserializeOwned> SpillMap<T> {
     /// Inserts a value, replacing any existing one with this number.
     pub fn put(&mut self, number: u64, value: &T) {
-        let bytes = serde_json::to_vec(value).expect("values on a shelf have only texts and numbers");
+        let bytes = serde_json::to_vec(value).expect("spilled values have only strings and numbers");
         self.take_from_memory(number);
         if self.bytes < MAX_MEMORY_BYTES || self.write(number, &bytes).is_err() {
             self.bytes += bytes.len() + OVERHEAD;

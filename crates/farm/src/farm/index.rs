@@ -278,7 +278,7 @@ impl ServiceIndex {
             assert_eq!(
                 self.available.contains(variant),
                 !entry.idle.is_empty(),
-                "`roomy` has each variant with a free worker"
+                "the index has each variant with a free worker"
             );
             assert!(entry.alive <= entry.offering && entry.linked <= entry.alive);
             assert!(entry.idle.len() as u64 <= entry.alive && entry.callable.len() as u64 <= entry.linked);

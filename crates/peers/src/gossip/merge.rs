@@ -106,7 +106,7 @@ impl Gossip {
 
     pub(super) fn run_member_timers(&mut self) {
         while let Some(((_, id), step)) = self.deadlines.pop_first_if(|(due, _), _| *due <= self.clock) {
-            let before = Arc::clone(self.members.get(&id).expect("the agenda has only members"));
+            let before = Arc::clone(self.members.get(&id).expect("only members have deadlines"));
             let mut member = GossipMember::clone(&before);
             match step {
                 MemberTimer::Probe => {

@@ -11,7 +11,7 @@ impl Queue {
     pub(super) fn check_tables(&self) {
         const FULL_CHECK_LIMIT: u64 = 256;
         let counts = self.counts();
-        assert_eq!(self.ready_queues.len(), counts.queued, "each QUEUED job is in a lane");
+        assert_eq!(self.ready_queues.len(), counts.queued, "each QUEUED job is in a ready queue");
         assert_eq!(
             self.deadlines.len() as u64,
             counts.delayed + counts.running,
@@ -28,9 +28,9 @@ impl Queue {
             self.disk.check_invariants();
             self.check_holds();
             self.check_speculation();
-            assert_eq!(self.ready_queues.open_jobs(), self.table.unfinished(), "the lanes count all open jobs");
+            assert_eq!(self.ready_queues.open_jobs(), self.table.unfinished(), "the ready queues count all open jobs");
             self.classes.check_invariants();
-            assert_eq!(self.classes.total_refs(), self.table.len(), "each job has a pair of names");
+            assert_eq!(self.classes.total_refs(), self.table.len(), "each job has a class");
             Box::new(self.table.sample(2 * FULL_CHECK_LIMIT as usize))
         } else {
             Box::new(self.table.sample(256))

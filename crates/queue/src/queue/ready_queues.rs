@@ -269,9 +269,9 @@ impl ReadyQueues {
         assert!(self.services.values().all(|methods| !methods.is_empty()), "empty services are dropped");
         let classes = || self.services.values().flat_map(SortedMap::keys);
         assert_eq!(classes().count(), self.count);
-        assert!(classes().all(|class| self.get(*class).is_some()), "each listed pair has its lane");
+        assert!(classes().all(|class| self.get(*class).is_some()), "each listed class has its ready queue");
         for queue in queues() {
-            assert!(queue.unfinished > 0, "empty lanes are dropped");
+            assert!(queue.unfinished > 0, "empty ready queues are dropped");
             for (priority, jobs) in queue.waiting.iter().enumerate() {
                 assert_eq!(
                     queue.priority_mask >> priority & 1 == 0,
@@ -396,7 +396,7 @@ mod tests {
             !queues.has_capacity(Some(JobClassId::new(MAX_READY_QUEUES as u32))),
             "only ended jobs have this method"
         );
-        assert!(queues.has_capacity(Some(A)), "a method with open jobs needs no new lane");
+        assert!(queues.has_capacity(Some(A)), "a method with open jobs needs no new ready queue");
         queues.close(JobClassId::new(1), &service(1));
         assert!(queues.has_capacity(None));
     }

@@ -321,7 +321,7 @@ impl JobTable {
         let mut shown = [0; STATUSES];
         for chunk in self.chunks.values() {
             let pages = chunk.pages.iter().flatten().count();
-            assert!(pages > 0 && pages == chunk.count as usize, "empty books are dropped");
+            assert!(pages > 0 && pages == chunk.count as usize, "empty chunks are dropped");
         }
         for (at, page) in self.pages(0) {
             assert!(!page.is_empty(), "empty pages are dropped: {at}");

@@ -298,7 +298,7 @@ impl SlotTestCluster {
             let Some(end) = self.readable().next() else { return };
             self.deliver(end);
         }
-        panic!("the masters talk without end");
+        panic!("the masters exchange messages for ever");
     }
 
     pub(super) fn deadline(&self) -> Option<Time> {

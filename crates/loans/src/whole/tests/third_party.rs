@@ -33,10 +33,10 @@ fn lent(known: bool, workers: &[&str], native: bool) -> WholeLoanHarness {
     for (_, order) in move_commands(&effects) {
         assert_eq!(order.native.is_some(), native);
         assert_eq!(order.target, Some(address("10.0.0.7:21201")));
-        assert!(order.registers, "the borrower is a stranger that uses envelopes");
+        assert!(order.registers, "the borrower is a third-party master that uses envelopes");
     }
     let LoanAnswer::Accepted { workers: offered, .. } = answer_of(&effects) else { panic!() };
-    assert!(offered.iter().all(|offer| offer.terms.is_none()), "strangers do not know terms");
+    assert!(offered.iter().all(|offer| offer.terms.is_none()), "third-party masters do not know terms");
     harness
 }
 
@@ -340,7 +340,7 @@ fn with_borrowed(needs_release_command: bool, workers: &[&str]) -> WholeLoanHarn
     for worker in workers {
         harness.loans.on_worker_arrived(third_party_worker(worker), at(100));
     }
-    assert_eq!(actions(&harness.effects()), [], "strangers are not asked for leases");
+    assert_eq!(actions(&harness.effects()), [], "third-party masters are not asked for leases");
     harness
 }
 
