@@ -28,15 +28,16 @@ step plain forwarding "workers that forward inputs, with firewalls and faults" f
 step plain confined "small real programs, confined and not" confined_programs light
 step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
-step plain cuts "networks that are cut" root_tests cuts::
 step plain histories "settings and leases in networks that are cut" root_tests histories::
 step plain sweeps "hundreds of jobs across three labs" root_tests labs::
 step plain root "the rest of tests/root" root_tests --skip={cuts,histories,labs,joining,tutorial}::
 step plain conda-local "conda environments, from a tiny local channel" conda_tests
 step plain python-versions "a few tests of the Python package with the oldest and the newest Python and joblib" python_versions
 step plain snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
-step plain python "the Python package, from its wheel" python_package
+step plain python "the Python package, from its wheel" python_without_guests
+step plain python-guests "its tests with guests, which the others would starve" python_with_guests
 
+step quiet cuts "networks that are cut" root_tests cuts::
 step quiet labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
 step quiet time-limits "how soon real processes react" time_limits
 
@@ -274,7 +275,7 @@ models() {
     local packages=(group loans worker sim dependency-features)
     # It builds in a copy, so that the foreground need not wait for the lock of target/sim.
     mkdir -p target/models
-    [ ! -d target/sim ] || cp -au target/sim target/models || rm -rf target/models
+    [ ! -d target/sim ] || (cd target && cp -au --parents sim/{build,.fingerprint,deps/lib*} models) || rm -rf target/models
     cargo test --profile sim --target-dir target/models "${packages[@]/#/--package=mutirao-}" --lib -- --ignored --skip large_search
 }
 
@@ -332,6 +333,16 @@ python_package() {
     needs iproute2 libpython3.11-testsuite python3 python3-venv
     build_optimised
     .ci/python target/sim/mutirao "$@"
+}
+
+python_guest_tests="test_labs.py or neighbour"
+
+python_without_guests() {
+    python_package -k "not ($python_guest_tests)"
+}
+
+python_with_guests() {
+    python_package -n 0 -k "$python_guest_tests"
 }
 
 snakemake_plugin() {
