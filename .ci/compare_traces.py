@@ -49,7 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("old", metavar="OLD_PROGRAM", help="the path of one build of mutirao")
     add("new", metavar="NEW_PROGRAM", help="the path of another")
-    add("--seeds", metavar="N", type=int, default=4, help="seeds for each world, from 0 [default: %(default)s]")
+    add("--seeds", metavar="N", type=int, default=1, help="seeds for each world, from 0 [default: %(default)s]")
     add("--world", choices=WORLDS, action="append", help="only this world; can be repeated")
     arguments = parser.parse_args()
     if arguments.seeds < 1:

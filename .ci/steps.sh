@@ -28,17 +28,18 @@ step plain forwarding "workers that forward inputs, with firewalls and faults" f
 step plain confined "small real programs, confined and not" confined_programs light
 step plain ignored "the extended suite of tests/it, and its tests that need small programs" ignored_tests
 step plain slow "tests/slow: kills, histories and the commands of the manual" slow_tests
-step plain histories "settings and leases in networks that are cut" root_tests histories::
-step plain sweeps "hundreds of jobs across three labs" root_tests labs::
-step plain root "the rest of tests/root" root_tests --skip={cuts,histories,labs,joining,tutorial}::
+step plain histories "settings and leases in networks that are cut" root_tests sim histories::
+step plain sweeps "hundreds of jobs across three labs" root_tests sim labs::
+step plain root "the rest of tests/root" root_tests sim --skip={cuts,histories,labs,joining,tutorial}::
 step plain conda-local "conda environments, from a tiny local channel" conda_tests
 step plain python-versions "a few tests of the Python package with the oldest and the newest Python and joblib" python_versions
 step plain snakemake "workflows with the Snakemake plugin, and without" snakemake_plugin
 step plain python "the Python package, from its wheel" python_without_guests
 step plain python-guests "its tests with guests, which the others would starve" python_with_guests
 
-step quiet cuts "networks that are cut" root_tests cuts::
-step quiet labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
+# These are the most sensitive to load. They mostly wait, so they use the unoptimised program.
+step quiet cuts "networks that are cut" root_tests test cuts::
+step quiet labs "labs with guests, and the tutorial" root_tests test joining:: tutorial::
 step quiet time-limits "how soon real processes react" time_limits
 
 step all plain-linux "cargo test as an ordinary user on a busy Linux without Landlock or IPv6" plain_linux
@@ -246,7 +247,7 @@ slow_tests() {
 }
 
 time_limits() {
-    cargo test --profile sim --test slow -- --include-ignored --test-threads 2 time_limits::
+    cargo test --test slow -- --include-ignored --test-threads 2 time_limits::
 }
 
 long_unit_tests() {
@@ -284,11 +285,12 @@ compatibility() {
     MUTIRAO_CI_PROFILE=sim .ci/compatibility
 }
 
+# root_tests PROFILE FILTER...
 root_tests() {
     needs_namespaces
     needs_small_programs
     needs exfat-fuse exfatprogs
-    cargo test --profile sim --test root -- --ignored "$@"
+    cargo test --profile "$1" --test root -- --ignored "${@:2}"
 }
 
 # Runs the `light`, `heavy` or `further` rows of .ci/programs.
