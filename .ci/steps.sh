@@ -159,6 +159,7 @@ build_programs() {
 }
 
 # Builds target/sim/mutirao, which is optimised and has debug assertions.
+# shellcheck disable=SC2120
 build_optimised() {
     cargo build --profile sim --bins --examples "$@"
 }
