@@ -158,14 +158,14 @@ fn a_borrower_that_was_killed_knows_from_the_ledger_what_was_agreed_on() {
 }
 
 #[test]
-fn the_table_of_the_paper_names_every_cell() {
-    let paper =
-        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/contributing/testing.md")).expect("the paper");
-    let rows: Vec<Vec<&str>> = (paper.lines().skip_while(|line| !line.starts_with("| step of the loan |")))
+fn the_testing_page_lists_every_kill_test() {
+    let page =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/contributing/testing.md")).expect("the page");
+    let rows: Vec<Vec<&str>> = (page.lines().skip_while(|line| !line.starts_with("| step of the loan |")))
         .take_while(|line| line.starts_with('|'))
         .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())
         .collect();
-    assert_eq!(rows[0][1..], ["the borrower dies", "the owner dies", "the worker dies"]);
+    assert_eq!(rows[0][1..], ["the borrower dies", "the lender dies", "the worker dies"]);
     let steps = [
         LoanStage::Asked,
         LoanStage::Agreed,
