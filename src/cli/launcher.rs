@@ -167,7 +167,7 @@ fn exec_program(program: &Path, arguments: &[OsString]) -> io::Error {
         child.wait()
     };
     match run() {
-        Ok(status) => std::process::exit(status.exit_code().unwrap_or(1)),
+        Ok(status) => std::process::exit(status.code().unwrap_or(1)),
         Err(error) => error,
     }
 }

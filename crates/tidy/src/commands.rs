@@ -47,7 +47,7 @@ fn no_raw_command_keys(source: &SourceFile) -> Vec<String> {
     let code = lines.map(|line| line.split_once("//").map_or(line, |(code, _)| code));
     let has_key = |line: &str| line.contains('"') && KEYS.iter().any(|key| line.contains(key) && uses_key(line, key));
     let offences = code.filter(|line| uses_dynamic_key(line) || has_key(line));
-    offences.map(|line| format!("use `CommandSpec` or its `Summary` instead of `{}`", line.trim())).collect()
+    offences.map(|line| format!("use `CommandSpec` or its `CommandSummary` instead of `{}`", line.trim())).collect()
 }
 
 #[test]
