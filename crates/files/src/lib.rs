@@ -23,7 +23,7 @@
 //! Errors are `io::Error`s whose kind says how to handle them. `InvalidInput` and `FileTooLarge` are permanent.
 //! `StorageFull` and `ResourceBusy` are transient. `InvalidData` means that bytes do not match their hash.
 //!
-//! This crate uses `transport`. Access control for objects is in `runtime`.
+//! This crate uses `transport`. Access control for objects is in `transfer`.
 
 pub mod after;
 pub mod attached;

@@ -29,8 +29,8 @@ impl Default for StorageConfig {
         StorageConfig {
             dir: None,
             replicas: 1,
-            max_file_bytes: crate::files::DEFAULT_MAX_BYTES,
-            max_cache_bytes: crate::files::DEFAULT_CACHE_BYTES,
+            max_file_bytes: mutirao_transfer::DEFAULT_MAX_BYTES,
+            max_cache_bytes: mutirao_transfer::DEFAULT_CACHE_BYTES,
             is_encrypted: false,
             restore_history: RestoreHistory::default(),
         }

@@ -16,7 +16,6 @@
 //!   datagrams    discovery of masters, and gossip
 //!   disk         interfaces to the threads that store jobs, the group, history and values
 //!   work         runs services and app instances, and collects their output
-//!   files        transfers the files of jobs on separate threads
 //!   supervisor   sends a master's reports, on a thread of its own
 //!   metrics      Prometheus metrics
 //!   host         measures this machine
@@ -43,7 +42,6 @@ mod datagrams;
 mod disk;
 mod event_loop;
 pub mod expiry;
-pub mod files;
 mod host;
 mod launch;
 mod limits;

@@ -91,10 +91,6 @@ pub(super) const IDLE_DEADLINE: Duration = Duration::from_secs(600);
 /// answer with a reset.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
-/// The maximum input discarded while lingering, enough for a refused upload of a shared value. A client that sends more
-/// is not reading responses.
-pub(super) const LINGER_BYTES: u32 = 2 * 1024 * 1024;
-
 /// The maximum number of refused connections that linger at a time. They count against [`RESERVED_DESCRIPTORS`].
 pub(super) const LINGERING_REFUSALS: usize = 16;
 

@@ -174,22 +174,11 @@ fn state_machines_use_no_floats() {
     assert_rule_holds(no_floats, &["src", "crates"], &bad, &good);
 }
 
-fn no_reactor_in_transfers(source: &SourceFile) -> Vec<String> {
-    if !source.path.starts_with("crates/runtime/src/files/") {
-        return Vec::new();
-    }
-    // `in_background` and `run_on_loop` pass the reactor to a closure, which can use it without naming its type.
-    let ways = ["Reactor", "in_background", "run_on_loop"];
-    let used = ways.iter().filter(|way| source.code().any(|line| has_word(line, way)));
-    used.map(|way| format!("`{way}` reaches the whole reactor; use event_loop/transfers.rs")).collect()
-}
-
 #[test]
-fn transfers_of_files_do_not_see_the_whole_reactor() {
-    let path = "crates/runtime/src/files/a.rs";
-    let bad = [(path, "impl Reactor {"), (path, "post.run_on_loop(|all| all.stop());")];
-    let good = [(path, "impl Transfers<'_> {"), ("crates/runtime/src/event_loop/a.rs", "impl Reactor {")];
-    assert_rule_holds(no_reactor_in_transfers, &["crates/runtime"], &bad, &good);
+fn transfers_of_files_do_not_see_the_event_loop() {
+    let used = transitive_dependencies("transfer");
+    assert!(!used.contains("runtime"), "{used:?}");
+    assert!(!has_word(include_str!("../../transfer/Cargo.toml"), "mio"));
 }
 
 fn file_size(source: &SourceFile) -> Vec<String> {
@@ -439,7 +428,7 @@ const MESSAGE_PARSERS: &[(&str, &str)] = &[
     // These modules parse the output of other programs.
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
-    ("crates/runtime/src/files/worker/outputs.rs", "ermission denied"),
+    ("crates/transfer/src/worker/outputs.rs", "ermission denied"),
     ("crates/supervisor/src/autostart.rs", "no crontab"),
     ("src/cli/launcher.rs", "bad option"),
     ("src/cli/toml_error.rs", ""),

@@ -11,6 +11,10 @@ use mutirao_wire::expiry::CredentialLifetime;
 /// after it has returned `WouldBlock`.
 pub(crate) const SHORT_READ_DRAINS: bool = cfg!(unix);
 
+/// The maximum input discarded before a connection is closed, enough for a refused upload of a shared value. A client
+/// that sends more is not reading responses.
+pub const LINGER_BYTES: u32 = 2 * 1024 * 1024;
+
 /// A connection as a stream of bytes. Nothing here blocks: reading and writing return [`io::ErrorKind::WouldBlock`]
 /// instead, and so does flushing while a layer holds bytes that the socket does not accept yet. The event loop flushes
 /// after each read, so a layer can answer a handshake there.

@@ -15,7 +15,7 @@ mod users;
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub(super) use handshake::{AuthHandshake, HandshakeStep};
 use ipnet::IpNet;
@@ -47,9 +47,9 @@ pub(super) struct AccessControl {
     pub(super) is_active: bool,
     role: Role,
     pub(super) authority: TokenAuthority,
-    /// Signs the transfer tokens with which workers and other masters exchange the files of jobs. `None` until the
+    /// Signs the transfer tokens with which workers and other masters exchange the files of jobs. Empty until the
     /// first token.
-    pub(super) transfer_key: Option<mutirao_auth::Secret>,
+    pub(super) transfer_key: OnceLock<mutirao_auth::Secret>,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
     /// The token that a worker uses if it does not have the cluster secret.
@@ -104,7 +104,7 @@ impl AccessControl {
         role: Role,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
-        let transfer_key = crate::files::transfer_token::load_key(state_dir.as_ref());
+        let transfer_key = mutirao_transfer::load_key(state_dir.as_ref()).map(OnceLock::from).unwrap_or_default();
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;

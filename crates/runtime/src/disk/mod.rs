@@ -1,7 +1,6 @@
 //! Hands the node's persistent state to the threads that write it to disk. Nothing here blocks after startup. Write
 //! results reach the core through the mailbox.
 
-pub(crate) mod backup;
 mod history;
 pub(crate) mod stores;
 mod values;
@@ -113,6 +112,13 @@ impl NodeStores {
         }
         self.writer = settings.writer.take();
         Ok(())
+    }
+
+    /// Records that a restored master has caught up with its group.
+    pub(crate) fn record_caught_up(&self) {
+        if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::mark_caught_up) {
+            log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
+        }
     }
 
     /// The state directory, if there is one.

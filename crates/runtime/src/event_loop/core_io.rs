@@ -177,9 +177,9 @@ impl Reactor {
                 CoreOutput::RaiseLimits(run, timeout, memory) => {
                     self.work.services.iter().for_each(|services| services.raise_limits(run, timeout, memory));
                 }
-                CoreOutput::PushFiles(push) => self.files.pushes.push_back(*push),
-                CoreOutput::LookUpInputs(jobs) => self.transfers().look_up_inputs(&jobs),
-                CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
+                CoreOutput::PushFiles(push) => self.files.queue_push(*push),
+                CoreOutput::LookUpInputs(jobs) => self.transfers(|transfers| transfers.look_up_inputs(&jobs)),
+                CoreOutput::ReleaseFiles(set) => self.files.release(set),
             }
         }
         self.scheduler.worked |= count > 0;
@@ -197,7 +197,7 @@ impl Reactor {
             Output::Send { link: IN_PROCESS_LINK, message } => self.observers.in_process.answer(message),
             Output::Send { link: SERVICES_LINK, message } => self.work.open_calls.answer(message),
             Output::Send { link, mut message } => {
-                self.transfers().add_files(link, &mut message.body);
+                self.transfers(|transfers| transfers.add_files(link, &mut message.body));
                 self.gate().send(link, &message);
             }
             Output::Answer {
@@ -228,7 +228,7 @@ impl Reactor {
             Output::WriteGroup { ticket, write } => self.disk.write_group(ticket, write, &mut self.core),
             Output::Start(run) => self.start_run(*run),
             Output::StopRun { run } => {
-                self.transfers().stop_transfers(run);
+                self.files.stop_transfers(run);
                 self.work.stop(run);
             }
             Output::Taken { run, through } => self.work.ack_output(run, through),
@@ -247,7 +247,7 @@ impl Reactor {
                 answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
                 answer.udp = self.datagrams.why_no_gossip().unwrap_or(answer.udp);
             }
-            Body::FleetOrders(answer) => self.transfers().add_tickets(answer),
+            Body::FleetOrders(answer) => self.transfers(|transfers| transfers.add_tickets(answer)),
             Body::DiskAnswer(answer) => answer.free = self.disk.free_bytes(),
             Body::ExpiryAnswer(answer) => {
                 let with_callers = link == OWN_LINK || self.gate().may_read(link);
@@ -263,7 +263,7 @@ impl Reactor {
             enforcer.monitor_guests();
         }
         self.work.grant_resources(id, self.core.view());
-        let Some(run) = self.transfers().start_with_files(run) else { return };
+        let Some(run) = self.transfers(|transfers| transfers.start_with_files(run)) else { return };
         if let Some(outcome) = self.work.run(run, &mut self.core) {
             self.pass_result(Input::Finished { run: id, outcome }.into());
             self.core.is_in_burst = true;
@@ -283,7 +283,7 @@ impl Reactor {
     /// Starts a process. Returns `None` if it must first wait for its inputs, whose fetch is retried until the time
     /// `until`.
     fn start_process(&mut self, process: u64, launch: Box<ProcessLaunch>, until: Time) -> Option<ProcessEvent> {
-        let files = launch.spec.input.as_ref().and_then(|_| self.transfers().instance_dir(launch.fence));
+        let files = launch.spec.input.as_ref().and_then(|_| self.files.instance_dir(launch.fence));
         if launch.spec.input.is_none() || files.is_some() {
             return Some(self.work.processes.start(
                 process,
@@ -294,10 +294,10 @@ impl Reactor {
             ));
         }
         let stop = self.work.processes.await_inputs(process, launch.clone(), until);
-        let fetch = self.transfers().fetch_for_instance(&launch, stop);
+        let fetch = self.transfers(|transfers| transfers.fetch_for_instance(&launch, stop));
         let fence = launch.fence;
         self.scheduler.in_background(fetch, move |reactor, fetched| {
-            let result = fetched.map(|directory| reactor.transfers().register_instance_dir(fence, directory));
+            let result = fetched.map(|directory| reactor.files.register_instance_dir(fence, directory));
             let event = match reactor.work.processes.on_inputs_fetched(
                 process,
                 result,

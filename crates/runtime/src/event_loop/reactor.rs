@@ -1,6 +1,7 @@
 //! The reactor, which owns all parts of a running node and drives them in each iteration ("turn") of the event loop.
 
 use std::mem::take;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mio::Events;
@@ -8,6 +9,7 @@ use mutirao_core::CoreInput;
 use mutirao_os::wall_clock;
 use mutirao_state_machine::grace_policy::GracePolicy;
 use mutirao_state_machine::{Command, Input};
+use mutirao_transfer::{TransferConfig, TransferState};
 use mutirao_wire::time::Time;
 
 use super::driver::{self, CoreDriver};
@@ -22,7 +24,6 @@ use crate::access::AccessControl;
 use crate::dashboard::Dashboard;
 use crate::datagrams::Datagrams;
 use crate::disk::NodeStores;
-use crate::files::TransferState;
 use crate::limits::{CATCH_UP_ROUNDS, DATAGRAMS_PER_TURN, EVENTS_PER_TURN, MAILBOX_MESSAGES_PER_TURN, READ_BUFFER};
 use crate::metrics::Metrics;
 use crate::sockets::{Sockets, accept_gate};
@@ -65,10 +66,16 @@ impl Reactor {
         let logins = take(&mut protocols.neighbour_logins);
         let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
         access.batch_names.is_lab = protocols.is_lab;
-        let mut files = TransferState::new(&storage, &settings.config, &protocols, &scheduler.mailbox);
-        if protocols.is_lab {
-            files.grace_policy = GracePolicy::Growing;
-        }
+        let transfer_config = TransferConfig {
+            dir: storage.dir.clone(),
+            is_encrypted: storage.is_encrypted,
+            max_file_bytes: storage.max_file_bytes,
+            max_cache_bytes: storage.max_cache_bytes,
+            forward_port: protocols.forward_port,
+            max_stop_within: protocols.max_stop_within,
+            grace_policy: if protocols.is_lab { GracePolicy::Growing } else { GracePolicy::Strict },
+        };
+        let files = TransferState::new(transfer_config, &settings.config, Arc::new(scheduler.mailbox.clone()));
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
@@ -173,7 +180,7 @@ impl Reactor {
         self.collect_writes();
         self.disk.flush(&mut self.scheduler);
         self.serve_watchers();
-        self.transfers().serve_files();
+        self.transfers(|transfers| transfers.serve_files());
         self.disk.store_history(self.core.view(), &mut self.scheduler);
         for reader in self.sockets.check_congestion() {
             self.pass_input(reader);
@@ -299,8 +306,8 @@ impl Reactor {
             let Some(message) = self.poller.mailbox.take() else { break };
             match message {
                 LoopMessage::Input(input) => {
-                    match self.transfers().intercept_finished(input).and_then(|input| self.work.run_output.admit(input))
-                    {
+                    let input = self.transfers(|transfers| transfers.intercept_finished(input));
+                    match input.and_then(|input| self.work.run_output.admit(input)) {
                         Some(input @ Input::Finished { .. }) => self.pass_in_burst(input),
                         Some(input) => self.pass_input(input),
                         None => {}
@@ -339,7 +346,7 @@ impl Reactor {
         if self.shutdown.has_begun() {
             return;
         }
-        match self.transfers().final_checkpoint_deadline(signalled_at) {
+        match self.transfers(|transfers| transfers.final_checkpoint_deadline(signalled_at)) {
             Some(until) => self.scheduler.timers.arm(until, TimerOwner::Stop),
             None => self.stop(false),
         }
@@ -381,7 +388,7 @@ impl Reactor {
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.on_timeout(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Polls => self.maintain_servers(),
-                TimerOwner::Inputs => self.with_transfers(|transfers| transfers.report_slow_inputs()),
+                TimerOwner::Inputs => self.drive_transfers(|transfers| transfers.report_slow_inputs()),
                 TimerOwner::Flush => self.disk.on_flush_timer(),
                 // These timers only wake the loop. Their deadlines are checked at the end of the iteration.
                 TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}

@@ -6,12 +6,13 @@
 use std::io::ErrorKind;
 
 use mutirao_state_machine::Input;
+use mutirao_transport::stream::LINGER_BYTES;
 use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission, SniffedProtocol, Turn};
 
 use super::reactor::Reactor;
 use crate::access::{AccessVerdict, HandshakeStep};
 use crate::host::open_ports;
-use crate::limits::{EARLY_FLUSH_MESSAGES, HIGH_WATER, INPUT_CHUNK_BYTES, LINGER_BYTES, READS_PER_TURN, SMALL_BUFFER};
+use crate::limits::{EARLY_FLUSH_MESSAGES, HIGH_WATER, INPUT_CHUNK_BYTES, READS_PER_TURN, SMALL_BUFFER};
 use crate::sockets::connection::ConnectionPhase;
 
 impl Reactor {

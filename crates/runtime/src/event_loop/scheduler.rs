@@ -46,7 +46,14 @@ impl LoopScheduler {
         let mailbox = self.mailbox.clone();
         let report = move |result| mailbox.run_on_loop(|reactor| then(reactor, result));
         let report_failure = report.clone();
-        let Err(unsent) = self.idle.0.try_send(Box::new(move || report(step()))) else { return };
+        if let Err(error) = self.spawn(Box::new(move || report(step()))) {
+            report_failure(Err(error));
+        }
+    }
+
+    /// Runs `step` on an idle background thread, or else on a new one. Fails if that cannot be spawned.
+    pub(super) fn spawn(&self, step: BackgroundStep) -> io::Result<()> {
+        let Err(unsent) = self.idle.0.try_send(step) else { return Ok(()) };
         let steps = self.idle.1.clone();
         let work = move || {
             unsent.into_inner()();
@@ -54,8 +61,6 @@ impl LoopScheduler {
                 step();
             }
         };
-        if let Err(error) = thread::Builder::new().name("background".into()).spawn(work) {
-            report_failure(Err(error));
-        }
+        thread::Builder::new().name("background".into()).spawn(work).map(drop)
     }
 }

@@ -10,13 +10,10 @@ use super::reactor::Reactor;
 use super::scheduler::LoopScheduler;
 use crate::access::AccessControl;
 use crate::dashboard::Dashboard;
-use crate::disk::NodeStores;
-use crate::files::TransferState;
 use crate::metrics::Metrics;
 use crate::sockets::Sockets;
 use crate::web::Web;
 use crate::web::queries::MasterQueries;
-use crate::work::Execution;
 
 /// Declares each row as a struct of references, with a method of [`Reactor`] that constructs it. `uses` lets a subject
 /// construct another subject, whose parts must be among its own.
@@ -83,10 +80,5 @@ subjects! {
         changes: dashboard: Option<Box<Dashboard>>,
             sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: LoopScheduler;
         uses: http;
-    }
-    /// Authorises file access, and starts the transfer threads. Implemented in `files`.
-    Transfers as transfers {
-        reads: sockets: Sockets, disk: NodeStores, work: Execution;
-        changes: files: TransferState, access: AccessControl, core: CoreDriver, scheduler: LoopScheduler;
     }
 }

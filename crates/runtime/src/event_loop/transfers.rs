@@ -1,28 +1,45 @@
-//! Connects file transfers to the rest of the node, so that the transfer code and its threads depend only on
-//! [`Transfers`].
+//! Connects the crate `transfer` to the event loop, by implementing [`TransferHost`] and [`TransferMailbox`].
 //!
 //! A transfer cannot defer its events for the core, because its answer may depend on how the core handles them. So they
 //! are passed to the core immediately, and the core's outputs are carried out when the handler returns, before any
 //! thread gets an answer.
 
 use std::io;
+use std::sync::{Arc, OnceLock};
 
-use mutirao_core::CoreInput;
-use mutirao_files::link::disconnect_error;
+use mutirao_auth::{Rights, Secret, TokenAuthority};
+use mutirao_core::{CoreInput, CoreView};
 use mutirao_http::FileRequest;
-use mutirao_state_machine::{LinkId, Outcome, RunId};
+use mutirao_service::{Report, Workspace};
+use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
+use mutirao_transfer::{DetachedStream, TransferHandler, TransferHost, TransferMailbox, Transfers};
+use mutirao_transport::Certificates;
 use mutirao_wire::batch::BatchAnswer;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, Turn};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Message, RequestId, Turn};
 
+use super::driver::CoreDriver;
 use super::mailbox::MailboxSender;
 use super::reactor::Reactor;
-use super::subjects::Transfers;
-use crate::files::server::DetachedStream;
+use super::scheduler::LoopScheduler;
+use super::timers::TimerOwner;
+use crate::access::AccessControl;
+use crate::sockets::Sockets;
+use crate::work::Execution;
 
 impl Reactor {
-    /// Runs a handler that may call [`Transfers::notify_core`], and carries out the resulting outputs.
-    pub(super) fn with_transfers<T>(&mut self, handler: impl FnOnce(&mut Transfers<'_>) -> T) -> T {
-        let result = handler(&mut self.transfers());
+    /// Runs a handler that does not call [`TransferHost::notify_core`].
+    #[inline]
+    pub(super) fn transfers<T>(&mut self, handler: impl FnOnce(&mut Transfers<'_>) -> T) -> T {
+        let Reactor { files, access, sockets, work, core, scheduler, .. } = self;
+        let now = scheduler.now;
+        handler(&mut Transfers { files, host: &mut HostParts { access, sockets, work, core, scheduler }, now })
+    }
+
+    /// Runs a handler that may call [`TransferHost::notify_core`], and carries out the resulting outputs.
+    pub(super) fn drive_transfers<T>(&mut self, handler: impl FnOnce(&mut Transfers<'_>) -> T) -> T {
+        let result = self.transfers(handler);
         self.perform_all();
         result
     }
@@ -30,7 +47,7 @@ impl Reactor {
     /// Detaches a connection from the event loop, and serves its file request. `input` holds the bytes received after
     /// the HTTP head.
     pub(super) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<FileRequest>, input: &[u8]) {
-        let parking = match self.transfers().admit(&transfer) {
+        let parking = match self.transfers(|transfers| transfers.admit(&transfer)) {
             Ok(parking) => parking,
             Err(refusal) => return self.http().respond(link, refusal),
         };
@@ -41,7 +58,7 @@ impl Reactor {
         let mut stream = connection.stream;
         let released = flushed.and(self.poller.registry().deregister(stream.socket()));
         let take = move || released.and_then(|()| DetachedStream::new(stream, &unsent, input));
-        self.transfers().serve_request(Box::new(take), transfer, parking);
+        self.transfers(|transfers| transfers.serve_request(Box::new(take), transfer, parking));
     }
 
     /// Checks, measures or deletes a batch's files in the background, and then sends the answer.
@@ -62,49 +79,83 @@ impl Reactor {
     }
 }
 
-impl Transfers<'_> {
-    /// Passes an input to the core. Must be called inside [`Reactor::with_transfers`], which wraps all handlers sent by
-    /// transfer threads.
-    pub(crate) fn notify_core(&mut self, input: CoreInput) {
+/// The parts of the reactor that transfers use.
+struct HostParts<'a> {
+    access: &'a AccessControl,
+    sockets: &'a Sockets,
+    work: &'a Execution,
+    core: &'a mut CoreDriver,
+    scheduler: &'a mut LoopScheduler,
+}
+
+impl TransferHost for HostParts<'_> {
+    fn view(&self) -> CoreView<'_> {
+        self.core.view()
+    }
+
+    fn notify_core(&mut self, input: CoreInput) {
         self.scheduler.worked = true;
         self.core.pass_now(input, self.scheduler.now);
     }
 
-    /// Runs `step` on a background thread, and later `then` on the event loop with its result, or with an error if no
-    /// thread can be spawned.
-    pub(crate) fn spawn_blocking<T: Send + 'static>(
-        &self,
-        step: impl FnOnce() -> io::Result<T> + Send + 'static,
-        then: impl FnOnce(&mut Transfers<'_>, io::Result<T>) + Clone + Send + 'static,
-    ) {
-        self.scheduler
-            .in_background(step, |reactor, result| reactor.with_transfers(|transfers| then(transfers, result)));
+    fn defer(&mut self, input: Input) {
+        self.core.defer(input);
     }
 
-    /// Runs the last step of a run on a thread. The core receives the outcome after all of the run's printed output.
-    pub(crate) fn end_run_after(&self, run: RunId, step: impl FnOnce() -> io::Result<Outcome> + Send + 'static) {
-        self.scheduler.in_background(step, move |reactor, outcome| {
-            let end = reactor.transfers().remove_run(run, outcome);
+    fn authority(&self) -> &TokenAuthority {
+        &self.access.authority
+    }
+
+    fn transfer_key(&self) -> &OnceLock<Secret> {
+        &self.access.transfer_key
+    }
+
+    fn tls_for_link(&self, link: Option<LinkId>) -> Option<Certificates> {
+        let is_plain = link.is_some_and(|link| self.sockets.connections.is_plain(link));
+        if is_plain { None } else { self.access.certificates.clone() }
+    }
+
+    fn tls_for_partner(&self, link: LinkId, address: &Address) -> Option<Certificates> {
+        self.access.certificates_for_neighbour(link, address).unwrap_or_else(|| self.tls_for_link(Some(link)))
+    }
+
+    fn tls_to(&self, master: &Address) -> Option<Certificates> {
+        let is_open =
+            master.socket().is_some_and(|socket| self.access.basic_rights(socket.ip(), false) == Rights::Open);
+        self.access.certificates.clone().filter(|own| own.has_authority() && !is_open)
+    }
+
+    fn run_in(&self, run: Run, workspace: Arc<Workspace>) -> bool {
+        self.work.services.as_ref().is_some_and(|services| services.run_in(run, workspace))
+    }
+
+    fn poll_at(&mut self, time: Time) {
+        self.scheduler.timers.arm(time, TimerOwner::Inputs);
+    }
+
+    fn spawn(&self, step: Box<dyn FnOnce() + Send>) -> io::Result<()> {
+        self.scheduler.spawn(step)
+    }
+}
+
+impl TransferMailbox for MailboxSender {
+    fn post(&self, handler: TransferHandler) {
+        self.run_on_loop(|reactor| {
+            let answer = reactor.drive_transfers(handler);
+            answer();
+        });
+    }
+
+    fn report_cause(&self, run: RunId, cause: Cause) {
+        self.failure_cause(run, cause);
+    }
+
+    fn end_run(&self, run: RunId, outcome: io::Result<Outcome>) {
+        self.run_on_loop(move |reactor| {
+            let end = reactor.files.remove_run(run, outcome);
             if let Some(input) = reactor.work.run_output.admit(end) {
                 reactor.pass_input(input);
             }
         });
-    }
-}
-
-impl MailboxSender {
-    /// Schedules a handler on the event loop without waiting for it.
-    pub(crate) fn notify_transfers(&self, handler: impl FnOnce(&mut Transfers<'_>) + Send + 'static) {
-        self.run_on_loop(|reactor| reactor.with_transfers(handler));
-    }
-
-    /// Runs a query on the event loop and waits for its result. Fails with a disconnect error if the node has stopped.
-    pub(crate) fn query_transfers<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&mut Transfers<'_>) -> T + Send + 'static,
-    ) -> io::Result<T> {
-        let (sender, answer) = crossbeam_channel::bounded(1);
-        self.run_on_loop(move |reactor| drop(sender.send(reactor.with_transfers(query))));
-        answer.recv().map_err(|_| disconnect_error("the node has stopped"))
     }
 }

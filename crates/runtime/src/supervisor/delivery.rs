@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use mutirao_transport::blocking::{BlockingStream, MIN_TIMEOUT, http};
+use mutirao_transport::stream::LINGER_BYTES;
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
-use crate::limits::{LINGER, LINGER_BYTES, REPORT_TIMEOUT};
+use crate::limits::{LINGER, REPORT_TIMEOUT};
 use crate::sockets::resolver::look_up;
 
 /// The result of a DNS lookup.

@@ -188,7 +188,7 @@ impl HttpServer<'_> {
         let view = NodeView {
             node: self.core.view(),
             authority: &self.access.authority,
-            transfer_key: self.access.transfer_key.as_ref(),
+            transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };

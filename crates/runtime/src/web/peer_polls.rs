@@ -49,7 +49,7 @@ impl QueryRelay<'_> {
         let view = NodeView {
             node: self.core.view(),
             authority: &self.access.authority,
-            transfer_key: self.access.transfer_key.as_ref(),
+            transfer_key: self.access.transfer_key.get(),
             now: self.scheduler.now,
             wall: wall_clock(),
         };

@@ -1,0 +1,91 @@
+//! Frees space on a full disk by deleting what a worker has cached for later jobs.
+//!
+//! `node up` runs a master and a worker as two processes, with their states in `master/*` and `worker/*`. Such a master
+//! requests space by writing a file into the worker's state, which the worker deletes when it has freed what it can.
+
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+use std::sync::Weak;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use mutirao_store::files::{DATASETS, SETUPS};
+
+use crate::SharedFiles;
+
+/// The file with which a master requests space. It contains the number of bytes that should be free.
+const REQUEST_FILE: &str = "room-wanted";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a master waits for its worker to free space. The worker may not be running.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Asks the worker on the same machine to free space, if it has caches, and waits for it. `state` is the master's state
+/// directory.
+pub(crate) fn request_space(state: &Path, bytes: u64) {
+    let Some(masters) = state.parent().filter(|dir| dir.ends_with("master")) else { return };
+    for worker in fs::read_dir(masters.with_file_name("worker")).into_iter().flatten().flatten() {
+        let has = |cache| fs::read_dir(worker.path().join(cache)).is_ok_and(|mut all| all.next().is_some());
+        let request = worker.path().join(REQUEST_FILE);
+        let age = || Some(request.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_else(|ahead| ahead.duration()));
+        if (has(SETUPS) || has(DATASETS)) && age().is_none() {
+            // On a disk without a single free block the file stays empty, which requests any amount of space.
+            let _: io::Result<()> = fs::write(&request, bytes.to_string());
+        }
+        while age().is_some_and(|age| age < ANSWER_TIMEOUT) {
+            thread::sleep(POLL_INTERVAL / 10);
+        }
+    }
+}
+
+/// Serves the master's requests for space, until the worker with this `state` exits.
+pub(crate) fn serve_space_requests(state: PathBuf, shared: Weak<SharedFiles>) {
+    if !state.parent().is_some_and(|dir| dir.ends_with("worker")) {
+        return;
+    }
+    let serve = move || {
+        while shared.strong_count() > 0 {
+            if let (Ok(text), Some(shared)) = (fs::read_to_string(state.join(REQUEST_FILE)), shared.upgrade()) {
+                // Errors are ignored: the master reports it if the disk is still full.
+                let _: io::Result<()> = shared.store.ensure_space(text.parse().unwrap_or(1));
+                let _: io::Result<()> = fs::remove_file(state.join(REQUEST_FILE));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    };
+    if let Err(error) = thread::Builder::new().name("caches".into()).spawn(serve) {
+        log::warn!(target: crate::LOG, "this worker cannot make room for its master: {error}");
+    }
+}
+
+/// Lets a worker's caches, which share one disk, reclaim space from each other.
+#[derive(Debug)]
+pub(crate) struct CacheReclaimer(AssertUnwindSafe<Weak<SharedFiles>>);
+
+impl CacheReclaimer {
+    pub(crate) fn new(shared: &Weak<SharedFiles>) -> CacheReclaimer {
+        CacheReclaimer(AssertUnwindSafe(Weak::clone(shared)))
+    }
+
+    /// Evicts unused cache entries until `bytes` are free. Setups are evicted last, because they take longest to
+    /// rebuild.
+    pub(crate) fn reclaim(&self, bytes: u64) {
+        let Some(shared) = self.0.upgrade() else { return };
+        shared.spares.trim(0);
+        // With no free space, the shortfall is unknown. The caller reports a disk that stays full.
+        let free = shared.store.free_bytes();
+        let _: io::Result<()> = shared.datasets.trim(if free == 0 { u64::MAX } else { bytes.saturating_sub(free) });
+        shared.setups.free_space(bytes);
+    }
+}
+
+impl mutirao_service::setup::CacheDisk for CacheReclaimer {
+    fn free_bytes(&self) -> u64 {
+        self.0.upgrade().map_or(u64::MAX, |shared| shared.store.free_bytes())
+    }
+
+    fn clear_other_caches(&self) {
+        // No disk has that much space, so this fails after it has deleted all that it can.
+        let _: Option<io::Result<()>> = self.0.upgrade().map(|shared| shared.store.ensure_space(u64::MAX));
+    }
+}

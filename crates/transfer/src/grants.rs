@@ -1,0 +1,333 @@
+//! Authorises the requests on a link, on the event loop. Each request is checked anew, so a transfer token expires with
+//! its job, and an access token with its revocation.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use mutirao_auth::Rights;
+use mutirao_core::{CoreInput, FileEvent};
+use mutirao_files::link::{LinkAction, LinkPool, LinkRequest, disconnect_error};
+use mutirao_files::refused;
+use mutirao_files::store::{AccessScope, Folder};
+use mutirao_os::wall_clock;
+use mutirao_wire::files::{APP_SET_PREFIX, INPUTS, attempt_of, folder_of, is_optional};
+use mutirao_wire::slots::SPECULATIVE_STEP;
+use mutirao_wire::stable_text::format_stable;
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Json, Permission, ServerId, ServiceName};
+
+use crate::Transfers;
+use crate::amend::AmendGrant;
+use crate::folders::{DependencySpec, FolderRef};
+use crate::inspection::PeekRoute;
+use crate::relay::BorrowerRoute;
+use crate::transfer_token::TransferToken;
+
+/// The operation that a request is authorised to perform.
+pub(crate) enum TransferGrant {
+    /// Read the inputs of a job: the files in this set, and those from its dependencies. The attempt is the one that
+    /// waits for them.
+    Inputs(String, Option<DependencySpec>, Option<Attempt>),
+    /// Read a job's outputs within the reader's access scope, and also its checkpoints if a job id is given.
+    Outputs(FolderRef, AccessScope, Option<JobId>),
+    /// Transfer nothing. The answer only says whether the caller should retry.
+    Nothing {
+        wait: bool,
+    },
+    Write(WriteGrant),
+    Amend(AmendGrant),
+    /// Store inherited environment variables in this set.
+    StoreVariables(String),
+    /// Read the inherited environment variables in this set.
+    FetchVariables(String),
+    /// Keep the link idle in this pool, so that the master can send requests to the worker.
+    Park(Arc<LinkPool>),
+    /// Read the directory of a running job.
+    Peek(Box<PeekRoute>),
+    /// Read the inputs of a job, as its user. `is_exact` means that its dependencies have not changed since it ran.
+    Inspect {
+        set: String,
+        dependency_spec: Option<DependencySpec>,
+        is_exact: bool,
+    },
+    /// Prefetch the inputs of the job that the worker will probably run next. Includes that job's parameters.
+    Prefetch(String, Option<DependencySpec>, Json),
+    /// Report on a forwarded fetch, which may outlast the job of its transfer token.
+    Report,
+    /// Start the attempt that the transfer token names.
+    Start,
+    /// Forward the request to a guest job's own master, which authorises it.
+    Relay(BorrowerRoute),
+}
+
+/// Permission to write these folders to the store.
+pub(crate) struct WriteGrant {
+    pub(crate) scope: AccessScope,
+    pub(crate) folders: Vec<Folder>,
+    pub(crate) hold: Option<String>,
+    /// The attempt whose outputs the folders are.
+    pub(crate) attempt: Option<Attempt>,
+    /// Whether the folders are a checkpoint of the running attempt, which outranks all stored ones.
+    pub(crate) is_newest: bool,
+}
+
+pub(crate) fn forbidden(detail: &str) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, detail)
+}
+
+fn only_for_workers() -> io::Error {
+    forbidden("only the workers of this master forward files to each other")
+}
+
+pub(crate) fn to_io_error(error: ErrorAnswer) -> io::Error {
+    let kind = match error.code {
+        ErrorCode::NotFound => ErrorKind::NotFound,
+        ErrorCode::Busy => ErrorKind::ResourceBusy,
+        ErrorCode::Unauthorized | ErrorCode::Forbidden => ErrorKind::PermissionDenied,
+        _ => ErrorKind::InvalidInput,
+    };
+    io::Error::new(kind, error.detail)
+}
+
+/// The access scope for a client's files. Clients that may see the same jobs share a scope.
+fn scope_of(rights: &Rights) -> AccessScope {
+    match rights.user() {
+        Some(user) => AccessScope::of(&format!("user {}", user.name())),
+        None => AccessScope::of(&format_stable("clients %", &[&rights.method_patterns()]).0),
+    }
+}
+
+impl Transfers<'_> {
+    /// Authorises a request. `rights` are those with which the link was opened. If they are no longer valid, the link
+    /// is closed, and its client presents a new token on the next one.
+    pub(crate) fn grant(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {
+        if let Some(token) = request.token.as_ref().filter(|_| request.action != LinkAction::Amend) {
+            return match TransferToken::verify(token, self.host.transfer_key().get()) {
+                Some(TransferToken::Own(_, Some(_))) if request.action == LinkAction::Source => Err(only_for_workers()),
+                Some(TransferToken::Own(..) | TransferToken::Guest(..))
+                    if request.action == LinkAction::Source && request.fetch.is_some() =>
+                {
+                    Ok(TransferGrant::Report)
+                }
+                Some(token) if request.action == LinkAction::Look => self.grant_parking(token),
+                Some(TransferToken::Own(folder, lender))
+                    if request.action == LinkAction::Put && request.stopped.is_some() =>
+                {
+                    self.grant_stopped_upload(&folder, lender, request)
+                }
+                Some(TransferToken::Own(folder, lender)) => self.grant_to_attempt(folder, lender, request),
+                Some(TransferToken::Guest(folder, borrower, token)) => {
+                    self.grant_to_guest(&folder, &borrower, token, request)
+                }
+                _ => Err(forbidden("the pass is not from this master")),
+            };
+        }
+        self.host
+            .authority()
+            .recheck(rights, wall_clock().as_secs())
+            .map_err(|error| disconnect_error(error.detail))?;
+        if request.action == LinkAction::Source {
+            return Err(only_for_workers());
+        }
+        if request.action == LinkAction::Put {
+            return self.grant_write(rights, request).map(TransferGrant::Write);
+        }
+        if request.action == LinkAction::Amend {
+            return self.grant_amendment(rights, request).map(TransferGrant::Amend);
+        }
+        if request.action == LinkAction::Variables {
+            return self.grant_store_variables(rights, request);
+        }
+        if request.action == LinkAction::Look {
+            return self.grant_peek(rights, request);
+        }
+        if request.inputs {
+            return self.grant_inspection(rights, request);
+        }
+        if rights.user().is_none() {
+            rights.require(Permission::Read).map_err(to_io_error)?;
+        }
+        let job = request.job_id.as_deref().ok_or_else(|| refused("expected PASS or JOB_ID"))?;
+        let view = self.host.view();
+        let resumable = JobId::new(job).filter(|job| self.status_with_checkpoint(job).is_some());
+        let (set, folder) = match (mutirao_http::outputs_of(view, rights, job, self.now), &resumable) {
+            // The caller is authorised, but the job has not finished, so only its checkpoint is available.
+            (Err(error), Some(job)) if error.code == ErrorCode::WrongState => {
+                let (set, _) = view.files_of(job, self.now).ok_or_else(|| to_io_error(error))?;
+                (set.to_string(), "none".to_owned())
+            }
+            (Ok((_, folder)), _)
+                if request.action == LinkAction::Roots && request.stopped.is_some() && self.awaits_files(&folder) =>
+            {
+                return Ok(TransferGrant::Nothing { wait: true });
+            }
+            (Ok(_), Some(job))
+                if request.action == LinkAction::Roots
+                    && self.awaits_checkpoint(&Attempt { job_id: job.clone(), attempt: u32::MAX }) =>
+            {
+                return Ok(TransferGrant::Nothing { wait: true });
+            }
+            (found, _) => found.map_err(to_io_error)?,
+        };
+        Ok(TransferGrant::Outputs(FolderRef { set, folder, result: None }, scope_of(rights), resumable))
+    }
+
+    /// Checks that the sender may write to a set, and returns the name under which the set is stored.
+    pub(crate) fn stored_set(
+        &self,
+        rights: &Rights,
+        request: &LinkRequest,
+        set: &str,
+        is_replica: bool,
+    ) -> io::Result<String> {
+        let has_ticket = |set: &str| {
+            let both = request.ticket.as_ref().zip(self.host.authority().secret.as_ref());
+            both.is_some_and(|(ticket, secret)| secret.ticket_allows(ticket, set, "*", false, wall_clock().as_secs()))
+        };
+        let name =
+            ServiceName::new(set).filter(|_| !set.starts_with(APP_SET_PREFIX) && (is_replica || !is_optional(set)));
+        let name =
+            name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
+        match rights.user() {
+            _ if is_replica && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
+            _ if is_replica => return Err(forbidden("only masters may name a FOLDER")),
+            Some(user) => user.stored_set(set),
+            None => rights.require(Permission::Submit).map(|()| name),
+        }
+        .map(|name| name.to_string())
+        .map_err(to_io_error)
+    }
+
+    fn grant_write(&self, rights: &Rights, request: &LinkRequest) -> io::Result<WriteGrant> {
+        let stored = |set: &str, is_replica: bool| self.stored_set(rights, request, set, is_replica);
+        let mut folders = Vec::new();
+        for Folder { set, folder, roots } in &request.folders {
+            let is_replica = !folder.is_empty();
+            if roots.len() > 8 || (is_replica && ServiceName::new(folder).is_none()) {
+                return Err(refused("expected at most 8 ROOTS, and a FOLDER of letters, digits, _ and -"));
+            }
+            let folder = if is_replica { folder } else { INPUTS }.to_owned();
+            folders.push(Folder { set: stored(set, is_replica)?, folder, roots: roots.clone() });
+        }
+        if folders.is_empty() {
+            return Err(refused("expected FOLDERS"));
+        }
+        let hold = request.hold.as_deref().map(|set| stored(set, false)).transpose()?;
+        let is_replica = request.folders.iter().all(|it| !it.folder.is_empty());
+        Ok(WriteGrant {
+            scope: if is_replica { AccessScope::of("masters") } else { scope_of(rights) },
+            folders,
+            hold,
+            attempt: None,
+            is_newest: false,
+        })
+    }
+
+    fn grant_to_attempt(
+        &mut self,
+        mut folder: String,
+        lender: Option<String>,
+        request: &LinkRequest,
+    ) -> io::Result<TransferGrant> {
+        let ended = || forbidden("the job of this pass has ended");
+        let mut attempt = attempt_of(&folder).ok_or_else(ended)?;
+        let (set, mut job) = self.host.view().files_of(&attempt.job_id, self.now).ok_or_else(ended)?;
+        // The job may have had further attempts since the one that the speculative attempt duplicates.
+        let is_speculative = attempt.attempt.saturating_sub(job.attempt) > SPECULATIVE_STEP / 2;
+        if is_speculative {
+            job.worker = Some(self.host.view().speculating_worker(&attempt).ok_or_else(ended)?.clone());
+            if request.saving.is_some() {
+                return Err(forbidden("a speculative attempt saves no checkpoints"));
+            }
+            if request.action == LinkAction::Put {
+                // Use the folder that clients read if the speculative attempt wins. A guest's folder is named after
+                // another worker.
+                folder = folder_of(&job);
+                attempt.attempt = job.attempt;
+            }
+        }
+        if request.action == LinkAction::Put && request.saving.is_some() {
+            return self.grant_checkpoint_upload(set.to_string(), attempt, lender, request);
+        }
+        // Still accept the last attempt's upload: the master may have timed it out just before its worker sent the
+        // outputs.
+        if job.status.is_ended() && (request.action != LinkAction::Put || folder != folder_of(&job)) {
+            return Err(ended());
+        }
+        if request.action == LinkAction::Put {
+            let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
+            let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
+            let scope = AccessScope::of(&format_stable("workers %", &[&lender]).0);
+            return Ok(TransferGrant::Write(WriteGrant {
+                scope,
+                folders,
+                hold: None,
+                attempt: Some(attempt),
+                is_newest: false,
+            }));
+        }
+        if request.action == LinkAction::Variables {
+            return self.grant_fetch_variables(&attempt, lender.is_some());
+        }
+        if request.action == LinkAction::Start {
+            self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
+            // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
+            // worker is told to stop.
+            let not_now = || io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt");
+            return self.host.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
+        }
+        if !request.next {
+            if request.action == LinkAction::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
+                return Ok(TransferGrant::Nothing { wait: true });
+            }
+            if request.action == LinkAction::Roots && self.host.view().after_of(&attempt.job_id).is_some() {
+                self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsInputs));
+            }
+            return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(ended);
+        }
+        if request.action == LinkAction::Roots {
+            self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::WantsPrefetch));
+        }
+        let view = self.host.view();
+        match view
+            .promised_after(&attempt.job_id)
+            .and_then(|next| self.inputs_of(&next, None).zip(view.params_of(&next)))
+        {
+            Some((TransferGrant::Inputs(set, dependency_spec, _), params)) => {
+                Ok(TransferGrant::Prefetch(set, dependency_spec, params))
+            }
+            _ => Err(io::Error::new(ErrorKind::NotFound, "no job waits for this worker")),
+        }
+    }
+
+    pub(crate) fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<TransferGrant> {
+        let view = self.host.view();
+        let (set, _) = view.files_of(job, self.now)?;
+        let dependency_spec = match view.after_of(job) {
+            Some(after) => {
+                let tag = view.dependencies_tag(job)? + &format_stable(" %", &[&after.methods]).0;
+                Some(DependencySpec { job: job.clone(), tag, take: after.take.clone(), params: view.params_of(job)? })
+            }
+            None => None,
+        };
+        Some(TransferGrant::Inputs(set.to_string(), dependency_spec, attempt))
+    }
+
+    fn grant_to_guest(
+        &mut self,
+        folder: &str,
+        borrower: &str,
+        token: String,
+        request: &LinkRequest,
+    ) -> io::Result<TransferGrant> {
+        let slots = self.host.view().slots();
+        let guest = attempt_of(folder).zip(ServerId::new(borrower));
+        // A guest job uploads its checkpoint and files after being stopped. They are only relayed here, and the
+        // borrower authorises them.
+        let is_saving = request.action == LinkAction::Put && request.saving.or(request.stopped).is_some();
+        let guest =
+            guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
+        let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;
+        let not_connected = || io::Error::new(ErrorKind::ResourceBusy, "the master of the job is not connected");
+        self.upstream(&borrower, token).map(TransferGrant::Relay).ok_or_else(not_connected)
+    }
+}

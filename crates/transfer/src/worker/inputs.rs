@@ -1,0 +1,442 @@
+//! Downloads a run's inputs into the worker's object store, and checks them out into the run's directory. All functions
+//! block.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::RecvTimeoutError;
+use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
+use mutirao_files::datasets::DatasetSpec;
+use mutirao_files::link::{LinkAnswer, LinkRequest, TransferPeer, parts_size};
+use mutirao_files::sets::{FolderKind, RemoteFolder, bundle};
+use mutirao_files::store::{AccessScope, Folder, ObjectPin};
+use mutirao_files::unread::OpenWatch;
+use mutirao_files::worker::{Checkout, main_input};
+use mutirao_files::{KeepaliveFn, MAX_ENTRIES, Object, Tree, TreeNode, TreePath, refused};
+use mutirao_service::Workspace;
+use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, FolderListing, PARAMS_FILE, PARAMS_MARK, is_optional};
+use mutirao_wire::{Json, MAX_LINE_BYTES};
+
+use super::outputs::ExpectedOutput;
+use super::{RunFiles, resuming, setups};
+use crate::SharedFiles;
+use crate::folders::check_inputs;
+
+/// The largest parameter file that is read into memory. For a larger one, the service gets only the path.
+const MAX_PARAMS_BYTES: u64 = 16 << 20;
+
+/// How long a job runs before the worker prefetches inputs for the next one. By then, all free slots have been assigned
+/// jobs.
+const PREFETCH_DELAY: Duration = Duration::from_millis(50);
+
+/// The files that a run finds in its directory.
+#[derive(Default)]
+pub(crate) struct RunInputs {
+    tree: Tree,
+    /// The datasets, which are not part of `tree`.
+    datasets: Vec<Arc<DatasetSpec>>,
+    /// The contents of the files in `tree`.
+    objects: Vec<Object>,
+    /// The objects that are not shared by the whole batch. With forwarding, they are fetched after the shared ones.
+    job_specific: HashSet<Object>,
+    /// The file that is the run's standard input.
+    input: Option<TreePath>,
+    /// Whether the parameters come from the input `params.json` instead of `PARAMS`.
+    has_params_file: bool,
+}
+
+impl RunInputs {
+    /// `after` has the files from the job's dependencies, and `datasets` names the inputs that are datasets.
+    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[TreePath]) -> io::Result<RunInputs> {
+        let name = |text| TreePath::parse(text).expect("our names are valid");
+        let has_params_file = tree.remove(&name(PARAMS_MARK)).is_some();
+        let input = main_input(&tree, datasets);
+        if let Some(after) = after {
+            if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != TreeNode::Directory) {
+                return Err(refused(format!(
+                    "an input is named `{DIRECTORY}`, like the directory for the predecessors"
+                )));
+            }
+            tree.merge_missing(after);
+        }
+        // The inputs that all jobs of a setup share may lack the datasets of an individual job.
+        let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
+        let datasets =
+            present.iter().map(|name| DatasetSpec::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
+        let objects = tree.files().map(|(_, file)| file.content).collect();
+        Ok(RunInputs { tree, datasets, objects, job_specific: HashSet::new(), input, has_params_file })
+    }
+
+    /// Fetches a checkpoint's files, and returns these inputs with the checkpoint's paths replaced by them.
+    fn with_checkpoint(
+        &self,
+        RunFiles { shared, scope, checkpoints, .. }: &RunFiles,
+        peer: &TransferPeer<'_>,
+        saved: &Tree,
+        pin: &ObjectPin,
+    ) -> io::Result<Arc<RunInputs>> {
+        let mut tree = self.tree.clone();
+        for path in checkpoints {
+            tree.remove(path);
+        }
+        for (name, node) in saved.iter() {
+            tree.insert(name.clone(), node.clone())?;
+        }
+        let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
+        peer.fetch(&shared.store, *scope, &objects, pin)?;
+        Ok(Arc::new(RunInputs {
+            tree,
+            datasets: self.datasets.clone(),
+            objects,
+            job_specific: HashSet::new(),
+            input: self.input.clone(),
+            has_params_file: self.has_params_file,
+        }))
+    }
+}
+
+/// A run's directory with all inputs in place.
+pub(super) struct PreparedInputs {
+    pub(super) checkout: Checkout,
+    /// The job's parameters, if they were sent as an input file.
+    pub(super) params: Option<Json>,
+    /// The time spent waiting for disk space on the master, a checkpoint or a bundle. It does not count towards the
+    /// job's time limit.
+    pub(super) waited: Duration,
+    pub(super) watch: Option<OpenWatch>,
+}
+
+/// Checks the inputs out into the workspace, and creates the parent directories of the `expected` outputs.
+pub(super) fn prepare(
+    run_files: &RunFiles,
+    workspace: &Workspace,
+    expected: &[ExpectedOutput],
+) -> io::Result<PreparedInputs> {
+    let root = &workspace.root;
+    let nested = expected.iter().filter(|output| output.needs_parent_dirs);
+    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(run_files.checkpoints.clone()));
+    let setup = workspace.setups.as_ref().and_then(|access| access.spec.setup.as_ref());
+    let mut for_setup = None;
+    let mut waited = Duration::ZERO;
+    let (inputs, mut checkout) = match run_files.instructions.pass {
+        Some(_) => run_files.with_peer(|peer| {
+            let assigned_roots = run_files
+                .instructions
+                .roots
+                .as_ref()
+                .and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
+            let started = Instant::now();
+            let peer = TransferPeer { waits_for_space: true, ..peer };
+            let roots = assigned_roots
+                .map_or_else(|| peer.newest_roots(), |roots| Ok(LinkAnswer { roots, ..LinkAnswer::default() }))?;
+            waited = started.elapsed();
+            let peer = TransferPeer { waits_for_space: false, ..peer };
+            if let Some(setup) = setup {
+                let after = if setup.take.is_some() { None } else { roots.after };
+                let common = LinkAnswer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
+                let pin = run_files.shared.store.pin()?;
+                for_setup =
+                    Some((fetch(run_files, &peer, &roots, &pin)?, fetch(run_files, &peer, &common, &pin)?, pin));
+            }
+            let saved = roots
+                .checkpoint
+                .map(|saved| resuming::read_checkpoint(run_files, &peer, saved, outputs))
+                .transpose()?;
+            let Some((saved, unsaved)) = saved.flatten() else {
+                return check_out(&run_files.shared, root, outputs, peer.keepalive, |pin| {
+                    fetch(run_files, &peer, &roots, pin)
+                });
+            };
+            let resume =
+                |pin: &ObjectPin| fetch(run_files, &peer, &roots, pin)?.with_checkpoint(run_files, &peer, &saved, pin);
+            let (inputs, mut checkout) = check_out(&run_files.shared, root, outputs, peer.keepalive, resume)?;
+            // Restored files count as outputs, so that a job's outputs do not depend on which attempt wrote them.
+            run_files.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
+            workspace.unsaved_outputs.get_or_init(|| unsaved);
+            Ok((inputs, checkout))
+        })?,
+        None if run_files.instructions.checkpoint.is_some() => {
+            return Err(io::Error::other("its checkpoint cannot get here"));
+        }
+        None if !run_files.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
+        None => fetch_legacy_inputs(run_files, root, outputs)?,
+    };
+    checkout.protect_read_only(super::outputs::is_merged(expected))?;
+    if !run_files.datasets.is_empty() {
+        waited +=
+            run_files.with_peer(|peer| super::datasets::provide(run_files, &peer, &inputs.datasets, workspace))?;
+    }
+    let dir = checkout.dir();
+    if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
+        checkout.wait_for_stable_stamps();
+    }
+    let mut params = None;
+    if inputs.has_params_file && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_PARAMS_BYTES)
+    {
+        let text = fs::read(dir.join(PARAMS_FILE))?;
+        let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
+        params =
+            Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
+    }
+    if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
+        let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
+        let mut setup_files = setups::setup_inputs(run_files, workspace, setup, &all.tree, &common.tree)?;
+        super::datasets::add_to_setup(setup, &inputs.datasets, workspace, &mut setup_files);
+        setup_files.outputs = setups::to_paths(outputs);
+        setup_files.stdin = inputs.input.as_ref().map(TreePath::to_path).transpose()?;
+        access.job_files.get_or_init(|| setup_files);
+    }
+    if let Some(checkpoint) = &workspace.checkpoint {
+        checkpoint.set_outputs(setups::to_paths(expected.iter().map(|output| &output.name)));
+    }
+    workspace.set_inputs(inputs.input.as_ref().map(TreePath::to_path).transpose()?.as_deref());
+    // Reads by a setup cannot be watched: it has its own copies of the files, and may have run earlier.
+    let setup_files = workspace.setups.as_ref().and_then(|access| access.job_files.get());
+    let is_in_setup = setup_files.is_some_and(|setup_files| setup_files.paths.contains(Path::new(DIRECTORY)));
+    let watch = if run_files.instructions.after && !is_in_setup { OpenWatch::begin(dir.join(DIRECTORY)) } else { None };
+    Ok(PreparedInputs { checkout, params, waited, watch })
+}
+
+/// Creates a run's directory at `root`. `fetch` must download all objects into the store and pin them.
+fn check_out(
+    shared: &SharedFiles,
+    root: &Path,
+    outputs: &[TreePath],
+    keepalive: KeepaliveFn<'_>,
+    fetch: impl Fn(&ObjectPin) -> io::Result<Arc<RunInputs>>,
+) -> io::Result<(Arc<RunInputs>, Checkout)> {
+    let pin = shared.store.pin()?;
+    let attempt = || {
+        let inputs = fetch(&pin)?;
+        shared
+            .spares
+            .check_out(&inputs.tree, outputs, &shared.store, root, keepalive)
+            .map(|checkout| (inputs, checkout))
+    };
+    attempt().or_else(|error| match error.kind() {
+        // The store was modified externally, for example by a temporary file cleaner.
+        ErrorKind::InvalidData => attempt(),
+        ErrorKind::StorageFull => {
+            shared.spares.trim(0);
+            // Datasets are evicted last, because they take longest to fetch again.
+            match attempt() {
+                Err(error) if error.kind() == ErrorKind::StorageFull => {
+                    shared.datasets.trim(u64::MAX).and_then(|()| attempt())
+                }
+                provided => provided,
+            }
+        }
+        _ => Err(error),
+    })
+}
+
+fn fetch(
+    run_files: &RunFiles,
+    peer: &TransferPeer<'_>,
+    roots: &LinkAnswer,
+    pin: &ObjectPin,
+) -> io::Result<Arc<RunInputs>> {
+    let inputs = fetch_listings(run_files, peer, roots, &run_files.datasets, pin)?;
+    if !inputs.job_specific.is_empty() {
+        // Fetch the shared inputs first, so that downstream workers do not wait for this job's own files.
+        let common =
+            Vec::from_iter(inputs.objects.iter().copied().filter(|object| !inputs.job_specific.contains(object)));
+        peer.fetch(&run_files.shared.store, run_files.scope, &common, pin)?;
+    }
+    peer.fetch(&run_files.shared.store, run_files.scope, &inputs.objects, pin).map(|()| inputs)
+}
+
+fn fetch_listings(
+    run_files: &RunFiles,
+    peer: &TransferPeer<'_>,
+    LinkAnswer { roots, after, .. }: &LinkAnswer,
+    datasets: &[TreePath],
+    pin: &ObjectPin,
+) -> io::Result<Arc<RunInputs>> {
+    let RunFiles { shared, scope, .. } = run_files;
+    if let Some(listing) = &run_files.instructions.listing {
+        let mut writer = shared.store.writer(*scope, pin);
+        writer.add(listing.len() as u64, &mut listing.as_bytes())?;
+        writer.flush()?;
+    }
+    let tree_of = |root: Object, limit| {
+        let read = || {
+            let tree = peer.fetch_tree(&shared.store, *scope, root, limit)?;
+            Ok(RunInputs { tree, ..RunInputs::default() })
+        };
+        shared.trees.get(&format!("{scope:?} {root}"), peer.keepalive, read)
+    };
+    shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.keepalive, || {
+        // The jobs of a batch usually share the first root, so its tree is cached.
+        let mut tree = match &roots[..] {
+            [] => Tree::default(),
+            [only] if after.is_none() => peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?,
+            [first, ..] => tree_of(*first, MAX_ENTRIES)?.tree.clone(),
+        };
+        let mut job_specific = HashSet::new();
+        let mut record_job_specific = |tree: &Tree| {
+            if shared.forwarder.is_some() {
+                job_specific.extend(tree.files().map(|(_, file)| file.content));
+            }
+        };
+        for root in roots.iter().skip(1) {
+            let extra_tree = peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?;
+            record_job_specific(&extra_tree);
+            tree.merge_missing(&extra_tree);
+        }
+        let after = after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?;
+        let inputs = RunInputs::new(
+            tree,
+            after.as_ref().map(|it| &it.tree).inspect(|tree| record_job_specific(tree)),
+            datasets,
+        )?;
+        Ok(RunInputs { job_specific, ..inputs })
+    })
+}
+
+/// Fetches the inputs of the job that this worker will probably get next.
+pub(super) fn prefetch(run_files: &RunFiles) -> io::Result<()> {
+    let is_running_after = |time| run_files.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    run_files.with_peer(|peer| {
+        // The prefetch continues when the run ends, because that is when the inputs are needed.
+        let template = LinkRequest { next: true, ..peer.template.clone() };
+        let peer = TransferPeer {
+            timeout: Duration::ZERO,
+            forwarded: peer.forwarded,
+            ..TransferPeer::new(peer.pool, peer.connect, template, &|| Ok(()))
+        };
+        let mut backoff = PREFETCH_DELAY;
+        while is_running_after(backoff) {
+            match peer.roots() {
+                // There is no next job yet, but the client may still be submitting.
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    backoff = (backoff * 3).min(Duration::from_secs(60))
+                }
+                roots => return fetch_next(run_files, &peer, &roots?),
+            }
+        }
+        Ok(())
+    })
+}
+
+fn fetch_next(run_files: &RunFiles, peer: &TransferPeer<'_>, roots: &LinkAnswer) -> io::Result<()> {
+    let datasets = match &roots.datasets {
+        Some(paths) if run_files.instructions.service == "shell" => super::datasets::parse_paths(paths),
+        // An older master does not say which inputs are datasets, and those must stay out of the store.
+        None if !run_files.datasets.is_empty() => return Ok(()),
+        _ => Vec::new(),
+    };
+    let store = &run_files.shared.store;
+    let pin = store.pin()?;
+    let inputs = fetch_listings(run_files, peer, roots, &datasets, &pin)?;
+    let own = || inputs.datasets.iter().filter(|wanted| !run_files.datasets.contains(&wanted.name));
+    let missing = parts_size(&store.missing(run_files.scope, &inputs.objects)?);
+    // Leave enough disk space for the outputs of running jobs.
+    if own().map(|wanted| wanted.tree.bytes()).fold(missing, u64::saturating_add) > store.free_bytes() / 4 {
+        return Ok(());
+    }
+    peer.fetch(store, run_files.scope, &inputs.objects, &pin)?;
+    own().try_for_each(|wanted| super::datasets::fetch(run_files, peer, wanted).map(drop))
+}
+
+/// Fetches inputs as plain files from an older master. Every run requests the listing, so the master checks access each
+/// time.
+fn fetch_legacy_inputs(
+    run_files: &RunFiles,
+    root: &Path,
+    outputs: &[TreePath],
+) -> io::Result<(Arc<RunInputs>, Checkout)> {
+    let RunFiles { instructions, .. } = run_files;
+    let remote = run_files.remote();
+    let mut listing = FolderListing { version: Some(String::new()), ..FolderListing::default() };
+    if !is_optional(&instructions.set) {
+        listing = remote.list()?;
+        check_inputs(&listing)?;
+    }
+    let after = instructions.after.then(|| remote.in_folder(&instructions.folder));
+    let mut inherited = io::Cursor::new(vec![0; MAX_LINE_BYTES].into_boxed_slice());
+    after.as_ref().map_or(Ok(()), |folder| folder.download(AFTER_VERSION_FILE, 0, &mut inherited))?;
+    let inherited = Object::of(&inherited.get_ref()[..inherited.position() as usize]);
+    // The set name already includes the name of the user who owns it.
+    let set = if is_optional(&instructions.set) { "_" } else { &instructions.set };
+    let version = listing.version.clone().unwrap_or_else(mutirao_auth::nonce);
+    let plain = PlainInputs {
+        remote: &remote,
+        listing: &listing,
+        after: after.as_ref(),
+        folder_kind: FolderKind::Inputs,
+        outputs,
+    };
+    plain.prepare(&run_files.shared, run_files.scope, &format!("{set} {version} {inherited}"), root)
+}
+
+/// Creates an app instance's directory at `root`, with the app's inputs from `set`.
+pub(crate) fn check_out_app_inputs(
+    shared: &SharedFiles,
+    remote: &RemoteFolder,
+    listing: &FolderListing,
+    set: &str,
+    root: &Path,
+) -> io::Result<Checkout> {
+    let plain = PlainInputs { remote, listing, after: None, folder_kind: FolderKind::App, outputs: &[] };
+    plain.prepare(shared, AccessScope::of("apps"), set, root).map(|(_, checkout)| checkout)
+}
+
+/// Inputs that a master serves as plain files.
+struct PlainInputs<'a> {
+    remote: &'a RemoteFolder,
+    listing: &'a FolderListing,
+    /// The folder of a run that also gets the outputs of its dependencies.
+    after: Option<&'a RemoteFolder>,
+    folder_kind: FolderKind,
+    /// The paths that the run is expected to write.
+    outputs: &'a [TreePath],
+}
+
+impl PlainInputs<'_> {
+    /// Makes `root` a directory with these inputs. They are downloaded unless the store has them under this name.
+    fn prepare(
+        &self,
+        shared: &SharedFiles,
+        scope: AccessScope,
+        name: &str,
+        root: &Path,
+    ) -> io::Result<(Arc<RunInputs>, Checkout)> {
+        let SharedFiles { store, imports, .. } = shared;
+        let keepalive = &|| self.remote.sleep(Duration::ZERO);
+        let name = &scope.record_name(name);
+        let read = |roots: &[Object], pin: &ObjectPin| {
+            let inputs = shared.trees.get(name, keepalive, || {
+                let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
+                RunInputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
+            })?;
+            pin.add(&inputs.objects);
+            store.check_presence(&inputs.objects).map(|()| inputs)
+        };
+        let fetch = |pin: &ObjectPin| {
+            imports.with_lock(name, keepalive, || {
+                if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
+                    return Ok(inputs);
+                }
+                let mut writer = store.writer(scope, pin);
+                store.ensure_space(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
+                let tree = self.remote.import(self.listing, self.folder_kind, &mut writer)?;
+                let mut roots = vec![writer.add_tree(&tree)?];
+                if let Some(folder) = self.after {
+                    let mut layout = folder.read(AFTER_FILE, 0, |bytes| bundle::read(bytes, &mut writer))?;
+                    layout.finish(store, &mut writer, keepalive)?;
+                    roots.push(writer.add_tree(&layout.select(&[])?)?);
+                }
+                writer.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
+                // Release the record immediately, because no job will ever refer to it.
+                store.release(std::slice::from_ref(name))?;
+                read(&roots, pin)
+            })
+        };
+        check_out(shared, root, self.outputs, keepalive, fetch)
+    }
+}

@@ -1,0 +1,460 @@
+//! Runs a job with files on a worker: fetches the inputs, runs the service and uploads the outputs. Only then is the
+//! core told that the run has finished, so a finished job's files are durable.
+
+mod cache;
+mod checkpoint;
+mod datasets;
+mod forwarder;
+mod inputs;
+mod meter;
+mod outputs;
+mod overlap;
+mod peek;
+mod resuming;
+mod setups;
+mod slow_start;
+mod stopped;
+
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+pub(crate) use forwarder::Forwarder;
+pub(crate) use inputs::{RunInputs, check_out_app_inputs};
+use meter::{TrafficMeter, TransferPhase};
+use mutirao_auth::nonce;
+use mutirao_files::attached::OutputsSummary;
+use mutirao_files::link::{LinkPool, LinkRequest, ObjectSink, TransferLink, TransferPeer};
+use mutirao_files::sets::RemoteFolder;
+use mutirao_files::store::AccessScope;
+use mutirao_files::unread::OpenWatch;
+use mutirao_files::worker::Checkout;
+use mutirao_files::{RECONNECT_TIMEOUT, STALL_TIMEOUT, TreePath, is_transient, stopped};
+use mutirao_service::setup::{JobCondaEnv, SetupAccess, SetupLease};
+use mutirao_service::{Failure, Workspace};
+use mutirao_state_machine::grace_policy::{GracePolicy, MAX_GRACE};
+use mutirao_state_machine::refusals::DISK_IS_FULL;
+use mutirao_state_machine::{Input, Outcome, Run, RunId};
+use mutirao_transport::Certificates;
+use mutirao_wire::cause::Cause;
+use mutirao_wire::command::CommandSpec;
+use mutirao_wire::files::{FileInstructions, PARAMS_FILE, SINGLE_USE_SUFFIX, shared_set_of};
+use mutirao_wire::slots::{CIRCLE_METHOD, FILES_OUT_OF_REACH, ISOLATED_METHOD};
+use mutirao_wire::stable_text::format_stable;
+use mutirao_wire::{Address, Json, ServiceName};
+
+use crate::{SharedFiles, TransferState, Transfers};
+
+/// The timeout for connecting to a guest job's borrower, which never answers if it is behind a firewall.
+const BORROWER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a job stays on a worker with a full disk before it is returned to a master of an earlier release, which may
+/// reassign it to the same worker immediately.
+const DISK_FULL_DELAY: Duration = Duration::from_secs(2);
+
+/// The maximum number of threads that prefetch the inputs of upcoming jobs.
+const MAX_PREFETCHING: usize = 64;
+
+/// Everything needed to fetch and deliver the files of one attempt.
+struct RunFiles {
+    shared: Arc<SharedFiles>,
+    instructions: FileInstructions,
+    /// The paths of the checkpoint in the directory of the run.
+    checkpoints: Vec<TreePath>,
+    /// The root of the checkpoint that the attempt was given to resume from.
+    first_checkpoint: OnceLock<mutirao_files::Object>,
+    /// The worker's own master or, for a guest job without a transfer token, the borrower.
+    master: Address,
+    tls: Option<Certificates>,
+    pool: Arc<LinkPool>,
+    /// The store scope, which keeps a job from getting a file of another master or borrower by naming its hash.
+    scope: AccessScope,
+    /// The inputs that are datasets.
+    datasets: Vec<TreePath>,
+    /// Disconnects when the run has ended or is no longer wanted.
+    stop: Receiver<()>,
+    wait: slow_start::StartWait,
+    meter: TrafficMeter,
+    grace_policy: GracePolicy,
+    started_at: Instant,
+    run: RunId,
+}
+
+impl RunFiles {
+    /// Whether transfers are reported to the master. If not, the master counts fetching towards the time limit.
+    fn reports_traffic(&self) -> bool {
+        self.instructions.traffic && self.instructions.pass.is_some()
+    }
+
+    fn is_guest(&self) -> bool {
+        self.instructions.master.is_some()
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.stop.try_recv() == Err(TryRecvError::Disconnected)
+    }
+
+    fn check_running(&self) -> io::Result<()> {
+        self.meter.advance(0);
+        if self.is_stopped() { Err(stopped()) } else { Ok(()) }
+    }
+
+    /// Runs `work` with a handle for the master that issued the transfer token.
+    fn with_peer<T>(&self, work: impl FnOnce(TransferPeer<'_>) -> io::Result<T>) -> io::Result<T> {
+        let token = self.instructions.pass.as_deref().unwrap_or_default();
+        let connect =
+            |_| TransferLink::open(&self.master, self.tls.as_ref(), STALL_TIMEOUT, &format!("File-Pass: {token}\r\n"));
+        let template = LinkRequest { token: self.instructions.pass.clone(), ..LinkRequest::default() };
+        let timeout = match self.grace_policy {
+            GracePolicy::Growing if !self.is_guest() => MAX_GRACE,
+            // A guest that has only just started is better returned to its master, where that does not count as an
+            // attempt.
+            timeout => timeout.rerun_after(self.started_at.elapsed()).max(RECONNECT_TIMEOUT),
+        };
+        let progress = &|bytes| self.meter.advance(bytes);
+        let remaining = &|bytes| self.meter.set_remaining(bytes);
+        let forward = |peer: &TransferPeer<'_>, sink: &mut dyn ObjectSink| self.forward(peer, sink, None);
+        let forwarded = self.shared.forwarder.is_some().then_some(&forward as _);
+        work(TransferPeer {
+            timeout,
+            progress,
+            remaining,
+            forwarded,
+            ..TransferPeer::new(&self.pool, Some(&connect), template, &|| self.check_running())
+        })
+    }
+
+    /// The set as plain files, for a master or a lender of an earlier release.
+    fn remote(&self) -> RemoteFolder {
+        let mut remote = RemoteFolder::for_node(
+            self.master.clone(),
+            self.tls.clone(),
+            &self.instructions.set,
+            self.instructions.ticket.clone(),
+        );
+        remote.stop = self.stop.clone();
+        // Do not wait for a borrower that this worker has never connected to, because it may be unreachable from here.
+        remote.is_known = (!self.is_guest()).into();
+        if self.is_guest() {
+            remote.timeout = BORROWER_CONNECT_TIMEOUT;
+        }
+        remote
+    }
+
+    /// The outcome of a run that cannot get its inputs. A guest job goes back to its master, whose own workers may be
+    /// able to run it.
+    fn failure(&self, error: &io::Error) -> Outcome {
+        let (cause, words) = match error.kind() {
+            ErrorKind::StorageFull => (Cause::DiskFull, DISK_IS_FULL),
+            _ if self.is_guest() && (is_transient(error) || self.instructions.pass.is_none()) => {
+                (Cause::FilesOutOfReach, FILES_OUT_OF_REACH)
+            }
+            _ => return failure(error),
+        };
+        self.shared.mailbox.report_cause(self.run, cause);
+        Outcome::Failed { detail: format!("{words}: {error}"), result: None, retry: true }
+    }
+}
+
+pub(crate) struct FileRunEntry {
+    run_files: Arc<RunFiles>,
+    workspace: Arc<Workspace>,
+    /// The run's directory. `None` until the inputs have arrived, or if the run needs none.
+    checkout: Option<Checkout>,
+    /// The required outputs. The command counts as failed if any is missing.
+    expected: Vec<outputs::ExpectedOutput>,
+    /// Dropped to stop the transfers.
+    stop_sender: Option<Sender<()>>,
+    unsent: Arc<stopped::UnsentMarker>,
+    saving: Option<checkpoint::SaverHandle>,
+    /// Detects whether the run opens a file in `after`.
+    watch: Option<OpenWatch>,
+    /// Keeps the setup's directory alive, if the run uses it instead of fetching inputs.
+    _setup_lease: Option<SetupLease>,
+}
+
+impl Transfers<'_> {
+    /// Starts a run that has files. Any other run is returned to the caller.
+    pub fn start_with_files(&mut self, run: Run) -> Option<Run> {
+        let Some((instructions, params)) =
+            run.attempt.as_ref().and_then(|_| FileInstructions::from_params(&run.service, &run.params))
+        else {
+            return Some(run);
+        };
+        let (Some(service), Some((own, link))) =
+            (ServiceName::new(&instructions.service), self.host.view().current_master())
+        else {
+            return Some(run);
+        };
+        let id = run.run;
+        let Some(params) = params else {
+            let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
+            self.host.defer(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
+            return None;
+        };
+        let borrower = instructions
+            .master
+            .as_deref()
+            .filter(|_| instructions.pass.is_none())
+            .and_then(|it| borrower_address(it, own));
+        let master = borrower.unwrap_or_else(|| own.clone());
+        let mut workspace = Workspace::new(self.files.scratch.join(nonce()), instructions.max_bytes);
+        // Older releases do not send the owner. Use the set instead, since no two users share one.
+        let user = || {
+            instructions
+                .owner
+                .as_ref()
+                .map_or_else(|| format_stable("Err(%)", &[&instructions.set]), |owner| format_stable("Ok(%)", &[owner]))
+        };
+        let owner =
+            |method: &ServiceName| format_stable("(%, %, %, %)", &[&master, &instructions.scope, method, &user()]).0;
+        // A speculative attempt in the job's own lab uses the same environment as its user's other jobs there.
+        let is_speculative = run.method.as_str() == ISOLATED_METHOD && instructions.master.is_none();
+        let installer = if is_speculative { &ServiceName::run() } else { &run.method };
+        let spec =
+            Arc::new(if service.as_str() == "shell" { CommandSpec::parse(&params) } else { CommandSpec::default() });
+        workspace.is_guest = instructions.scope.is_some() || instructions.master.is_some();
+        workspace.command = Some((params.clone(), Arc::clone(&spec)));
+        let environment =
+            spec.conda.as_ref().map(|conda| JobCondaEnv::new(conda, installer.as_str(), owner(installer)));
+        workspace.setups = (spec.setup.is_some() || environment.is_some()).then(|| SetupAccess {
+            setups: Arc::clone(&self.files.shared.setups),
+            owner: owner(&run.method),
+            run: shared_set_of(&instructions.set).to_owned(),
+            spec: Arc::clone(&spec),
+            job_files: OnceLock::new(),
+            environment,
+        });
+        let prepared = workspace.setups.as_ref().and_then(SetupAccess::lease_without_inputs);
+        let has_directory = instructions.has_directory() && prepared.is_none();
+        let checkpoints = resuming::checkpoint_paths(&instructions, &spec);
+        if let Some(asked) = instructions.stop_within_ms.map(Duration::from_millis) {
+            let checkpoint = Some(setups::to_paths(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
+            // A speculative attempt starts from the guest's checkpoint but saves none, because the guest keeps saving
+            // its own.
+            let to_save = if run.method.as_str() == ISOLATED_METHOD { None } else { checkpoint };
+            let limit = match run.method.as_str() {
+                CIRCLE_METHOD => self.files.max_stop_within.min(super::DEFAULT_MAX_STOP_WITHIN),
+                _ => self.files.max_stop_within,
+            };
+            workspace.set_stop(asked, limit, to_save);
+        }
+        let workspace = Arc::new(workspace);
+        let (wanted, stop) = bounded(0);
+        let run_files = Arc::new(RunFiles {
+            shared: Arc::clone(&self.files.shared),
+            scope: AccessScope::of(&format_stable("% %", &[&master, &instructions.scope]).0),
+            datasets: datasets::parse_paths(&spec.datasets),
+            pool: self.files.pool_to(&master),
+            tls: self.host.tls_for_link(link),
+            instructions,
+            checkpoints,
+            first_checkpoint: OnceLock::new(),
+            master,
+            stop,
+            wait: slow_start::StartWait::default(),
+            meter: TrafficMeter::default(),
+            grace_policy: self.files.grace_policy,
+            started_at: Instant::now(),
+            run: id,
+        });
+        if spec.inherited.is_some() {
+            let run_files = Arc::clone(&run_files);
+            workspace.set_variables_source(move || Ok(run_files.with_peer(|peer| peer.variables())?.variables));
+        }
+        let expected = if has_directory { outputs::expected_outputs(&spec) } else { Vec::new() };
+        let asks_later =
+            prepared.is_none() && service.as_str() == "shell" && run_files.confirm_after_setup(&spec, &workspace);
+        let entry = FileRunEntry {
+            run_files: Arc::clone(&run_files),
+            workspace: Arc::clone(&workspace),
+            checkout: None,
+            expected: expected.clone(),
+            stop_sender: Some(wanted),
+            unsent: Arc::new(stopped::UnsentMarker),
+            saving: None,
+            watch: None,
+            _setup_lease: prepared,
+        };
+        self.files.runs.insert(id, entry);
+        self.enable_peeking(&run_files);
+        let run = Run { service, params, ..run };
+        if !has_directory {
+            if asks_later {
+                run_files.wait.mark_preparing();
+                self.schedule_transfer_poll();
+            } else {
+                run_files.wait.end();
+            }
+            self.run_with_files(run, None);
+            return None;
+        }
+        let begun = self.now;
+        self.files.mark_used(begun);
+        self.schedule_transfer_poll();
+        run_files.meter.begin(TransferPhase::Fetching);
+        let fetch = move || {
+            let provided = inputs::prepare(&run_files, &workspace, &expected);
+            let proceed = |provided| {
+                if asks_later {
+                    run_files.wait.mark_preparing()
+                } else {
+                    run_files.confirm_start()?
+                }
+                Ok(provided)
+            };
+            Ok(provided.and_then(proceed).map_err(|error| {
+                if error.kind() == ErrorKind::StorageFull && run_files.instructions.pass.is_none() {
+                    let _ = run_files.stop.recv_timeout(DISK_FULL_DELAY);
+                }
+                run_files.failure(&error)
+            }))
+        };
+        self.spawn_blocking(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
+            Ok(inputs::PreparedInputs { checkout, params, waited, watch }) => {
+                if let Some(entry) = transfers.files.runs.get_mut(&id) {
+                    entry.watch = watch;
+                    entry.run_files.meter.begin(TransferPhase::Running);
+                    if !entry.run_files.reports_traffic() {
+                        let spent = transfers.now.since(begun).saturating_sub(waited);
+                        entry.workspace.input_fetch_time.get_or_init(|| spent);
+                    }
+                }
+                transfers.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
+            }
+            Err(outcome) => transfers.end_with_files(id, outcome),
+        });
+        None
+    }
+
+    fn run_with_files(&mut self, run: Run, checkout: Option<Checkout>) {
+        let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
+        entry.checkout = checkout;
+        let id = run.run;
+        if entry.stop_sender.is_none() || !self.host.run_in(run, Arc::clone(&entry.workspace)) {
+            return self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
+        }
+        let has_next = entry.run_files.instructions.next && entry.checkout.is_some();
+        if has_next && entry.run_files.instructions.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
+            let run_files = Arc::clone(&entry.run_files);
+            self.files.prefetching += 1;
+            // Errors are ignored, because the next job fetches whatever is still missing.
+            self.spawn_blocking(move || inputs::prefetch(&run_files), |transfers, _| transfers.files.prefetching -= 1);
+        }
+        self.start_checkpoint_saver(id);
+    }
+
+    /// Intercepts the end of a run that may have outputs. Any other input is returned to the caller.
+    pub fn intercept_finished(&mut self, input: Input) -> Option<Input> {
+        let Input::Finished { run, outcome } = input else { return Some(input) };
+        if self.files.runs.get(&run).is_some_and(|entry| entry.workspace.is_used()) {
+            self.end_with_files(run, outcome);
+            return None;
+        }
+        self.files.runs.remove(&run);
+        Some(Input::Finished { run, outcome })
+    }
+
+    fn end_with_files(&mut self, run: RunId, mut outcome: Outcome) {
+        let Some(entry) = self.files.runs.get_mut(&run) else { return };
+        let run_files = Arc::clone(&entry.run_files);
+        let workspace = Arc::clone(&entry.workspace);
+        let mut checkout = entry.checkout.take().unwrap_or_else(|| Checkout::adopt(&workspace.root));
+        let expected = std::mem::take(&mut entry.expected);
+        let delivers = entry.stop_sender.is_some() && workspace.is_used();
+        let saving = entry.saving.take();
+        let watch = entry.watch.take();
+        let unsent = Arc::clone(&entry.unsent);
+        if delivers {
+            run_files.meter.begin(TransferPhase::Delivering);
+            self.schedule_transfer_poll();
+        }
+        let step = move || {
+            let is_unread = watch.is_some_and(|watch| watch.is_unread());
+            if let Some(saving) = saving {
+                saving.finish(&run_files, &mut outcome);
+            }
+            if delivers
+                && let Err(error) = outputs::deliver(&run_files, &workspace, &mut checkout, &expected, &mut outcome)
+            {
+                log::warn!(target: crate::LOG, "outputs of a job are lost or missing: {error}");
+                if run_files.is_guest() && is_transient(&error) {
+                    outcome = run_files.failure(&io::Error::other(error));
+                } else if workspace.files().is_some() {
+                    // A command that merely printed too much is not retried. Its result says what was omitted.
+                    outcome = with_lost_outputs(outcome, &error);
+                }
+            }
+            if is_unread && let Outcome::Ok(result) = &mut outcome {
+                OutputsSummary::record_unread(result);
+            }
+            if run_files.check_running().is_err() && run_files.instructions.pass.is_some() && workspace.is_used() {
+                stopped::deliver(run_files, workspace, checkout, unsent);
+                return Ok(outcome);
+            }
+            // On failure, the directory is simply deleted instead of being reused.
+            let _: io::Result<()> = release_checkout(&run_files, checkout);
+            Ok(outcome)
+        };
+        self.spawn_and_report(step, move |mailbox, outcome| mailbox.end_run(run, outcome));
+    }
+}
+
+impl TransferState {
+    /// Stops the transfers of a run that is no longer wanted. Its files are still offered to the master.
+    pub fn stop_transfers(&mut self, run: RunId) {
+        if let Some(FileRunEntry { stop_sender, run_files, workspace, unsent, .. }) = self.runs.get_mut(&run)
+            && stop_sender.take().is_some()
+            && run_files.instructions.pass.is_some()
+            && (run_files.instructions.has_directory() || workspace.is_used())
+        {
+            stopped::announce_pending_upload(Arc::clone(run_files), Arc::downgrade(unsent));
+        }
+    }
+
+    /// Removes a finished run, and returns the `Finished` input for the core.
+    pub fn remove_run(&mut self, run: RunId, outcome: io::Result<Outcome>) -> Input {
+        self.runs.remove(&run);
+        Input::Finished { run, outcome: outcome.unwrap_or_else(|error| failure(&error)) }
+    }
+}
+
+/// Trims the cache if it is over its limit, and keeps the run's directory for reuse if another job may need it.
+fn release_checkout(RunFiles { shared, instructions, .. }: &RunFiles, checkout: Checkout) -> io::Result<()> {
+    if shared.store.cache_headroom()?.is_none() {
+        shared.store.trim(0)?;
+    }
+    if !instructions.set.ends_with(SINGLE_USE_SUFFIX) {
+        shared.spares.recycle(checkout, shared.max_spare_bytes()?);
+    }
+    Ok(())
+}
+
+/// The address at which this worker reaches the master of a guest job. A loopback address is relative to the lender
+/// (`owner`).
+fn borrower_address(address: &str, owner: &Address) -> Option<Address> {
+    let address: Address = address.parse().ok()?;
+    let is_at_lender = address.is_loopback() && !owner.is_loopback();
+    Some(if is_at_lender { Address { host: owner.host.clone(), ..address } } else { address })
+}
+
+fn failure(error: &io::Error) -> Outcome {
+    Outcome::Failed { detail: error.to_string(), result: None, retry: is_transient(error) }
+}
+
+/// Turns an outcome into a failure because outputs were lost, preserving what the run printed.
+fn with_lost_outputs(outcome: Outcome, error: &io::Error) -> Outcome {
+    match outcome {
+        Outcome::Ok(result) => {
+            // Remove the exit code: clients exit with it, and must not report success.
+            let mut result = result.value();
+            let is_command = result.as_object_mut().and_then(|fields| fields.remove("EXIT")).is_some();
+            let result = is_command.then(|| Json::of(&result));
+            Outcome::Failed { detail: error.to_string(), result, retry: is_transient(error) }
+        }
+        Outcome::Failed { detail, result, retry } => {
+            Outcome::Failed { detail: format!("{detail}; {error}"), result, retry }
+        }
+    }
+}
