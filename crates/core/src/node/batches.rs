@@ -35,7 +35,7 @@ pub(super) struct BatchSyncState {
 impl BatchHandler<'_> {
     pub(super) fn change(&mut self, reply: Reply, change: &BatchChange, now: Time) {
         match self.apply_change(change, now) {
-            Ok(answer) => self.batch_sync.waiting.push_back((self.queue.last_write(), reply, answer)),
+            Ok(answer) => self.batch_sync.waiting.push_back((self.queue.disk().last_write(), reply, answer)),
             Err(error) => self.outbox.reply_error(&reply, error),
         }
     }
@@ -71,18 +71,18 @@ impl BatchHandler<'_> {
         self.read_marks();
         if !self.batch_sync.has_peers && self.gossip.as_ref().is_some_and(|it| it.members().iter().len() > 1) {
             self.batch_sync.has_peers = true;
-            self.queue.mark_all_batches_changed();
+            self.queue.batches_mut().mark_all_batches_changed();
         }
         while let Some(name) = self.queue.next_changed_batch(now) {
             self.publish_local_part(&name, now);
         }
         let has_failed =
-            std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.is_disk_failing();
+            std::mem::take(&mut self.value_clients.has_internal_write_failed) || self.queue.disk().is_failing();
         while let Some((ticket, reply, answer)) = self.batch_sync.waiting.front_mut() {
             if has_failed {
                 let detail = "the disk refuses to write, so a crash would undo the change; send it again later";
                 self.outbox.reply_error(reply, ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail));
-            } else if self.queue.has_written(*ticket) && self.value_clients.internal_writes.is_empty() {
+            } else if self.queue.disk().has_written(*ticket) && self.value_clients.internal_writes.is_empty() {
                 self.outbox.reply(reply, Body::BatchAnswer(Box::new(std::mem::take(answer))));
             } else {
                 break;
@@ -109,7 +109,7 @@ impl BatchHandler<'_> {
             marks.elsewhere.retain(|part| part.master != self.own.identity.server_id.short());
             marks.elsewhere.truncate(MAX_MARKS);
             marks.open.truncate(MAX_MARKS);
-            self.queue.set_marks(&name, marks);
+            self.queue.batches_mut().set_marks(&name, marks);
         }
     }
 
@@ -119,10 +119,11 @@ impl BatchHandler<'_> {
         };
         let master = self.own.identity.server_id.short().to_owned();
         let key = format!("{PART_PREFIX}{name}:{master}");
-        let is_empty = !self.queue.has_jobs_of(name);
-        let owners = self.queue.local_owners(name);
+        let is_empty = !self.queue.batches().has_jobs_of(name);
+        let owners = self.queue.batches().local_owners(name);
         let wanted = self
             .queue
+            .batches()
             .local_part_is_replicated(name)
             .map(|is_copied| literal!(Part { master, is_copied, is_empty, owners }).to_value());
         let live = values.table().live();

@@ -94,10 +94,10 @@ impl JobHandler<'_> {
             }
             FileEvent::RequestsInputs => return self.queue.on_inputs_requested(&attempt.job_id, now),
             FileEvent::Inspected => {
-                self.files.inspected = self.queue.compare_outputs(&attempt.job_id, now);
+                self.files.inspected = self.queue.batches_mut().compare_outputs(&attempt.job_id, now);
                 return;
             }
-            FileEvent::Lost => return self.queue.mark_outputs_lost(&attempt.job_id),
+            FileEvent::Lost => return self.queue.batches_mut().mark_outputs_lost(&attempt.job_id),
             FileEvent::Evicted => return self.queue.evict(&attempt.job_id, now),
             FileEvent::Fetched => {
                 let Some(number) = self.queue.number(&attempt.job_id) else { return };

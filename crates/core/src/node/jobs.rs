@@ -85,7 +85,7 @@ impl JobHandler<'_> {
 
     /// Refuses changes that another master or a third-party worker would ignore.
     fn check_retry(&self, number: JobNumber, retry: &RetryRequest, now: Time) -> Result<(), ErrorAnswer> {
-        let service = self.queue.view(number, now, true).and_then(|job| job.service);
+        let service = self.queue.report().view(number, now, true).and_then(|job| job.service);
         let detail = if let Some(master) = self.replicator.as_ref().and_then(|it| it.holder_without_revisions(number)) {
             format!(
                 "master {master} has a copy of the job, but is too old to change it; upgrade it, or submit a new job"
@@ -136,7 +136,7 @@ impl JobHandler<'_> {
     /// The error for a job whose state cannot be written. The client is not kept waiting, because the disk failure may
     /// last indefinitely.
     fn store_failed_error(&self, number: JobNumber, task: JobTask) -> Option<ErrorAnswer> {
-        let reason = mutirao_wire::quote(self.queue.why_unstored(number)?, mutirao_wire::MAX_QUOTE);
+        let reason = mutirao_wire::quote(self.queue.report().why_unstored(number)?, mutirao_wire::MAX_QUOTE);
         let detail =
             format!("the disk refuses to write the result of the job: {reason}; ask again when the disk works");
         Some(ErrorAnswer::new(task.as_str(), ErrorCode::StoreFailed, detail))
@@ -145,16 +145,16 @@ impl JobHandler<'_> {
     /// The error for a job whose write takes longer than the client can wait.
     fn store_slow_error(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
         let id = self.queue.id(number);
-        let problem = self.queue.disk_problem(now);
+        let problem = self.queue.disk().problem(now);
         let copying = self.replicator.as_ref().filter(|_| self.queue.awaits_replication(number));
         let problem = problem.or_else(|| copying?.describe(number));
         let problem = problem.unwrap_or_else(|| "the disk is slow".to_owned());
-        let accepted = self.queue.is_accepted(number);
+        let accepted = self.queue.jobs().is_accepted(number);
         let state = match task {
             JobTask::Submit | JobTask::Result if accepted => {
                 format!("the result of job {id} is not on the disk yet; ask again")
             }
-            JobTask::Submit if !self.queue.has_key(number) => format!(
+            JobTask::Submit if !self.queue.jobs().has_key(number) => format!(
                 "the job may still be accepted, as {id}: ask for its RESULT; without a KEY, the same line would make another"
             ),
             JobTask::Submit | JobTask::Result => {
@@ -165,14 +165,14 @@ impl JobHandler<'_> {
             }
         };
         let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::StoreSlow, format!("{problem}; {state}"));
-        error.retry = accepted || task != JobTask::Submit || self.queue.has_key(number);
+        error.retry = accepted || task != JobTask::Submit || self.queue.jobs().has_key(number);
         error
     }
 
     /// After a failed write, sends errors to the clients that are waiting for it.
     pub(super) fn fail_unstored_waiters(&mut self) {
         for number in self.waiters.jobs() {
-            if self.queue.why_unstored(number).is_none() {
+            if self.queue.report().why_unstored(number).is_none() {
                 continue;
             }
             for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, WaitUntil::Settled(_))) {
@@ -188,6 +188,7 @@ impl JobHandler<'_> {
         // Report only durable states. A client that did not ask to wait for completion is answered as soon as the
         // current state is durable.
         self.queue
+            .jobs()
             .is_durably_finished(number)
             .is_some_and(|ended| ended || matches!(waiter.until, WaitUntil::Settled(_)))
     }
@@ -200,7 +201,7 @@ impl JobHandler<'_> {
             return self.refuse(waiter, error, Cause::NeverCopied);
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
-        let Some(mut answer) = self.queue.shown_view(number, now, false).map(answer) else {
+        let Some(mut answer) = self.queue.report().shown_view(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
             return self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
@@ -221,7 +222,7 @@ impl JobHandler<'_> {
             self.queue.on_result_sent(number, matches!(waiter.until, WaitUntil::Ended(_)), now);
         }
         if job.reason.is_some() {
-            codes.get_or_insert_with(|| self.queue.cause(number).into());
+            codes.get_or_insert_with(|| self.queue.report().cause(number).into());
         }
         if self.files.awaits_space(now)
             && let Some((codes, reason)) = codes.as_mut().zip(job.reason.as_mut())
@@ -260,11 +261,11 @@ impl JobHandler<'_> {
             self.outbox.reply_error(&waiter.reply, waiter.refusal(error));
         } else if self.queue.awaits_replication(number) && matches!(waiter.until, WaitUntil::Ended(_)) {
             self.waiters.add(number, Waiter { until: WaitUntil::Settled(now + DURABILITY_TIMEOUT), ..waiter });
-        } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
+        } else if let Some(at) = self.queue.disk().slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: WaitUntil::Settled(at), ..waiter });
         } else {
             let is_copying = self.queue.awaits_replication(number)
-                && self.queue.disk_problem(now).is_none()
+                && self.queue.disk().problem(now).is_none()
                 && self.replicator.as_ref().is_some_and(|replicator| replicator.is_replicating(number));
             let cause = if is_copying { Cause::BeingCopied } else { Cause::Other };
             self.refuse(&waiter, self.store_slow_error(number, waiter.task, now), cause);
@@ -319,7 +320,7 @@ impl JobHandler<'_> {
     }
 
     fn answer_ready_waiters(&mut self, number: JobNumber, now: Time) {
-        let Some(ended) = self.queue.is_durably_finished(number) else { return };
+        let Some(ended) = self.queue.jobs().is_durably_finished(number) else { return };
         let ready = |waiter: &Waiter| ended || matches!(waiter.until, WaitUntil::Settled(_));
         let mut has_answered = false;
         for waiter in self.waiters.take(number, ready) {

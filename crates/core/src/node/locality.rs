@@ -85,7 +85,7 @@ fn inputs_key(queue: &Queue, job: JobNumber) -> Option<u64> {
     let options = queue.options_of(job)?;
     let set = options.files.as_ref()?.as_str();
     let Some(after) = &options.after else { return (!is_optional(set)).then(|| digest([set])) };
-    let tag = queue.dependencies_tag(job)?;
+    let tag = queue.batches().dependencies_tag(job)?;
     Some(digest([set, tag.as_str()].into_iter().chain(after.take.iter().map(String::as_str))))
 }
 

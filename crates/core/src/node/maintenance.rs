@@ -120,7 +120,7 @@ impl ControlHandler<'_> {
     /// retry.
     fn hand_over_workers(&mut self, now: Time) {
         self.maintenance.handovers.retain(|_, (_, last)| now < *last + TRIES_RESET_AFTER);
-        if self.duties().runnable_jobs() + self.queue.held_count() > 0 {
+        if self.duties().runnable_jobs() + self.queue.report().held_count() > 0 {
             return;
         }
         let is_idle = |worker: &&ServerId| self.farm.running_count(worker).is_none_or(|runs| runs == 0);
@@ -230,11 +230,11 @@ impl RemainingDuties<'_> {
         ];
         let present = all.into_iter().filter(|(count, ..)| *count > 0);
         let mut duties: Vec<String> = present.map(|(count, what, rest)| counted(count, what) + rest).collect();
-        let unserved = self.queue.held_count() > 0 || self.queue.pending() > runnable;
+        let unserved = self.queue.report().held_count() > 0 || self.queue.pending() > runnable;
         if unserved && self.own.now < self.maintenance.reconnect_deadline {
             duties.push("its workers to reconnect after its restart".to_owned());
         }
-        if self.queue.is_writing() {
+        if self.queue.disk().is_writing() {
             duties.push("its disk".to_owned());
         }
         let is_copying = self.replicator.as_ref().is_some_and(|replicator| replicator.is_sending());
@@ -253,7 +253,7 @@ impl RemainingDuties<'_> {
     /// The number of unfinished jobs that cannot run until this master is resumed.
     fn stranded_jobs(&self) -> u64 {
         let counts = self.queue.counts();
-        (counts.queued + counts.delayed - self.queue.parked_count()).saturating_sub(self.runnable_jobs())
+        (counts.queued + counts.delayed - self.queue.report().parked_count()).saturating_sub(self.runnable_jobs())
     }
 
     /// If the group would lose its majority without this master, the names of the voters that are down. The list is

@@ -252,7 +252,7 @@ impl Node {
             self.replication().refresh_backups(now);
         }
         self.jobs().log_restored();
-        if self.queue.pending() + self.queue.held_count() > 0 {
+        if self.queue.pending() + self.queue.report().held_count() > 0 {
             self.maintenance.reconnect_deadline = now + lost_after(self.own.config.timeout);
         }
         self.history_handler().record_jobs();
@@ -563,7 +563,7 @@ impl Node {
     fn finish_stopping(&mut self) {
         if self.own.stopped
             && !self.own.ended
-            && !self.queue.is_writing()
+            && !self.queue.disk().is_writing()
             && !self.values.as_deref().is_some_and(SharedValues::is_writing)
         {
             self.own.ended = true;
@@ -588,7 +588,7 @@ impl Node {
                 break;
             }
         }
-        let running = self.worker.as_ref().map_or_else(|| self.queue.shown_running(), |worker| worker.running());
+        let running = self.worker.as_ref().map_or_else(|| self.queue.jobs().shown_running(), |worker| worker.running());
         self.load.record_queue(self.queue.pending(), running, self.farm.worker_count(), now);
         self.demand().report_load(now);
         self.demand().start_borrowing_round(now);

@@ -41,10 +41,10 @@ impl Node {
             uptime: now.since(self.own.started),
             heartbeats: self.outbox.heartbeats,
             workers: self.roster().report(),
-            jobs: self.queue.counts_by_service(),
-            job_bytes: self.queue.bytes(),
+            jobs: self.queue.jobs().counts_by_service(),
+            job_bytes: self.queue.jobs().bytes(),
             oldest_job: self.queue.oldest_queued(now).unwrap_or_default(),
-            disk_works: self.queue.disk_problem(now).or_else(|| group?.disk_problem(now)).is_none(),
+            disk_works: self.queue.disk().problem(now).or_else(|| group?.disk_problem(now)).is_none(),
             group: group.map(|group| (group.elect_answer(now), group.ledger_answer())),
         }
     }

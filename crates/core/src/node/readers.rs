@@ -103,7 +103,7 @@ impl JobHandler<'_> {
     pub(super) fn on_output(&mut self, worker: LinkId, output: &JobOutput) {
         let Some(number) = self.queue.number(&output.job_id) else { return };
         let watchers = Vec::from_iter(self.waiters.for_job(number).filter(|waiter| waiter.output.is_wanted()).cloned());
-        if watchers.is_empty() && self.readers_may_return() && self.queue.is_restored(number) {
+        if watchers.is_empty() && self.readers_may_return() && self.queue.jobs().is_restored(number) {
             let kept = &mut self.readers.kept;
             if kept.values().map(Vec::len).sum::<usize>() < MAX_KEPT_CHUNKS {
                 kept.entry(number).or_default().push(output.clone());
@@ -285,7 +285,7 @@ impl JobHandler<'_> {
             let OutputReaders { buffers, lagging, next_expiry, .. } = &mut *self.readers;
             let has_ended = |number| match self.queue.class_of(number) {
                 _ if lagging.contains_key(&number) => Some(false),
-                Some(_) => Some(self.queue.is_durably_finished(number) == Some(true)),
+                Some(_) => Some(self.queue.jobs().is_durably_finished(number) == Some(true)),
                 None => None,
             };
             buffers.expire(has_ended, now);

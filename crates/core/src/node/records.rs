@@ -26,7 +26,7 @@ impl JobHandler<'_> {
         }
         let answer = match request {
             Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
-            Body::Batches(query) => Body::BatchesAnswer(Box::new(self.queue.batches(query, now))),
+            Body::Batches(query) => Body::BatchesAnswer(Box::new(self.queue.list_batches(query, now))),
             Body::Batch(query) => Body::BatchAnswer(Box::new(self.queue.batch(query))),
             Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
             _ => unreachable!("only requests for records are routed here"),
@@ -43,7 +43,7 @@ impl JobHandler<'_> {
 
     fn records(&self, query: &RecordsQuery, now: Time) -> RecordsAnswer {
         let name_of = |worker: &ServerId| self.history.known_name(worker);
-        let mut page = self.queue.records(query, &name_of, now);
+        let mut page = self.queue.report().records(query, &name_of, now);
         for record in &mut page.jobs {
             let number = self.queue.number(&record.view.job_id);
             if let Some((codes, why)) = number.and_then(|number| self.waits().why_queued(number)) {
@@ -57,7 +57,7 @@ impl JobHandler<'_> {
     /// Answers TIMELINE.
     pub(super) fn timeline(&mut self, reply: &Reply, query: &TimelineQuery, now: Time) {
         let name_of = |worker: &ServerId| self.history.known_name(worker);
-        let answer = self.queue.timeline(query, &name_of, now);
+        let answer = self.queue.report().timeline(query, &name_of, now);
         self.outbox.reply(reply, Body::TimelineAnswer(Box::new(answer)));
     }
 
@@ -94,7 +94,7 @@ pub(super) fn jobs_answer(
 ) -> JobsAnswer {
     let queue = waits.queue;
     let (jobs, more) = if query.list {
-        let (mut jobs, more) = queue.list_for_owner(owner, query, now);
+        let (mut jobs, more) = queue.report().list_for_owner(owner, query, now);
         for job in &mut jobs {
             if let Some((_, why)) = queue.number(&job.job_id).and_then(|number| waits.why_queued(number)) {
                 job.reason = Some(why);
@@ -105,13 +105,13 @@ pub(super) fn jobs_answer(
         (None, false)
     };
     JobsAnswer {
-        counts: queue.listed_counts(),
-        bytes: queue.bytes(),
+        counts: queue.jobs().listed_counts(),
+        bytes: queue.jobs().bytes(),
         oldest: queue.oldest_queued(now),
         max_jobs: config.max_jobs,
         max_bytes: config.max_bytes,
         durability: config.durability,
-        disk: queue.disk_problem(now),
+        disk: queue.disk().problem(now),
         jobs,
         more,
     }

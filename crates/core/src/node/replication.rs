@@ -55,14 +55,14 @@ impl ReplicationHandler<'_> {
     #[inline]
     pub(super) fn step_replication(&mut self, now: Time) {
         if let Some(replicator) = &mut self.replicator {
-            let parked = self.queue.parked_count();
+            let parked = self.queue.report().parked_count();
             replicator.set_majority(
                 self.group.as_ref().and_then(|group| group.has_majority_contact(now)),
                 self.queue,
                 now,
             );
             replicator.step(self.queue, now);
-            self.assignments.may_assign |= self.queue.parked_count() != parked;
+            self.assignments.may_assign |= self.queue.report().parked_count() != parked;
         }
     }
 

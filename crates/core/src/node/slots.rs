@@ -258,7 +258,7 @@ impl JobHandler<'_> {
                     slots.may_run_at(&lender, ready_queue) && self.farm.is_borrowed(&worker).is_none()
                 };
                 let ready_queue = ready_queue.filter(may_continue).filter(|_| self.queue.claim(&attempt, &worker, now));
-                let kept = ready_queue.map(|ready_queue| (ready_queue, self.queue.attempt_age(&attempt, now)));
+                let kept = ready_queue.map(|ready_queue| (ready_queue, self.queue.report().attempt_age(&attempt, now)));
                 slots.resolve_claim(&lender, (worker, &name), attempt, kept, now);
             }
             SlotNotice::Finished { worker, attempt, outcome, cause, neighbour } => {

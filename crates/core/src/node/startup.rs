@@ -237,7 +237,7 @@ impl Startup {
         for name in self.values.iter().flatten().filter_map(|(_, entry)| marked_batch(&entry.key)) {
             let mut marks = Gaps::default();
             marks.open.push(OpenMark::default());
-            node.queue.set_marks(&name, marks);
+            node.queue.batches_mut().set_marks(&name, marks);
             node.batch_sync.unread.insert(name);
         }
         node.maintenance.grace = self.stop_grace;
@@ -380,7 +380,7 @@ impl Node {
             self.queue.set_locale(self.settings.slot_options.locale.clone());
         }
         slots.set_locale(self.settings.slot_options.locale.clone());
-        if self.queue.held_count() > 0 {
+        if self.queue.report().held_count() > 0 {
             slots.start_recovery(now + lost_after(config.timeout), now);
             slots.watch_for_lost_attempts(now);
         }

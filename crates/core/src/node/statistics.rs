@@ -70,14 +70,14 @@ impl Throughput {
     fn current(&self, queue: &Queue) -> u64 {
         let ends =
             |jobs: &ServiceCounts| [JobStatus::Ok, JobStatus::Nok, JobStatus::Buried].map(|end| jobs.finished(end));
-        queue.counts_by_service().iter().flat_map(ends).sum::<u64>() - self.before
+        queue.jobs().counts_by_service().iter().flat_map(ends).sum::<u64>() - self.before
     }
 }
 
 impl StatusReporter<'_> {
     /// Answers STATS.
     pub(super) fn stats(&mut self, reply: &Reply, now: Time) {
-        let services = self.queue.counts_by_service().iter().map(|jobs| ServiceStats {
+        let services = self.queue.jobs().counts_by_service().iter().map(|jobs| ServiceStats {
             name: jobs.service.as_ref().map_or("(other)", |name| name.as_str()).to_owned(),
             waiting: jobs.current(JobStatus::Queued) + jobs.current(JobStatus::Delayed),
             running: jobs.current(JobStatus::Running),
@@ -113,7 +113,7 @@ impl StatusReporter<'_> {
     /// Answers a query about the disk. The event loop adds the free space.
     pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
-        let writes = !ledger_fails && self.queue.disk_problem(now).is_none();
+        let writes = !ledger_fails && self.queue.disk().problem(now).is_none();
         let files_wait = self.files.awaits_space(now);
         let worker_is_full = self.queue.any_worker_disk_full(now);
         let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_usage();

@@ -20,12 +20,12 @@ impl<'a> CoreView<'a> {
 
     /// The owners of a stored batch, as far as this master knows.
     pub fn owners_of_batch(self, name: &BatchName) -> Vec<String> {
-        self.node().queue.owners_of(name)
+        self.node().queue.batches().owners_of(name)
     }
 
     /// The full names of the other batches with the same short name as this one.
     pub fn same_named_batches(self, name: &BatchName) -> Vec<BatchName> {
-        self.node().queue.same_named_batches(name)
+        self.node().queue.batches().same_named_batches(name)
     }
 
     /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
@@ -36,7 +36,7 @@ impl<'a> CoreView<'a> {
     /// The answer to `JOBS`, restricted to this user's jobs.
     pub fn user_jobs(self, user: &str, query: &JobsQuery, now: Time) -> JobsAnswer {
         let node = self.node();
-        let (counts, bytes) = node.queue.user_counts(user);
+        let (counts, bytes) = node.queue.jobs().user_counts(user);
         let answer = records::jobs_answer(&node.waits(), &self.config().queue, Some(user), query, now);
         JobsAnswer { counts, bytes, oldest: None, ..answer }
     }

@@ -77,7 +77,7 @@ impl<'a> CoreView<'a> {
             None => vec![
                 ("shutdown", !node.own.stopped && !node.maintenance.is_stopping()),
                 ("drain", !node.availability().is_drained()),
-                ("disk", node.queue.disk_problem(now).is_none()),
+                ("disk", node.queue.disk().problem(now).is_none()),
                 ("values", node.values.as_ref().is_none_or(|values| values.is_ready())),
             ],
         }
@@ -411,7 +411,7 @@ impl<'a> CoreView<'a> {
 
     /// The jobs that have attempts exempt from the attempt limit, and how many each has.
     pub fn uncounted_attempts(self) -> impl Iterator<Item = (JobId, u32)> {
-        self.node().queue.uncounted_attempts()
+        self.node().queue.report().uncounted_attempts()
     }
 
     /// The timeout of each attempt of a job.
@@ -424,14 +424,14 @@ impl<'a> CoreView<'a> {
     pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
         let queue = &self.node().queue;
         let number = queue.find(&JobRef::Id(job.clone()))?;
-        Some((queue.options_of(number)?.files.as_ref()?, queue.shown_view(number, now, false)?))
+        Some((queue.options_of(number)?.files.as_ref()?, queue.report().shown_view(number, now, false)?))
     }
 
     /// Whether a job has finished but its replication partner has not confirmed that yet, as after a restart.
     pub fn has_unconfirmed_end(self, job: &JobId, now: Time) -> bool {
         let queue = &self.node().queue;
         let number = queue.find(&JobRef::Id(job.clone())).filter(|number| queue.awaits_replication(*number));
-        number.and_then(|number| queue.view(number, now, false)).is_some_and(|job| job.status.is_ended())
+        number.and_then(|number| queue.report().view(number, now, false)).is_some_and(|job| job.status.is_ended())
     }
 
     /// The options of a job, if it has any.
@@ -443,7 +443,8 @@ impl<'a> CoreView<'a> {
     /// The result of a successful job, which may contain its outputs.
     pub fn result_of(self, job: &JobId, now: Time) -> Option<mutirao_wire::Json> {
         let queue = &self.node().queue;
-        queue.view(queue.number(job)?, now, true).filter(|job| job.status == mutirao_wire::JobStatus::Ok)?.result
+        let view = queue.report().view(queue.number(job)?, now, true);
+        view.filter(|job| job.status == mutirao_wire::JobStatus::Ok)?.result
     }
 
     /// Whether this job's inputs may differ from those of the other jobs in its batch.
@@ -466,7 +467,7 @@ impl<'a> CoreView<'a> {
     /// The jobs whose outputs must be included in the push of this file set to the master at `to`.
     pub fn jobs_to_push(self, set: &SetName, to: &Address, now: Time) -> Vec<JobView> {
         let numbers = self.node().replicator.iter().flat_map(|replicator| replicator.jobs_to_push(set, to));
-        numbers.filter_map(|number| self.node().queue.view(number, now, false)).collect()
+        numbers.filter_map(|number| self.node().queue.report().view(number, now, false)).collect()
     }
 
     /// The file sets with the inherited variables of the jobs being pushed, including jobs that are accepted only after
@@ -486,7 +487,7 @@ impl<'a> CoreView<'a> {
 
     /// A cache key that is equal for two jobs only if their dependencies are. `None` if the job can no longer run.
     pub fn dependencies_tag(self, job: &JobId) -> Option<String> {
-        self.node().queue.dependencies_tag(self.node().queue.number(job)?)
+        self.node().queue.batches().dependencies_tag(self.node().queue.number(job)?)
     }
 
     /// For the job of the last [`super::FileEvent::Inspected`]: the version id of its dependencies' current outputs,
@@ -502,18 +503,19 @@ impl<'a> CoreView<'a> {
 
     /// Whether a job would now receive only some of its dependencies' outputs.
     pub fn has_incomplete_dependencies(self, job: &JobId) -> bool {
-        self.node().queue.number(job).is_some_and(|number| self.node().queue.has_incomplete_dependencies(number))
+        let queue = &self.node().queue;
+        queue.number(job).is_some_and(|number| queue.batches().has_incomplete_dependencies(number))
     }
 
     /// The services and methods that a batch's jobs call. This scans the whole batch.
     pub fn methods_in(self, batch: &ServiceName) -> Vec<(&'a ServiceName, &'a ServiceName)> {
-        self.node().queue.methods_in(batch)
+        self.node().queue.report().methods_in(batch)
     }
 
     /// The dependencies whose outputs this job receives.
     pub fn dependencies(self, job: &JobId, now: Time) -> Vec<crate::DependencyJob> {
         let queue = &self.node().queue;
-        queue.number(job).map(|number| queue.dependencies(number, now)).unwrap_or_default()
+        queue.number(job).map(|number| queue.report().dependencies(number, now)).unwrap_or_default()
     }
 
     /// Iterates over the successful jobs that have a file set, starting after job `after`.
@@ -522,17 +524,17 @@ impl<'a> CoreView<'a> {
         after: Option<JobNumber>,
         now: Time,
     ) -> impl Iterator<Item = (JobNumber, ServiceName, JobView)> {
-        self.node().queue.jobs_with_outputs(after, now)
+        self.node().queue.report().jobs_with_outputs(after, now)
     }
 
     /// The number of retained jobs whose outputs are missing from the file store.
     pub fn lost_outputs(self) -> u64 {
-        self.node().queue.lost_outputs()
+        self.node().queue.batches().lost_outputs()
     }
 
     /// The results superseded by batch updates that may be deleted to free space, with their file sets.
     pub fn evictable(self) -> impl Iterator<Item = (ServiceName, JobId)> {
-        self.node().queue.evictable()
+        self.node().queue.report().evictable()
     }
 
     /// Whether any worker is rejecting jobs because its disk is full.
@@ -542,7 +544,7 @@ impl<'a> CoreView<'a> {
 
     /// The file sets that are still in use. A set may appear more than once.
     pub fn file_sets_in_use(self) -> impl Iterator<Item = &'a ServiceName> {
-        self.node().queue.file_sets()
+        self.node().queue.jobs().file_sets()
     }
 }
 

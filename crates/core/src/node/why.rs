@@ -168,7 +168,7 @@ impl Explainer<'_> {
         let view = self
             .queue
             .find(job)
-            .and_then(|number| self.queue.shown_view(number, now, false).map(|view| (number, view)));
+            .and_then(|number| self.queue.report().shown_view(number, now, false).map(|view| (number, view)));
         let Some((number, view)) = view else {
             let job = match job {
                 JobRef::Id(id) => id.as_str(),
@@ -182,7 +182,7 @@ impl Explainer<'_> {
         let reason = self.waits().why_queued(number).map(|(_, reason)| reason).or(view.reason).unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
-        let past = self.queue.describe_wait(number, now).map(|past| format!("; {past}")).unwrap_or_default();
+        let past = self.queue.report().describe_wait(number, now).map(|past| format!("; {past}")).unwrap_or_default();
         let replication = self.replicator.as_ref().and_then(|it| it.describe(number)).map(|it| format!("; {it}"));
         let why = match view.status {
             _ if self.queue.is_status_lagging(number) => reason,
@@ -191,7 +191,8 @@ impl Explainer<'_> {
                 None => reason,
             },
             JobStatus::Running => {
-                format!("attempt {attempt} runs{worker}{}{past}", self.queue.transfer_progress(number, now).suffix())
+                let transfers = self.queue.report().transfer_progress(number, now).suffix();
+                format!("attempt {attempt} runs{worker}{transfers}{past}")
             }
             JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),

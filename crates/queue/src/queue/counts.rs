@@ -9,7 +9,7 @@ use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::job_classes::JobClassId;
 use super::state_machine::Queue;
-use super::table::STATUSES;
+use super::table::{JobTable, STATUSES};
 
 const MAX_SERVICES: usize = 100;
 
@@ -81,8 +81,10 @@ impl Queue {
         }
         class
     }
+}
 
+impl JobTable {
     pub fn counts_by_service(&self) -> &[ServiceCounts] {
-        &self.table.by_service.rows
+        &self.by_service.rows
     }
 }

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::{JobNumber, Ticket};
-use mutirao_wire::time::{Backoff, Time};
+use mutirao_wire::time::{Backoff, Seconds, Time};
+use mutirao_wire::{MAX_QUOTE, quote};
 
 /// The backoff between retries. Its maximum bounds how long a recovery can go unnoticed.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
@@ -75,7 +76,7 @@ struct DiskFailure {
 
 /// Tracks the queue's outstanding writes and the health of the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct WriteTracker {
+pub struct WriteTracker {
     pub(super) last_ticket: Ticket,
     /// The writes in flight, in ticket order.
     pending: VecDeque<PendingWrite>,
@@ -103,7 +104,7 @@ impl WriteTracker {
     }
 
     /// When the oldest pending write will reach the slow-disk threshold.
-    pub(super) fn slow_at(&self) -> Option<Time> {
+    pub fn slow_at(&self) -> Option<Time> {
         self.pending.front().map(|oldest| oldest.sent_at + SLOW_THRESHOLD)
     }
 
@@ -139,6 +140,30 @@ impl WriteTracker {
             WriteKind::Put => unreachable!("a job whose Put failed is refused"),
             WriteKind::Hint | WriteKind::Start => unreachable!("such a write is not repeated as it was"),
         };
+    }
+
+    /// Describes the disk's failure or slowness in one sentence. `None` if it is healthy.
+    pub fn problem(&self, now: Time) -> Option<String> {
+        if let Some(reason) = self.failure() {
+            return Some(format!("the disk refuses to write: {}", quote(reason, MAX_QUOTE)));
+        }
+        let age = self.slow_for(now)?;
+        Some(format!("the disk is slow: its oldest write has been under way for {} s", Seconds(age)))
+    }
+
+    /// Whether any disk write is in flight.
+    pub fn is_writing(&self) -> bool {
+        self.in_flight() > 0
+    }
+
+    /// The ticket of the newest write.
+    pub fn last_write(&self) -> Ticket {
+        self.last_ticket
+    }
+
+    /// Whether writes to the disk are failing.
+    pub fn is_failing(&self) -> bool {
+        self.failure().is_some()
     }
 
     /// Why the disk is failing, or `None` if it is healthy.
@@ -240,7 +265,7 @@ impl WriteTracker {
     }
 
     /// Whether all writes up to this ticket have completed, and none is postponed.
-    pub(super) fn has_written(&self, ticket: Ticket) -> bool {
+    pub fn has_written(&self, ticket: Ticket) -> bool {
         self.pending.front().is_none_or(|oldest| oldest.ticket > ticket) && self.postponed() == 0
     }
 

@@ -43,10 +43,10 @@ impl Queue {
         if self.table.get(number).is_none_or(|job| job.ok_result().is_none() || job.displaced_from() == from) {
             return;
         }
-        let is_lost = self.batches.lost.contains(&number);
+        let is_lost = self.batches().has_lost_outputs(number);
         self.remove_from_index(number);
         if from.is_some() {
-            self.notify_gates(number, true);
+            self.batches_mut().notify_gates(number, true);
         }
         self.table.change(number, |job| {
             self.batches.remove(number, job);
@@ -58,22 +58,14 @@ impl Queue {
         });
         self.add_to_index(number);
         if is_lost {
-            self.mark_outputs_lost(&self.id(number));
+            let id = self.id(number);
+            self.batches_mut().mark_outputs_lost(&id);
         }
         if from.is_none() {
-            self.invalidate_outputs(number);
-            self.notify_gates(number, false);
+            self.batches_mut().invalidate_outputs(number);
+            self.batches_mut().notify_gates(number, false);
         }
         self.rewrite(number, now);
-    }
-
-    /// Iterates in order over the jobs that updates have displaced from a batch, starting after job `after`.
-    pub(super) fn displaced_jobs<'q>(
-        &'q self,
-        name: &BatchName,
-        after: Option<JobNumber>,
-    ) -> impl Iterator<Item = (JobNumber, &'q Job)> + use<'q> {
-        self.jobs_in(self.batches.all.get(name).map(|batch| &batch.displaced), after)
     }
 
     /// Deletes a job that was displaced from its batch, and returns its file set.
@@ -83,13 +75,7 @@ impl Queue {
         job.options()?.files.clone()
     }
 
-    /// The displaced jobs that have no dependents and can be evicted, with their file sets, roughly oldest first.
-    pub fn evictable(&self) -> impl Iterator<Item = (SetName, JobId)> {
-        let unneeded = self.retention.displaced().filter(|number| !self.is_awaited(*number));
-        unneeded.filter_map(|number| Some((self.options_of(number)?.files.clone()?, self.id(number))))
-    }
-
-    /// Deletes a job that [`Queue::evictable`] has just returned.
+    /// Deletes a job that [`super::QueueReport::evictable`] has just returned.
     pub fn evict(&mut self, job: &JobId, now: Time) {
         if let Some(number) = self.number(job) {
             self.discard(number, now);

@@ -33,7 +33,8 @@ impl Queue {
 
     /// The percentages of the size and count retention limits that are in use, excluding displaced results.
     pub fn retention_usage(&self) -> (u64, u64) {
-        self.retention.usage(&self.config, self.retained_bytes().saturating_sub(self.table.subtotals.displaced_bytes))
+        self.retention
+            .usage(&self.config, self.table.retained_bytes().saturating_sub(self.table.subtotals.displaced_bytes))
     }
 
     /// Removes finished jobs that exceed the retention limits.
@@ -41,7 +42,7 @@ impl Queue {
         self.store_fetched(now);
         let mut removed = Vec::new();
         while removed.len() < TICK_BATCH {
-            let Some((number, why)) = self.retention.due(&self.config, self.retained_bytes(), now) else { break };
+            let Some((number, why)) = self.retention.due(&self.config, self.table.retained_bytes(), now) else { break };
             if self.pin_if_awaited(number) {
                 continue;
             }

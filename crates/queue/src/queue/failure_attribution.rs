@@ -254,7 +254,13 @@ impl Queue {
             return Some(FinishResult::Late);
         }
         let error = last_error(why, None);
-        self.record_failure(class, site, (FailureKind::Ambiguous, &error), self.attempt_age(attempt, now), now);
+        self.record_failure(
+            class,
+            site,
+            (FailureKind::Ambiguous, &error),
+            self.report().attempt_age(attempt, now),
+            now,
+        );
         self.fail(
             number,
             attempt.attempt,

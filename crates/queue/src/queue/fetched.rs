@@ -54,7 +54,7 @@ impl Queue {
     /// Persists the fetched marks that are due.
     pub(super) fn store_fetched(&mut self, now: Time) {
         for number in self.retention.take_unstored(now) {
-            if self.contains(number) && !self.is_disk_failing() {
+            if self.contains(number) && !self.disk.is_failing() {
                 self.rewrite(number, now);
             }
         }

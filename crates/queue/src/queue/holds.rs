@@ -26,8 +26,10 @@ use mutirao_wire::{JobStatus, JobView, ServerId};
 use super::LogLevel;
 use super::disk::WriteKind;
 use super::job::{ActiveAttempt, Job, JobState};
+use super::report::QueueReport;
 use super::signed_time::SignedTime;
 use super::state_machine::{AttemptFailure, Queue};
+use super::table::JobTable;
 
 /// How long an attempt runs before it is persisted with its worker. The actual delay may be up to twice as long.
 pub(super) const PERSIST_AFTER: Duration = Duration::from_millis(250);
@@ -102,14 +104,6 @@ impl HeldJobs {
             self.next_check = now + PERSIST_AFTER;
         }
     }
-}
-
-impl Queue {
-    /// Sets how long jobs that were running before a restart are held back. Must be called before the first
-    /// [`Queue::restore`]. Without this call, no jobs are held back.
-    pub fn set_hold_duration(&mut self, time: Duration) {
-        self.holds.duration = time;
-    }
 
     /// Holds back a restored job whose last attempt may have started, for at least `wait`. `worker` is empty if
     /// unknown.
@@ -121,13 +115,33 @@ impl Queue {
         // one.
         let is_own = !worker.is_empty() || attempt == 1 && !job.is_replica();
         job.resumable = is_own || !job.has_replicated_files();
-        if !self.holds.duration.is_zero() {
+        if !self.duration.is_zero() {
             let worker = ServerId::new(worker);
-            let time = if worker.is_some() { self.holds.duration } else { self.holds.duration.min(RECONNECT_GRACE) };
-            self.holds.insert(number, HeldJob { worker, since: job.since });
+            let time = if worker.is_some() { self.duration } else { self.duration.min(RECONNECT_GRACE) };
+            self.insert(number, HeldJob { worker, since: job.since });
             job.since = now.after(time.max(wait));
         }
         job.state = if job.since > now { JobState::Delayed } else { JobState::Queued };
+    }
+
+    /// Panics if the indexes of held jobs are inconsistent.
+    pub(super) fn check_invariants(&self, table: &JobTable) {
+        let HeldJobs { jobs, by_worker, .. } = self;
+        let known = jobs.values().filter(|hold| hold.worker.is_some());
+        assert_eq!(known.count(), by_worker.values().map(SortedSet::len).sum::<usize>());
+        for (number, hold) in jobs {
+            let is_listed = |worker| by_worker.get(worker).is_some_and(|jobs| jobs.contains(number));
+            assert!(hold.worker.as_ref().is_none_or(is_listed), "{number:?}");
+            assert!(table.get(*number).is_some_and(|job| job.state == JobState::Delayed), "{number:?}");
+        }
+    }
+}
+
+impl Queue {
+    /// Sets how long jobs that were running before a restart are held back. Must be called before the first
+    /// [`Queue::restore`]. Without this call, no jobs are held back.
+    pub fn set_hold_duration(&mut self, time: Duration) {
+        self.holds.duration = time;
     }
 
     /// Holds back a running job. Its persisted state still shows the attempt as started.
@@ -156,11 +170,6 @@ impl Queue {
             self.release(number, Some(process), now);
         }
         true
-    }
-
-    /// The number of jobs that are held back.
-    pub fn held_count(&self) -> u64 {
-        self.holds.jobs.len() as u64
     }
 
     /// Releases a held job, so that any worker can run it. If its worker has returned, `process` says whether that was
@@ -206,22 +215,6 @@ impl Queue {
         self.fail(number, nth, AttemptFailure::Lost { is_shared }, why, now);
     }
 
-    /// Explains the state of a job that is held back.
-    pub(super) fn explain_hold(&self, number: JobNumber, view: &mut JobView, now: Time) {
-        let Some(hold) = self.holds.jobs.get(&number) else { return };
-        let Some(job) = self.table.get(number) else { return };
-        let remaining = Seconds(job.since.since(SignedTime::at(now)));
-        let location = match &hold.worker {
-            Some(worker) => format!("worker {worker}, which has"),
-            None => "a worker that has".to_owned(),
-        };
-        let when = if self.grace_policy == GracePolicy::Growing { "yet" } else { "since the restart" };
-        view.reason = Some(format!(
-            "waits: its attempt {} may still run on {location} not come back {when}; held for at most {remaining} s more",
-            job.attempt,
-        ));
-    }
-
     /// Persists the attempts that have been running for a while, together with their workers.
     pub(super) fn persist_running(&mut self, now: Time) {
         if self.persist_running_due().is_none_or(|due| due > now) {
@@ -250,21 +243,32 @@ impl Queue {
         }
     }
 
-    /// Panics if the indexes of held jobs are inconsistent.
-    pub(super) fn check_holds(&self) {
-        let HeldJobs { jobs, by_worker, .. } = &self.holds;
-        let known = jobs.values().filter(|hold| hold.worker.is_some());
-        assert_eq!(known.count(), by_worker.values().map(SortedSet::len).sum::<usize>());
-        for (number, hold) in jobs {
-            let is_listed = |worker| by_worker.get(worker).is_some_and(|jobs| jobs.contains(number));
-            assert!(hold.worker.as_ref().is_none_or(is_listed), "{number:?}");
-            assert!(self.table.get(*number).is_some_and(|job| job.state == JobState::Delayed), "{number:?}");
-        }
-    }
-
     /// When [`Queue::persist_running`] is due.
     pub(super) fn persist_running_due(&self) -> Option<Time> {
         let runs = self.table.total(JobStatus::Running).jobs > 0 || self.starts.has_reservations();
         (runs && self.is_durable()).then_some(self.holds.next_check)
+    }
+}
+
+impl QueueReport<'_> {
+    /// The number of jobs that are held back.
+    pub fn held_count(&self) -> u64 {
+        self.holds.jobs.len() as u64
+    }
+
+    /// Explains the state of a job that is held back.
+    pub(super) fn explain_hold(&self, number: JobNumber, view: &mut JobView, now: Time) {
+        let Some(hold) = self.holds.jobs.get(&number) else { return };
+        let Some(job) = self.table.get(number) else { return };
+        let remaining = Seconds(job.since.since(SignedTime::at(now)));
+        let location = match &hold.worker {
+            Some(worker) => format!("worker {worker}, which has"),
+            None => "a worker that has".to_owned(),
+        };
+        let when = if self.grace_policy == GracePolicy::Growing { "yet" } else { "since the restart" };
+        view.reason = Some(format!(
+            "waits: its attempt {} may still run on {location} not come back {when}; held for at most {remaining} s more",
+            job.attempt,
+        ));
     }
 }

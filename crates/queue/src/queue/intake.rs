@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
+use mutirao_wire::command::without_terminal;
+use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
@@ -77,7 +79,7 @@ impl Queue {
                 job.uncounted = spared;
                 job.attempt = attempt;
                 let wait = self.restore_unreachable(number, &mut job, &worker, now.before(state_age), now);
-                self.hold(number, &mut job, &worker, wait, now);
+                self.holds.hold(number, &mut job, &worker, wait, now);
                 if !worker.is_empty() {
                     self.holds.restored_attempts.insert(number, (attempt, now.before(state_age)));
                 }
@@ -104,9 +106,9 @@ impl Queue {
         }
         self.batches.add(number, &job);
         self.table.insert(number, job);
-        self.gates.is_restoring = true;
-        self.join_gate(number);
-        self.notify_gates(number, false);
+        self.batches.set_restoring(true);
+        self.batches_mut().join_gate(number);
+        self.batches_mut().notify_gates(number, false);
         self.add_to_index(number);
         self.mark_for_replication(number);
     }
@@ -153,7 +155,7 @@ impl Queue {
         }
         // Skip these checks for a replica, which may arrive before the replicas of its dependencies.
         if let Some(extras) = extras.as_mut().filter(|extras| extras.stored.original.is_none()) {
-            self.prepare_dependencies(&submit, &mut extras.stored.options)?;
+            self.batches().prepare_dependencies(&submit, &mut extras.stored.options)?;
             self.prepare_checkpoint(&submit, &mut extras.stored.options)?;
         }
         let options = extras.as_ref().map(|extras| &extras.stored.options);
@@ -206,10 +208,10 @@ impl Queue {
         }
         self.batches.add(number, &job);
         self.table.insert(number, job);
-        self.invalidate_outputs(number);
+        self.batches_mut().invalidate_outputs(number);
         self.next_number = JobNumber(number.0 + 1);
         if has_after {
-            self.join_gate(number);
+            self.batches_mut().join_gate(number);
             // This does nothing while the job is still being written to disk.
             self.add_to_index(number);
         } else if durable && delay.is_zero() {
@@ -234,7 +236,7 @@ impl Queue {
         }
         let key = submit.key.as_ref().map_or(0, String::len);
         let name_bytes = name_bytes_of(&submit.service, &submit.method);
-        let bytes = self.bytes();
+        let bytes = self.table.bytes();
         let cost = cost_of(name_bytes, submit.params.as_str().len(), key);
         if bytes + cost > max_bytes {
             return full(format!(
@@ -250,5 +252,21 @@ impl Queue {
             ));
         }
         Ok(())
+    }
+
+    /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
+    pub fn conflicting_key_owner(&self, submit: &Submit, options: &JobOptions) -> Option<&str> {
+        let job = self.table.get(*self.keys.get(submit.key.as_deref()?)?)?;
+        let known = job.options()?;
+        // An update looks up the jobs that it keeps by their keys.
+        let is_same_batch = known.batch.is_some() && known.batch == options.batch;
+        // Jobs with inputs cannot be compared, because a file set's name does not identify its contents.
+        let has_inputs = |options: &JobOptions| {
+            options.after.is_some() || options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))
+        };
+        let is_same_work = without_terminal(&job.params()) == without_terminal(&submit.params)
+            && !has_inputs(known)
+            && !has_inputs(options);
+        if known.owner == options.owner || is_same_batch || is_same_work { None } else { job.owner() }
     }
 }

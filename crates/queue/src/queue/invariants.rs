@@ -26,7 +26,7 @@ impl Queue {
             self.table.check_invariants();
             self.ready_queues.check_invariants();
             self.disk.check_invariants();
-            self.check_holds();
+            self.holds.check_invariants(&self.table);
             self.check_speculation();
             assert_eq!(self.ready_queues.open_jobs(), self.table.unfinished(), "the ready queues count all open jobs");
             self.classes.check_invariants();

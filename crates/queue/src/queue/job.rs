@@ -141,7 +141,7 @@ impl JobExtras {
 /// A job. There may be a million in memory, so its size matters: rarely used fields are boxed together, and names are
 /// interned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Job {
+pub(crate) struct Job {
     pub(super) class: JobClassId,
     /// The job's parameters. `None` if they exceeded [`MAX_KEPT_PARAMS`] and were dropped when the job succeeded.
     pub(super) params: Option<Json>,

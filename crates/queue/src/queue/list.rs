@@ -8,7 +8,7 @@ use mutirao_wire::{
     ServerId, ServiceName, literal,
 };
 
-use super::Queue;
+use super::QueueReport;
 use super::job::{Job, JobState};
 use super::signed_time::SignedTime;
 
@@ -30,7 +30,7 @@ enum ScanOrder {
     Only(JobNumber),
 }
 
-impl Queue {
+impl QueueReport<'_> {
     /// Returns a page of jobs in order of acceptance, and whether more may follow. The `AFTER` cursor stays valid if
     /// its job has been removed. If it belongs to another master, the page is empty.
     ///
@@ -39,13 +39,13 @@ impl Queue {
         self.list_for_owner(None, query, now)
     }
 
-    /// Like [`Queue::list`], optionally restricted to one owner's jobs.
+    /// Like [`Self::list`], optionally restricted to one owner's jobs.
     pub fn list_for_owner(&self, owner: Option<&str>, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
         let is_match = |job: &Job| owner.is_none() || job.owner() == owner;
         self.page(query, ScanOrder::OldestFirst, is_match, |number, _| Some((self.shown_view(number, now, true)?, 0)))
     }
 
-    /// Like [`Queue::list`], but returns each job's full record. `name_of` looks up a worker's name.
+    /// Like [`Self::list`], but returns each job's full record. `name_of` looks up a worker's name.
     pub fn records<'a>(
         &self,
         query: &RecordsQuery,
@@ -53,7 +53,7 @@ impl Queue {
         now: Time,
     ) -> RecordsAnswer {
         let RecordsQuery { status, service, batch, queue, owner, worker, max_age, min_age, after, .. } = query.clone();
-        let order = match (query.job_id.as_ref().map(|id| self.number(id)), query.newest) {
+        let order = match (query.job_id.as_ref().map(|id| self.ids.number_of(id)), query.newest) {
             (Some(None), _) => return RecordsAnswer { jobs: Vec::new(), more: false },
             (Some(Some(number)), _) => ScanOrder::Only(number),
             (None, Some(limit)) => ScanOrder::NewestFirst(limit as usize),

@@ -23,13 +23,13 @@
 //! assignment may be sent to the worker, and as finished only once that is durable. Until then it shows its previous
 //! status.
 
-mod batch_owners;
+mod batch_requests;
 mod batches;
 mod checkpoints;
 mod completions;
 mod counts;
 mod datasets;
-mod dependencies;
+mod dependents;
 mod disk;
 mod displaced;
 mod expiry;
@@ -45,15 +45,13 @@ mod job;
 mod job_classes;
 mod job_control;
 mod list;
-mod lost_outputs;
 #[cfg(test)]
 mod model;
-mod outdated;
-mod output_digests;
 mod placement_stats;
 mod progress;
 mod ready_queues;
 mod replicas;
+mod report;
 mod reschedule;
 mod retention;
 mod retry;
@@ -73,13 +71,13 @@ mod time_left;
 mod timeline;
 mod transfer_reports;
 mod unreachable_attempts;
-mod versions;
 mod views;
 mod wait_reasons;
 mod writes;
 
+pub use batches::{BatchEditor, BatchReader};
 pub use counts::ServiceCounts;
-pub use dependencies::DependencyJob;
+pub use disk::WriteTracker;
 pub use failure_attribution::AlternativeWorkers;
 pub use fair_share::FairSharePick;
 pub use job_classes::JobClassId;
@@ -88,7 +86,9 @@ use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use placement_stats::FailureSite;
 pub use ready_queues::SchedulingKey;
 pub(super) use replicas::{AttemptParity, MergeResult};
+pub use report::{DependencyJob, QueueReport};
 pub use state_machine::Queue;
+pub use table::JobTable;
 pub use time_left::OUTLASTED_REASON;
 pub use wait_reasons::WaitReason;
 

@@ -238,7 +238,7 @@ impl QueueModel {
 
     fn settled(&mut self, number: JobNumber) {
         assert!(self.queue.is_settled(number));
-        let view = self.queue.view(number, self.now, true).expect("settled jobs are kept");
+        let view = self.queue.report().view(number, self.now, true).expect("settled jobs are kept");
         if self.is_durable() {
             match &self.disk[&number].1 {
                 StoredState::Ended(end) => assert_eq!((end.status, &end.result), (view.status, &view.result)),
@@ -254,10 +254,10 @@ impl QueueModel {
         self.queue.check_invariants();
         self.check_shown();
         for number in &self.refused {
-            assert!(self.queue.view(*number, self.now, false).is_none(), "refused jobs are removed");
+            assert!(self.queue.report().view(*number, self.now, false).is_none(), "refused jobs are removed");
         }
         for (number, guarantee) in &self.guarantees {
-            let view = self.queue.view(*number, self.now, true).expect("nothing accepted is lost");
+            let view = self.queue.report().view(*number, self.now, true).expect("nothing accepted is lost");
             let limit = guarantee.attempts * (1 + guarantee.kicks) + guarantee.uncounted;
             assert!(view.attempt <= limit, "{view:?} {guarantee:?}");
             assert!(guarantee.starts <= limit, "{view:?} {guarantee:?}");
@@ -280,12 +280,12 @@ impl QueueModel {
 
     /// Checks the client-visible state against the disk and the sent assignments, and that lists and counts agree.
     fn check_shown(&self) {
-        let (jobs, more) = self.queue.list(&JobsQuery::default(), self.now);
+        let (jobs, more) = self.queue.report().list(&JobsQuery::default(), self.now);
         for view in jobs.iter() {
             self.check_shown_job(view);
         }
         let listed = counts_by(|status| jobs.iter().filter(|view| view.status == status).count() as u64);
-        assert!(more || listed == self.queue.listed_counts(), "{jobs:?}");
+        assert!(more || listed == self.queue.jobs().listed_counts(), "{jobs:?}");
     }
 
     fn check_shown_job(&self, view: &JobView) {
@@ -348,12 +348,12 @@ impl QueueModel {
             QueueOp::Preempted { nth } => {
                 if let Some((attempt, _)) = self.attempt(nth, false) {
                     let number = self.queue.number(&attempt.job_id);
-                    let view = number.and_then(|number| self.queue.view(number, self.now, false));
+                    let view = number.and_then(|number| self.queue.report().view(number, self.now, false));
                     let runs = view.filter(|it| it.status == JobStatus::Running && it.attempt == attempt.attempt);
                     if let Some(view) = runs {
                         self.queue.on_attempt_lost(&attempt, AttemptLoss::Preempted, "wanted elsewhere", self.now);
                         let number = number.expect("it was looked at");
-                        let after = self.queue.view(number, self.now, false).expect("it is not lost");
+                        let after = self.queue.report().view(number, self.now, false).expect("it is not lost");
                         assert!(!after.status.is_ended(), "no fault of the job: {view:?} {after:?}");
                         if let Some(guarantee) = self.guarantees.get_mut(&number) {
                             guarantee.uncounted += 1;
@@ -370,7 +370,7 @@ impl QueueModel {
                 if let Some((attempt, by)) = self.attempt(nth, other) {
                     let runs = self.queue.claim(&attempt, &by, self.now);
                     let number = self.queue.number(&attempt.job_id);
-                    let view = number.and_then(|number| self.queue.view(number, self.now, false));
+                    let view = number.and_then(|number| self.queue.report().view(number, self.now, false));
                     let is = view.is_some_and(|view| {
                         view.status == JobStatus::Running
                             && view.attempt == attempt.attempt
@@ -411,7 +411,7 @@ impl QueueModel {
             how => Outcome::Failed { detail: "x".to_owned(), result: None, retry: how == 2 },
         };
         let number = self.queue.number(&attempt.job_id);
-        let view = number.and_then(|number| self.queue.view(number, self.now, false));
+        let view = number.and_then(|number| self.queue.report().view(number, self.now, false));
         // A crash may lose the start of an attempt whose assignment was never sent.
         let forgotten = !self.sent.contains(attempt) && number.is_some_and(|number| number.boot() < self.boot);
         let open = view.is_some_and(|view| !view.status.is_ended());
@@ -433,11 +433,11 @@ impl QueueModel {
     /// guaranteed.
     fn apply_user_action(&mut self, nth: usize, act: impl FnOnce(&mut Queue, JobNumber, Time) -> bool) {
         let Some(number) = self.pick(nth) else { return };
-        let before = self.queue.view(number, self.now, false).map(|view| view.status);
+        let before = self.queue.report().view(number, self.now, false).map(|view| view.status);
         if !act(&mut self.queue, number, self.now) {
             return;
         }
-        let after = self.queue.view(number, self.now, false).map(|view| view.status);
+        let after = self.queue.report().view(number, self.now, false).map(|view| view.status);
         let guarantee = self.guarantees.get_mut(&number).expect("only what is accepted can be changed");
         if before != after {
             assert!(!matches!(before, Some(JobStatus::Ok | JobStatus::Cancelled)), "{before:?} is final");
@@ -529,7 +529,7 @@ impl QueueModel {
     fn check_end(&self) {
         for (number, guarantee) in &self.guarantees {
             let (status, result) = guarantee.settled.as_ref().or(self.stored_end(*number).as_ref()).unwrap().clone();
-            let view = self.queue.view(*number, self.now, false).unwrap();
+            let view = self.queue.report().view(*number, self.now, false).unwrap();
             assert_eq!((view.status, view.result), (status, result));
         }
         assert!(self.queue.has_no_open_jobs(), "no job is open");

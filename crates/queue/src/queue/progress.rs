@@ -67,7 +67,7 @@ mod tests {
         let attempt = queue.start(number, &worker, now).unwrap().attempt;
         let partial_output =
             |attempt: &Attempt, text| AttemptProgress { attempt: attempt.clone(), result: Json::string(text) };
-        let result = |queue: &Queue| queue.view(number, now, false).unwrap().result;
+        let result = |queue: &Queue| queue.report().view(number, now, false).unwrap().result;
         queue.on_progress(partial_output(&attempt, "first"), now);
         queue.on_progress(partial_output(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
         assert_eq!(result(&queue), None, "a running job has no result");

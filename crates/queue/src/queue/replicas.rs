@@ -22,6 +22,7 @@ use mutirao_wire::{
 };
 
 use super::job::{Job, JobExtras, JobState};
+use super::report::QueueReport;
 use super::signed_time::SignedTime;
 use super::state_machine::{Queue, waiting_state};
 use super::{QueueNotice, SubmitResult};
@@ -152,16 +153,6 @@ impl Queue {
         (job.is_unconfirmed && job.is_replica()).then(|| SignedTime::at(now).since(job.accepted))
     }
 
-    /// Whether writes to the disk are failing.
-    pub fn is_disk_failing(&self) -> bool {
-        self.disk.failure().is_some()
-    }
-
-    /// The number of DELAYED jobs that are parked, because another master may be running them.
-    pub fn parked_count(&self) -> u64 {
-        self.replicas.parked.len() as u64
-    }
-
     pub(crate) fn take_replica_changes(&mut self) -> Vec<JobNumber> {
         std::mem::take(&mut self.replicas.changed)
     }
@@ -208,7 +199,7 @@ impl Queue {
             .table
             .change_untracked(number, |job| std::mem::replace(&mut job.awaits_replication, awaits_replication));
         match was == Some(true) && !awaits_replication {
-            true if self.is_accepted(number) => {
+            true if self.table.is_accepted(number) => {
                 self.settle(number);
                 self.open_start_gate(number, now);
             }
@@ -253,25 +244,6 @@ impl Queue {
         self.replicas.is_cut_off = is_cut_off;
     }
 
-    /// Explains why a replicated job is not being scheduled on this master. `None` if it is not parked.
-    pub(super) fn why_parked(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let (_, runner) = self.replicas.parked.get(&number)?;
-        let reason = match runner {
-            Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
-            None if self.replicas.is_cut_off => {
-                "waits: this master is cut off from the majority of its group, which may be \
-                 running it; it goes on when the majority is back, or after `node member recover`"
-                    .into()
-            }
-            None => {
-                "waits: the master with its copy may have run it while this one was restarted or cut off, and has not \
-                 reported yet"
-                    .into()
-            }
-        };
-        Some((if runner.is_some() { Cause::Standby } else { Cause::Other }, reason))
-    }
-
     /// Builds the replica of a job that is sent to another master.
     pub(crate) fn replica_of(&self, number: JobNumber, with_spec: bool, now: Time) -> Option<JobCopy> {
         let job = self.table.get(number)?;
@@ -286,7 +258,7 @@ impl Queue {
                 timeout: job.timeout(),
                 attempts: job.attempts,
                 age: now.since(job.accepted),
-                delay: if self.is_blocked_at_gate(number) { Duration::ZERO } else { since.since(now) },
+                delay: if self.batches().is_blocked_at_gate(number) { Duration::ZERO } else { since.since(now) },
                 key: job.key.as_deref().map(str::to_owned),
                 options: job.options().cloned().unwrap_or_default(),
             })
@@ -354,10 +326,10 @@ impl Queue {
     }
 
     fn merge_state(&mut self, number: JobNumber, replica: JobCopy, wins_tie: bool, now: Time) -> MergeResult {
-        if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
+        if !self.table.is_accepted(number) && self.is_stored(number) == Ok(true) {
             self.set_awaits_replication(number, false, now);
         }
-        if let Some(place) = replica.place.filter(|_| !replica.from_backup && self.is_accepted(number)) {
+        if let Some(place) = replica.place.filter(|_| !replica.from_backup && self.table.is_accepted(number)) {
             self.move_job(number, place, now);
         }
         let Some(job) = self.table.get(number).filter(|job| job.state != JobState::Accepting) else {
@@ -396,7 +368,7 @@ impl Queue {
         }
         let JobCopy { status: new, attempt, spared, run, result, reason, seen, .. } = replica;
         self.set_after_seen(number, seen, now);
-        self.invalidate_outputs(number);
+        self.batches_mut().invalidate_outputs(number);
         self.table.change(number, |job| {
             let unreported = job.is_unreported && new.is_ended();
             job.uncounted = u8::try_from(spared).unwrap_or(u8::MAX);
@@ -442,6 +414,32 @@ impl Queue {
     }
 }
 
+impl QueueReport<'_> {
+    /// The number of DELAYED jobs that are parked, because another master may be running them.
+    pub fn parked_count(&self) -> u64 {
+        self.replicas.parked.len() as u64
+    }
+
+    /// Explains why a replicated job is not being scheduled on this master. `None` if it is not parked.
+    pub(super) fn why_parked(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let (_, runner) = self.replicas.parked.get(&number)?;
+        let reason = match runner {
+            Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
+            None if self.replicas.is_cut_off => {
+                "waits: this master is cut off from the majority of its group, which may be \
+                 running it; it goes on when the majority is back, or after `node member recover`"
+                    .into()
+            }
+            None => {
+                "waits: the master with its copy may have run it while this one was restarted or cut off, and has not \
+                 reported yet"
+                    .into()
+            }
+        };
+        Some((if runner.is_some() { Cause::Standby } else { Cause::Other }, reason))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use mutirao_state_machine::{JobSpec, Outcome, QueueConfig, StoredJob};
@@ -465,7 +463,7 @@ mod tests {
     fn fail(queue: &mut Queue, number: JobNumber, worker: &ServerId, detail: &str) -> JobStatus {
         let attempt = queue.start(number, worker, NOW).unwrap().attempt;
         queue.finish(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
-        queue.view(number, NOW, false).unwrap().status
+        queue.report().view(number, NOW, false).unwrap().status
     }
 
     #[test]
@@ -477,7 +475,7 @@ mod tests {
         assert_eq!(queue.merge(number, running, false, NOW), MergeResult::Same);
         queue.set_attempt_parity(number, AttemptParity::Odd);
         assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
-        let view = queue.view(number, NOW, false).unwrap();
+        let view = queue.report().view(number, NOW, false).unwrap();
         assert_eq!(view.attempt, 3);
         assert_eq!(view.reason.unwrap(), "1 attempt failed; the last: it crashed");
     }
@@ -487,7 +485,7 @@ mod tests {
         let (mut queue, number, worker) = queue();
         queue.set_restore_history(RestoreHistory { restored: 150, ..RestoreHistory::default() });
         assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
-        let view = queue.view(number, NOW, false).unwrap();
+        let view = queue.report().view(number, NOW, false).unwrap();
         assert_eq!((view.attempt, view.reason.unwrap().as_str()), (151, "1 attempt failed; the last: it crashed"));
     }
 

@@ -54,7 +54,7 @@ impl Queue {
     /// Whether a job is still in its initial delay, which rewriting the job would cut short.
     fn awaits_delay(&self, number: JobNumber, job: &Job) -> bool {
         let is_parked = self.replicas.parked.contains_key(&number);
-        job.state == JobState::Delayed && job.attempt == 0 && !is_parked && !self.is_blocked_at_gate(number)
+        job.state == JobState::Delayed && job.attempt == 0 && !is_parked && !self.batches().is_blocked_at_gate(number)
     }
 
     /// The scheduling options that BATCH lists for a job. `None` if they cannot be changed here, as for a parked
@@ -188,8 +188,8 @@ impl Queue {
         let job = self.table.get(number).filter(|job| job.is_run_by(attempt.attempt, worker))?;
         let old = job.original_limits()?;
         let has_exited = result.as_ref().is_some_and(|it| it.member("EXIT").or(it.member("SIGNAL")).is_some());
-        let timed_out =
-            *retry && (old.timeout..job.timeout()).contains(&(self.attempt_age(attempt, now) + TIMEOUT_MARGIN));
+        let timed_out = *retry
+            && (old.timeout..job.timeout()).contains(&(self.report().attempt_age(attempt, now) + TIMEOUT_MARGIN));
         let peak = result.as_ref().and_then(ResourceUsage::from_result).map_or(0, |usage| usage.peak_memory);
         let exceeded_memory = old.memory.is_some_and(|old| peak > old) && job.memory().is_none_or(|new| peak <= new);
         if has_exited || !(timed_out || exceeded_memory) {

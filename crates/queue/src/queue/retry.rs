@@ -56,7 +56,7 @@ impl Queue {
         }
         if is_cancelled {
             // The job's dependencies may have been cancelled too, or have expired.
-            let checked = self.prepare_dependencies(&submit, &mut options.clone());
+            let checked = self.batches().prepare_dependencies(&submit, &mut options.clone());
             checked.map_err(|error| ErrorAnswer { code: ErrorCode::BadField, ..error })?;
         }
         let needs = Needs::for_job(&submit, Some(&options));
@@ -124,8 +124,8 @@ impl Queue {
         self.classes.release(before);
         if was_final {
             // If the job's final state never became durable, its dependency gate still lists it.
-            self.notify_gates(number, false);
-            self.join_gate(number);
+            self.batches_mut().notify_gates(number, false);
+            self.batches_mut().join_gate(number);
         }
     }
 

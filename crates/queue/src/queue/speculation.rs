@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(queue.running_attempt(number), Some((1, &id("own"))));
         assert_eq!(queue.preempt_speculative(|_, _| true), None);
         queue.on_speculation_ended(&attempt, &id("own"), false, NOW);
-        assert!(queue.is_queued(number) && queue.uncounted_attempts().eq([(guest.job_id, 1)]));
+        assert!(queue.is_queued(number) && queue.report().uncounted_attempts().eq([(guest.job_id, 1)]));
         queue.check_invariants();
     }
 }

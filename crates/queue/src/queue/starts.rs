@@ -147,7 +147,8 @@ impl Queue {
             }
             (due, job.class, job.attempt, job.params(), job.timeout(), job.start_record)
         })?;
-        self.record_input_version(number, now);
+        let stamp = self.batches_mut().on_start(number);
+        self.stamp_versions(stamp, now);
         self.deadlines.insert((due, number));
         self.holds.schedule_check(now);
         let params = self.with_defaults(number).unwrap_or(params);

@@ -12,8 +12,8 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
-    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, JobView, MAX_QUOTE,
-    ServerId, ServiceName, quote,
+    Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, MAX_QUOTE, ServerId,
+    ServiceName, quote,
 };
 
 use super::disk::WriteTracker;
@@ -69,8 +69,7 @@ pub struct Queue {
     pub(super) disk: WriteTracker,
     pub(super) holds: HeldJobs,
     pub(crate) grace_policy: GracePolicy,
-    pub(super) gates: super::dependencies::DependencyGates,
-    pub(super) batches: super::batches::BatchTable,
+    pub(super) batches: super::batches::Batches,
     pub(super) starts: StartReservations,
     pub(super) replicas: super::replicas::ReplicaTables,
     pub(super) shares: super::shares::QueueShares,
@@ -104,7 +103,6 @@ impl Queue {
             disk: WriteTracker::default(),
             holds: HeldJobs::default(),
             grace_policy: GracePolicy::Strict,
-            gates: Default::default(),
             batches: Default::default(),
             starts: StartReservations::default(),
             replicas: Default::default(),
@@ -127,11 +125,6 @@ impl Queue {
         self.is_muted = mute;
     }
 
-    /// Whether the job was restored from disk at startup.
-    pub fn is_restored(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.restored)
-    }
-
     /// Finds a job by id or key.
     pub fn find(&self, job: &JobRef) -> Option<JobNumber> {
         match job {
@@ -147,63 +140,6 @@ impl Queue {
 
     pub fn id(&self, number: JobNumber) -> JobId {
         self.ids.id(number)
-    }
-
-    /// A job's actual state, which may be ahead of the disk and the worker; clients get [`Queue::shown_view`] instead.
-    /// `None` if the job is unknown or not accepted yet. `long` includes the service, method and age.
-    #[inline]
-    pub fn view(&self, number: JobNumber, now: Time, long: bool) -> Option<JobView> {
-        let job = self.table.get(number)?;
-        let names = long.then(|| (self.classes.service(job.class), self.classes.method(job.class)));
-        let mut view = job.view(self.id(number), now, names)?;
-        if view.status == JobStatus::Delayed {
-            self.explain_hold(number, &mut view, now);
-            view.reason = self.why_delayed(number).map(|(_, reason)| reason).or(view.reason);
-        } else if let Some(reason) = &mut view.reason {
-            reason.push_str(&self.transfer_progress(number, now).suffix());
-        }
-        Some(view)
-    }
-
-    /// Like [`Queue::view`], but as clients may see the job: without an attempt that has not been sent to its worker,
-    /// or a result that is not durable. The reason then says what the job is waiting for.
-    #[inline]
-    pub fn shown_view(&self, number: JobNumber, now: Time, long: bool) -> Option<JobView> {
-        let mut view = self.view(number, now, long)?;
-        let job = self.table.get(number)?;
-        let shown = job.shown_status()?;
-        if shown == view.status {
-            return Some(view);
-        }
-        if job.is_unsent() {
-            view.attempt = view.attempt.saturating_sub(1);
-        } else {
-            let slow = self.disk_problem(now).map(|problem| format!("; {problem}")).unwrap_or_default();
-            view.reason = Some(format!("its end is being written to the disk{slow}"));
-        }
-        Some(JobView { status: shown, result: None, worker: None, ..view })
-    }
-
-    fn why_delayed(&self, number: JobNumber) -> Option<(Cause, String)> {
-        let (cause, reason) = self.why_parked(number).or_else(|| self.why_blocked(number))?;
-        debug_assert_eq!(
-            mutirao_wire::message_text::delay_cause(&reason),
-            cause,
-            "earlier releases look for the words"
-        );
-        Some((cause, reason))
-    }
-
-    /// The cause code that corresponds to the reason text in [`Queue::shown_view`].
-    pub fn cause(&self, number: JobNumber) -> Cause {
-        let Some(job) = self.table.get(number) else { return Cause::Other };
-        match &job.state {
-            JobState::Delayed => self.why_delayed(number).map_or(Cause::Other, |(cause, _)| cause),
-            JobState::Running(_) if job.is_unsent() && job.assignment.is_unstored() => Cause::Starting,
-            JobState::Running(_) if !job.is_exclusive() => Cause::Running,
-            JobState::Ended(end) if end.shown == end.status => job.end_cause(),
-            _ => Cause::Other,
-        }
     }
 
     /// Whether a job's state is durable, and can therefore be reported. True for unknown jobs.
@@ -372,19 +308,8 @@ impl Queue {
         self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
     }
 
-    /// All jobs that have uncounted attempts, and how many each has.
-    pub fn uncounted_attempts(&self) -> impl Iterator<Item = (JobId, u32)> {
-        let uncounted = self.table.iter_after(None, None).filter(|(_, job)| job.uncounted > 0);
-        uncounted.map(|(number, job)| (self.id(number), job.uncounted.into()))
-    }
-
     pub fn is_durable(&self) -> bool {
         self.config.durability != Durability::Memory
-    }
-
-    pub(super) fn retained_bytes(&self) -> u64 {
-        let bytes = |status| self.table.total(status).bytes;
-        bytes(JobStatus::Ok) + bytes(JobStatus::Nok) + bytes(JobStatus::Cancelled) + bytes(JobStatus::Buried)
     }
 
     /// Accepts a new job once it is durable, so that it can be started.
@@ -398,7 +323,7 @@ impl Queue {
 
     /// Adds a job to the index for its state.
     pub(super) fn add_to_index(&mut self, number: JobNumber) {
-        if self.gates.is_in_use() {
+        if self.batches.has_dependents() {
             self.block_at_gate(number);
         }
         if let Some(job) = self.table.get(number) {
@@ -417,7 +342,9 @@ impl Queue {
             JobState::Delayed => {
                 self.deadlines.remove(&(job.since, number));
                 self.holds.remove(number);
-                self.unblock_at_gate(number);
+                if self.batches_mut().unblock(number) {
+                    self.table.change_untracked(number, |job| job.since = job.accepted);
+                }
                 if let Some((since, _)) = self.replicas.parked.remove(&number) {
                     self.table.change_untracked(number, |job| job.since = since);
                 }
@@ -589,7 +516,7 @@ impl Queue {
     /// Removes a job from the table and the key index. It must be in no other index. The caller releases its job class.
     #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
-        self.notify_gates(number, true);
+        self.batches_mut().notify_gates(number, true);
         let job = self.table.remove(number)?;
         self.batches.remove(number, &job);
         match job.shown_status() {
@@ -654,7 +581,7 @@ impl StateMachine for Queue {
 
     fn deadline(&self) -> Option<Time> {
         let deadlines = self.deadlines.first().map(|(due, _)| due.time());
-        let retention = self.retention.deadline(&self.config, self.retained_bytes());
+        let retention = self.retention.deadline(&self.config, self.table.retained_bytes());
         let disk = earlier(self.disk.deadline(), self.persist_running_due());
         earlier(earlier(deadlines, retention), earlier(disk, earlier(self.reviews.due, self.speculation.due)))
     }
@@ -696,7 +623,7 @@ impl StateMachine for Queue {
         self.flush(now);
         self.persist_running(now);
         if self.disk.detect_slowdown(now)
-            && let Some(detail) = self.disk_problem(now)
+            && let Some(detail) = self.disk.problem(now)
         {
             self.out.event(EventKind::StoreSlow, None, detail);
         }

@@ -2,23 +2,17 @@
 //!
 //! A row exists as long as one of its jobs is kept. Jobs without options have no row.
 
-use std::time::Duration;
-
 use mutirao_sorted::SortedMap;
-use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeRequirement;
-use mutirao_wire::{
-    BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName,
-    ServiceName, Submit, literal,
-};
+use mutirao_wire::{BatchName, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName, ServiceName, Submit};
 
+use super::batches::VersionCounts;
 use super::fair_share::UserUsage;
 use super::job::Job;
 use super::ready_queues::MAX_READY_QUEUES;
 use super::signed_time::SignedTime;
 use super::state_machine::Queue;
-use super::table::{STATUSES, column};
-use super::versions::VersionCounts;
+use super::table::{JobTable, STATUSES, column};
 
 /// The job counts of one batch, queue or owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -26,9 +20,9 @@ pub(super) struct SubtotalRow {
     pub(super) jobs: [u64; STATUSES],
     /// The job counts by client-visible status.
     pub(super) shown: [u64; STATUSES],
-    first_accepted: SignedTime,
+    pub(super) first_accepted: SignedTime,
     /// The count and total milliseconds of the known durations of finished jobs.
-    durations: (u64, u64),
+    pub(super) durations: (u64, u64),
     /// The total size of the unfinished jobs.
     open_bytes: u64,
     /// How many jobs of a batch succeeded with incomplete outputs.
@@ -38,7 +32,7 @@ pub(super) struct SubtotalRow {
 }
 
 impl SubtotalRow {
-    fn new(first_accepted: SignedTime) -> SubtotalRow {
+    pub(super) fn new(first_accepted: SignedTime) -> SubtotalRow {
         SubtotalRow {
             jobs: [0; STATUSES],
             shown: [0; STATUSES],
@@ -163,20 +157,22 @@ pub(super) fn matches_query(query: &NamesQuery, name: &ServiceName) -> bool {
     query.name.as_ref().is_none_or(|only| only == name) && Some(name) > query.after.as_ref()
 }
 
-impl Queue {
+impl JobTable {
     fn user_row(&self, user: &str) -> Option<&SubtotalRow> {
-        self.table.subtotals.owners.get(&ServiceName::new(user)?)
+        self.subtotals.owners.get(&ServiceName::new(user)?)
     }
 
     /// A user's job counts by status, and the total size in bytes of their unfinished jobs.
     pub fn user_counts(&self, user: &str) -> (JobCounts, u64) {
         self.user_row(user).map(|row| (row.listed(), row.open_bytes)).unwrap_or_default()
     }
+}
 
+impl Queue {
     /// Whether a user has reached their quota: their unfinished jobs take up at least as many job entries, bytes or
     /// ready queues as remain free.
     pub fn is_quota_reached(&self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
-        let Some(row) = self.user_row(user) else { return false };
+        let Some(row) = self.table.user_row(user) else { return false };
         let open = [None, Some(JobStatus::Delayed), Some(JobStatus::Queued), Some(JobStatus::Running)];
         let open: u64 = open.into_iter().map(|status| row.jobs[column(status)]).sum();
         // Ready queues are not counted per user, but a user has no more of them than unfinished jobs, and no more than
@@ -194,79 +190,6 @@ impl Queue {
         open > 0
             && (is_at_queue_quota
                 || open + self.table.unfinished() >= self.config.max_jobs
-                || row.open_bytes + self.bytes() >= self.config.max_bytes)
-    }
-
-    /// The age of the oldest running attempt of each batch that has one.
-    fn longest_runs(&self, now: Time) -> SortedMap<&BatchName, Duration> {
-        let mut all = SortedMap::new();
-        for (_, job) in self.table.listed_after(None, Some(JobStatus::Running)) {
-            if let Some((batch, (_, took))) = job.batch().zip(job.last_run(SignedTime::at(now))) {
-                let longest = all.entry(batch).or_insert(took);
-                *longest = took.max(*longest);
-            }
-        }
-        all
-    }
-
-    /// Lists one page of batches. A batch with no jobs on this master is included only if it is requested by name.
-    pub fn batches(&mut self, query: &NamesQuery, now: Time) -> BatchesAnswer {
-        let mut page = self.count_batches(query, now);
-        for view in &mut page.batches {
-            view.is_outdated = Some(self.is_pipeline_outdated(&view.name, now));
-            view.gaps = self.gaps_of(&view.name);
-            if view.gaps.is_mixed {
-                view.is_complete = Some(false);
-            }
-        }
-        page
-    }
-
-    fn count_batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
-        let asked = self.batches.all.iter().filter(|(name, _)| matches_query(query, name));
-        let mut rows = asked.filter(|(_, batch)| {
-            !batch.jobs.is_empty() || query.name.is_some() && (batch.has_missing_jobs() || !batch.displaced.is_empty())
-        });
-        let running = self.longest_runs(now);
-        let empty = SubtotalRow::new(SignedTime::at(now));
-        let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
-            let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
-            let counts = row.listed();
-            let (timed, work) = row.durations;
-            // On average, a running job is half done.
-            let halves = 2 * (counts.queued + counts.delayed) + counts.running;
-            let remaining =
-                work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
-            // Give no estimate if a running job has already taken far longer than the finished ones did.
-            let usual = Duration::from_millis(work.checked_div(timed).unwrap_or(0)).saturating_mul(2);
-            let longest = running.get(name).copied().unwrap_or_default();
-            let remaining = remaining.filter(|remaining| longest <= usual.max(*remaining));
-            let age = SignedTime::at(now).since(row.first_accepted);
-            let work = Duration::from_millis(work);
-            let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_blocked(name)).unzip();
-            let is_complete = Some(
-                halves + row.jobs[column(None)] + row.truncated == 0
-                    && !batch.has_missing_jobs()
-                    && !batch.jobs.is_empty(),
-            );
-            literal!(BatchView {
-                name: name.clone(),
-                owners: self.owners_of(name),
-                contributors: batch.users.contributors(),
-                is_own: None,
-                namesakes: Vec::new(),
-                counts,
-                age,
-                work,
-                remaining,
-                held,
-                sent_cause,
-                is_complete,
-                is_outdated: None,
-                traffic: self.batch_transfer_progress(name, now),
-                gaps: Default::default()
-            })
-        });
-        BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
+                || row.open_bytes + self.table.bytes() >= self.config.max_bytes)
     }
 }

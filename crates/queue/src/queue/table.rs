@@ -68,8 +68,9 @@ pub(super) struct StatusTotal {
     pub(super) bytes: u64,
 }
 
+/// All jobs of a master. Other crates can only read it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct JobTable {
+pub struct JobTable {
     chunks: RingMap<u64, Box<PageChunk>>,
     totals: [StatusTotal; STATUSES],
     /// The number of jobs by client-visible status.
@@ -239,8 +240,15 @@ impl JobTable {
         self.totals.iter().map(|total| total.jobs).sum()
     }
 
-    /// The size of all jobs, in bytes.
-    pub(super) fn bytes(&self) -> u64 {
+    /// The size of the finished jobs, in bytes.
+    pub(super) fn retained_bytes(&self) -> u64 {
+        let bytes = |status| self.total(status).bytes;
+        bytes(JobStatus::Ok) + bytes(JobStatus::Nok) + bytes(JobStatus::Cancelled) + bytes(JobStatus::Buried)
+    }
+
+    /// The size of all jobs and results. Each job counts as 200 bytes plus the lengths of its service, method,
+    /// `PARAMS`, `KEY`, `RESULT`, reason and worker.
+    pub fn bytes(&self) -> u64 {
         self.totals.iter().map(|total| total.bytes).sum()
     }
 

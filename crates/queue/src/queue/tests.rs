@@ -170,7 +170,7 @@ impl QueueHarness {
     }
 
     fn view(&self, number: JobNumber) -> JobView {
-        self.queue.view(number, self.now, true).expect("it is kept")
+        self.queue.report().view(number, self.now, true).expect("it is kept")
     }
 
     fn status(&self, number: JobNumber) -> JobStatus {

@@ -84,7 +84,7 @@ impl Queue {
 
     /// Requeues a running job because its worker has reached its time limit.
     pub(super) fn on_worker_expired(&mut self, number: JobNumber, attempt: &Attempt, has_outlasted: bool, now: Time) {
-        let ran = Duration::from_secs(self.attempt_age(attempt, now).as_secs());
+        let ran = Duration::from_secs(self.report().attempt_age(attempt, now).as_secs());
         let why = format!("the time of its worker was up after {}, which does not count", human_duration(ran));
         self.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
         let Some(job) = self.table.get(number) else { return };

@@ -14,6 +14,7 @@ use mutirao_wire::timeline::{AttemptKind, AttemptState, TimelineAnswer, Timeline
 use mutirao_wire::{JobStatus, MAX_LINE_BYTES, ServerId, quote};
 
 use super::job::{Job, JobState};
+use super::report::QueueReport;
 use super::signed_time::SignedTime;
 use super::state_machine::Queue;
 
@@ -115,14 +116,18 @@ impl Queue {
         // Skip this without a history, as in the model checker, which would treat queues with different pasts as
         // different states.
         let job = self.table.get(number).filter(|_| self.completions.has_history());
-        let Some(span) = job.and_then(|job| self.span(number, job, state, SignedTime::at(now))) else { return };
+        let Some(span) = job.and_then(|job| self.report().span(number, job, state, SignedTime::at(now))) else {
+            return;
+        };
         if self.past_attempts.spans.len() == MAX_PAST_ATTEMPTS {
             self.past_attempts.spans.pop_front();
             self.past_attempts.dropped += 1;
         }
         self.past_attempts.spans.push_back(span);
     }
+}
 
+impl QueueReport<'_> {
     /// The span of a job's last attempt. `None` if the job has not run, or if the worker or time is unknown.
     fn span(&self, number: JobNumber, job: &Job, state: AttemptState, now: SignedTime) -> Option<AttemptSpan> {
         let worker = match &job.state {
@@ -133,7 +138,7 @@ impl Queue {
             _ => return None,
         };
         let (started, took) = job.last_run(now)?;
-        let id = self.id(number);
+        let id = self.ids.id(number);
         let (stem, count) = id.as_str().split_at(id.as_str().rfind('-')? + 1);
         let kind = AttemptKind {
             state,
@@ -159,7 +164,7 @@ impl Queue {
         let mut page =
             TimelinePage { query, name_of, now, answer, workers: SortedMap::new(), kinds: SortedMap::new(), bytes: 0 };
         // A restart resets the clock, so a cursor from an earlier boot starts again from the beginning.
-        let boot = u64::from(self.boot());
+        let boot = u64::from(self.ids.boot());
         let after = query.after.filter(|cursor| cursor.0[0] == boot);
         let [_, earlier, end, number] = after.map_or([boot, 0, i64::MIN.cast_unsigned(), 0], |cursor| cursor.0);
         page.answer.next = if query.running {

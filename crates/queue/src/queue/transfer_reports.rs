@@ -10,6 +10,7 @@ use mutirao_wire::traffic::TransferProgress;
 use mutirao_wire::{Attempt, BatchName};
 
 use super::job::Job;
+use super::report::QueueReport;
 use super::state_machine::Queue;
 
 /// How long a transfer report stays valid. Reports must expire because the final one may be lost if the connection
@@ -32,10 +33,12 @@ impl Queue {
         }
         self.traffic.insert(number, (attempt.attempt, now + REPORT_TTL, traffic));
     }
+}
 
+impl QueueReport<'_> {
     /// The current transfers of a job.
     pub fn transfer_progress(&self, number: JobNumber, now: Time) -> TransferProgress {
-        let runs = |attempt: u32| self.running_attempt(number).is_some_and(|(nth, _)| nth == attempt);
+        let runs = |attempt: u32| self.table.get(number).and_then(Job::running).is_some_and(|(nth, _)| nth == attempt);
         match self.traffic.get(&number) {
             Some((attempt, expires, traffic)) if now < *expires && runs(*attempt) => *traffic,
             _ => TransferProgress::default(),

@@ -80,12 +80,6 @@ impl Queue {
         self.grace_policy = policy;
     }
 
-    /// How long a job's current attempt has been running.
-    pub fn attempt_age(&self, attempt: &Attempt, now: Time) -> Duration {
-        let job = self.number(&attempt.job_id).and_then(|number| self.table.get(number));
-        job.and_then(|job| job.last_run(SignedTime::at(now))).map(|(_, age)| age).unwrap_or_default()
-    }
-
     /// Handles an attempt whose worker has been unresponsive for `silence`. Returns whether the job is held for a grace
     /// period. If not, the caller must report the attempt as lost.
     pub fn hold_for_unresponsive_worker(

@@ -3,23 +3,16 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, Needs, ServiceName, quote};
+use mutirao_wire::time::Time;
+use mutirao_wire::{JobCounts, JobId, JobOptions, JobStatus, Json, Needs, ServiceName};
 
 use super::job::{Job, JobState};
 use super::job_classes::JobClassId;
 use super::signed_time::SignedTime;
 use super::state_machine::Queue;
+use super::table::JobTable;
 
 impl Queue {
-    /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and
-    /// must not be reported (see [`Queue::is_settled`]).
-    #[inline]
-    pub fn is_durably_finished(&self, number: JobNumber) -> Option<bool> {
-        let Some(job) = self.table.get(number) else { return Some(true) };
-        job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
-    }
-
     /// Whether the status that clients see differs from the job's actual status.
     pub fn is_status_lagging(&self, number: JobNumber) -> bool {
         self.table.get(number).is_some_and(|job| job.shown_status() != job.status())
@@ -138,14 +131,9 @@ impl Queue {
         super::subtotals::counts_by(|status| self.table.total(status).jobs)
     }
 
-    /// The number of jobs by client-visible status.
-    pub fn listed_counts(&self) -> JobCounts {
-        super::subtotals::counts_by(|status| self.table.shown[status as usize])
-    }
-
     /// The numbers of successful and failed (NOK or BURIED) jobs, including those removed since startup.
     pub fn finished_counts(&self) -> (u64, u64) {
-        let JobCounts { ok, nok, buried, .. } = self.listed_counts();
+        let JobCounts { ok, nok, buried, .. } = self.table.listed_counts();
         let all = (ok + self.removed_counts.0, nok + buried + self.removed_counts.1);
         let elsewhere = self.replicas.ended_elsewhere;
         (all.0.saturating_sub(elsewhere.0), all.1.saturating_sub(elsewhere.1))
@@ -162,41 +150,14 @@ impl Queue {
         self.table.total(JobStatus::Running).jobs
     }
 
-    /// The number of jobs that clients see as RUNNING.
-    #[inline]
-    pub fn shown_running(&self) -> u64 {
-        self.table.shown[JobStatus::Running as usize]
-    }
-
     /// How long the oldest QUEUED job has been ready to run.
     pub fn oldest_queued(&self, now: Time) -> Option<Duration> {
         self.ready_queues.oldest().map(|since| SignedTime::at(now).since(since))
     }
 
-    /// The size of all jobs and results. Each job counts as 200 bytes plus the lengths of its service, method,
-    /// `PARAMS`, `KEY`, `RESULT`, reason and worker.
-    pub fn bytes(&self) -> u64 {
-        self.table.bytes()
-    }
-
-    /// The disk error that is preventing a job's state from being written. `None` if the state is durable or the write
-    /// is in flight.
-    pub fn why_unstored(&self, number: JobNumber) -> Option<&str> {
-        self.table.get(number).filter(|job| job.postponed).and_then(|_| self.disk.failure())
-    }
-
     /// Whether this is a job id of this master. The job need not exist any more.
     pub fn is_local_id(&self, id: &JobId) -> bool {
         self.ids.number_of(id).is_some()
-    }
-
-    /// False only while a new job is still being persisted. True for unknown jobs.
-    pub fn is_accepted(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_none_or(|job| job.state != JobState::Accepting)
-    }
-
-    pub fn has_key(&self, number: JobNumber) -> bool {
-        self.table.get(number).is_some_and(|job| job.key.is_some())
     }
 
     pub fn key_of(&self, number: JobNumber) -> Option<&str> {
@@ -208,59 +169,58 @@ impl Queue {
         self.table.get(number)?.options()
     }
 
-    /// The file sets of all accepted jobs. This scans every job.
-    pub fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
-        let with_options = self.table.iter_after(None, None).filter_map(|(_, job)| job.extras.as_ref());
-        with_options.flat_map(|extras| {
-            let JobOptions { files, variables, .. } = &extras.stored.options;
-            files.iter().chain(variables).chain(extras.replaced_files.as_deref())
-        })
-    }
-
     /// Finds the first job, in key order, whose key starts with `prefix`.
     pub fn find_by_key_prefix(&self, prefix: &str) -> Option<JobNumber> {
         let (key, number) = self.keys.range(std::sync::Arc::from(prefix)..).next()?;
         key.starts_with(prefix).then_some(*number)
     }
 
-    /// When the disk will be considered slow unless its oldest write completes first. `None` if no write is in flight.
-    pub fn slow_at(&self) -> Option<Time> {
-        self.disk.slow_at()
+    /// The parameters of a job, whose command may name files of its dependencies.
+    pub fn params_of(&self, number: JobNumber) -> Option<Json> {
+        self.table.get(number).map(Job::params)
+    }
+}
+
+impl JobTable {
+    /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and
+    /// must not be reported (see [`Queue::is_settled`]).
+    #[inline]
+    pub fn is_durably_finished(&self, number: JobNumber) -> Option<bool> {
+        let Some(job) = self.get(number) else { return Some(true) };
+        job.is_settled().then(|| job.status().is_some_and(JobStatus::is_ended))
     }
 
-    /// Describes the disk's failure or slowness in one sentence. `None` if it is healthy.
-    pub fn disk_problem(&self, now: Time) -> Option<String> {
-        if let Some(reason) = self.disk.failure() {
-            return Some(format!("the disk refuses to write: {}", quote(reason, MAX_QUOTE)));
-        }
-        let age = self.disk.slow_for(now)?;
-        Some(format!("the disk is slow: its oldest write has been under way for {} s", Seconds(age)))
+    /// The number of jobs by client-visible status.
+    pub fn listed_counts(&self) -> JobCounts {
+        super::subtotals::counts_by(|status| self.shown[status as usize])
     }
 
-    /// Whether any disk write is in flight.
-    pub fn is_writing(&self) -> bool {
-        self.disk.in_flight() > 0
+    /// The number of jobs that clients see as RUNNING.
+    #[inline]
+    pub fn shown_running(&self) -> u64 {
+        self.shown[JobStatus::Running as usize]
     }
 
-    /// The event kind and text for a finished job.
-    pub(super) fn describe_end(&self, number: JobNumber, job: &Job) -> (EventKind, String) {
-        let id = self.id(number);
-        let task = self.classes.task_name(job.class);
-        let JobState::Ended(end) = &job.state else {
-            return (EventKind::JobEnded, format!("job {id} ({task}) goes on"));
-        };
-        let mut detail = format!("job {id} ({task}) is {}", end.status.as_str());
-        if let Some(worker) = &end.worker {
-            detail.push_str(" by worker ");
-            detail.push_str(worker.as_str());
-            detail.push_str(", attempt ");
-            detail.push_str(&job.attempt.to_string());
-        }
-        if let Some(reason) = &job.failure_reason {
-            detail.push_str(": ");
-            detail.push_str(&quote(reason, MAX_QUOTE));
-        }
-        let buried = end.status == JobStatus::Buried;
-        (if buried { EventKind::JobBuried } else { EventKind::JobEnded }, detail)
+    /// False only while a new job is still being persisted. True for unknown jobs.
+    pub fn is_accepted(&self, number: JobNumber) -> bool {
+        self.get(number).is_none_or(|job| job.state != JobState::Accepting)
+    }
+
+    pub fn has_key(&self, number: JobNumber) -> bool {
+        self.get(number).is_some_and(|job| job.key.is_some())
+    }
+
+    /// The file sets of all accepted jobs. This scans every job.
+    pub fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
+        let with_options = self.iter_after(None, None).filter_map(|(_, job)| job.extras.as_ref());
+        with_options.flat_map(|extras| {
+            let JobOptions { files, variables, .. } = &extras.stored.options;
+            files.iter().chain(variables).chain(extras.replaced_files.as_deref())
+        })
+    }
+
+    /// Whether the job was restored from disk at startup.
+    pub fn is_restored(&self, number: JobNumber) -> bool {
+        self.get(number).is_some_and(|job| job.restored)
     }
 }

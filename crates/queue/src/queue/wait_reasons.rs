@@ -87,7 +87,9 @@ impl Queue {
             }
         }
     }
+}
 
+impl super::QueueReport<'_> {
     /// Describes how long and why a job waited before its last attempt. `None` if that attempt started immediately or
     /// is unknown.
     pub fn describe_wait(&self, number: JobNumber, now: Time) -> Option<String> {

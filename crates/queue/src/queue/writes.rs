@@ -129,7 +129,7 @@ impl Queue {
     pub(super) fn change_options(&mut self, number: JobNumber, now: Time, change: impl FnOnce(&mut JobOptions)) {
         self.table.change(number, |job| change(&mut job.extras.get_or_insert_default().stored.options));
         // Skip a job that is not accepted yet: if its first write failed, this one would resurrect it.
-        if self.is_accepted(number) {
+        if self.table.is_accepted(number) {
             self.rewrite(number, now);
         }
     }
@@ -161,16 +161,6 @@ impl Queue {
             attempts: job.attempts,
             key: Some(job.extras.as_ref()?.stored.join(job.key.as_deref())),
         })
-    }
-
-    /// The ticket of the newest write.
-    pub fn last_write(&self) -> Ticket {
-        self.disk.last_ticket
-    }
-
-    /// Whether all writes up to this ticket are durable.
-    pub fn has_written(&self, ticket: Ticket) -> bool {
-        self.disk.has_written(ticket)
     }
 
     /// Retries the postponed writes that are due.
@@ -211,9 +201,9 @@ impl Queue {
             self.table.by_service.for_class(class).finished[status as usize] += 1;
         }
         let should_publish = new_end.is_some_and(|(_, status)| !self.is_muted || status != JobStatus::Ok);
-        self.notify_gates(number, false);
+        self.batches_mut().notify_gates(number, false);
         if let Some(job) = self.table.get(number).filter(|_| should_publish) {
-            let (kind, detail) = self.describe_end(number, job);
+            let (kind, detail) = self.report().describe_end(number, job);
             let worker = match &job.state {
                 JobState::Ended(end) => end.worker.clone(),
                 _ => None,

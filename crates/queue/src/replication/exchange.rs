@@ -327,7 +327,7 @@ impl Replicator {
     pub(super) fn store_incoming(&mut self, queue: &mut Queue) {
         let is_stored = |jobs: &[JobNumber], queue: &Queue| -> Result<bool, String> {
             // A missing job either failed to be written or has already expired.
-            let mut kept = jobs.iter().filter(|number| queue.contains(**number) || queue.is_disk_failing());
+            let mut kept = jobs.iter().filter(|number| queue.contains(**number) || queue.disk().is_failing());
             kept.try_fold(true, |all, number| Ok(queue.is_stored(*number).map_err(str::to_owned)? && all))
         };
         for (id, mut incoming) in std::mem::take(&mut self.incoming) {

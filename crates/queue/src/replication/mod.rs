@@ -358,7 +358,7 @@ impl Replicator {
         let lacks_backup = primary.is_none() && !waits && self.usable_backup(job).is_none();
         if job.primary.is_some() {
             queue.set_attempt_parity(number, AttemptParity::Even);
-        } else if job.is_contested || lacks_backup && queue.is_accepted(number) {
+        } else if job.is_contested || lacks_backup && queue.jobs().is_accepted(number) {
             queue.set_attempt_parity(number, AttemptParity::Odd);
         }
         if lacks_backup && may_move {
@@ -377,7 +377,7 @@ impl Replicator {
             self.jobs.entry(number).and_modify(|job| job.is_unclaimed &= job.primary.is_some());
         }
         let job = &self.jobs[&number];
-        let is_new = job.primary.is_none() && !queue.is_accepted(number);
+        let is_new = job.primary.is_none() && !queue.jobs().is_accepted(number);
         let is_rejected = !job.backups.is_empty() && job.backups.iter().all(|id| self.partners[id].is_legacy);
         if is_new && job.has_newer_options && is_rejected && is_synced.is_none() && queue.is_stored(number) == Ok(true)
         {

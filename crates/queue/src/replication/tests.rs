@@ -63,7 +63,7 @@ fn submit_with_masters(masters: &[(&str, bool)]) -> (Vec<String>, Option<String>
         replicator.check_invariants();
         queue.check_invariants();
     }
-    assert_eq!(queue.contains(number) && queue.is_accepted(number), refusal.is_none());
+    assert_eq!(queue.contains(number) && queue.jobs().is_accepted(number), refusal.is_none());
     (recipients, refusal)
 }
 

@@ -58,7 +58,7 @@ impl DialectHandler<'_> {
         json!({
             "uptime_seconds": now.since(self.own.started).as_secs(),
             "tasks_pending": self.queue.pending(),
-            "tasks_running": self.queue.shown_running(),
+            "tasks_running": self.queue.jobs().shown_running(),
             "tasks_completed": completed,
             "tasks_failed": failed,
             "workers_owned": self.farm.local_and_borrowed_counts().0 + lent + lost,

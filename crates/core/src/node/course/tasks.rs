@@ -149,7 +149,7 @@ impl DialectHandler<'_> {
     pub(super) fn on_task_result(&mut self, worker: &ServerId, reported: &TaskResult, now: Time) -> ResultVerdict {
         let by_id = || self.queue.number(&JobId::new(&reported.task_id)?);
         let number = self.queue.find_by_key_prefix(&key_prefix(&reported.task_id)).or_else(by_id);
-        let job = number.and_then(|number| self.queue.view(number, now, false)).ok_or("unknown task")?;
+        let job = number.and_then(|number| self.queue.report().view(number, now, false)).ok_or("unknown task")?;
         let attempt = Attempt { job_id: job.job_id.clone(), attempt: job.attempt };
         match job.status {
             _ if attempt_id(&attempt) != reported.attempt_id => return Err("stale_attempt"),

@@ -114,7 +114,7 @@ impl PlacementBench {
     }
 
     fn count(&self, status: JobStatus) -> u64 {
-        self.node.queue.counts_by_service().iter().map(|counts| counts.finished(status)).sum()
+        self.node.queue.jobs().counts_by_service().iter().map(|counts| counts.finished(status)).sum()
     }
 
     /// Runs until all jobs have finished or `seconds` have passed. Returns the numbers of successes and failures.

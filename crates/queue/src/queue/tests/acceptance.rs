@@ -6,7 +6,7 @@ use super::*;
 fn in_memory_a_job_is_accepted_and_settled_at_once_and_nothing_is_written() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(job("query"));
-    assert!(harness.effects().is_empty() && harness.queue.is_accepted(number));
+    assert!(harness.effects().is_empty() && harness.queue.jobs().is_accepted(number));
     let assignment = harness.start(number, "W1");
     assert_eq!(assignment.attempt.job_id.as_str(), "3fa9c1d2-7-0");
     assert_eq!(
@@ -35,7 +35,7 @@ fn a_job_is_queued_only_once_its_put_is_written() {
     assert_eq!((*put, spec.key.as_deref(), spec.attempts, spec.timeout), (number, Some("a"), 3, SECOND * 600));
     assert_eq!(harness.next(), []);
     assert!(harness.queue.start(number, &worker("W1"), harness.now).is_none());
-    assert!(!harness.queue.is_settled(number) && harness.queue.view(number, harness.now, false).is_none());
+    assert!(!harness.queue.is_settled(number) && harness.queue.report().view(number, harness.now, false).is_none());
     assert_eq!(harness.queue.cancel(number, harness.now).unwrap_err().code, ErrorCode::WrongState);
     assert_eq!(harness.queue.submit(keyed("a"), harness.now), Ok(SubmitResult::Known(number)));
     harness.written();
@@ -59,7 +59,7 @@ fn a_put_that_fails_refuses_the_job_and_leaves_nothing() {
     assert_eq!((*gone, &error.code, error.retry), (number, &ErrorCode::StoreFailed, true));
     assert!(error.detail.contains("no space left"), "{}", error.detail);
     assert_eq!(harness.queue.find(&JobRef::Key("a".to_owned())), None);
-    assert_eq!((harness.queue.bytes(), harness.queue.counts()), (0, empty.counts()));
+    assert_eq!((harness.queue.jobs().bytes(), harness.queue.counts()), (0, empty.counts()));
 }
 
 #[test]
@@ -100,18 +100,20 @@ fn a_slow_disk_is_reported_once_and_its_recovery_states_the_duration() {
     harness.advance(SECOND / 2);
     let slow = "the disk is slow: its oldest write has been under way for";
     assert_eq!(events(&harness.effects()), [(EventKind::StoreSlow, format!("{slow} 1.0 s").as_str())]);
-    assert_eq!(harness.queue.disk_problem(harness.now), Some(format!("{slow} 3.5 s")));
-    assert!(!harness.queue.is_accepted(first) && harness.queue.view(first, harness.now, true).is_none());
+    assert_eq!(harness.queue.disk().problem(harness.now), Some(format!("{slow} 3.5 s")));
+    assert!(
+        !harness.queue.jobs().is_accepted(first) && harness.queue.report().view(first, harness.now, true).is_none()
+    );
     harness.written();
     let effects = harness.effects();
     assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk keeps up again; it was slow for 3.5 s")]);
-    assert!(harness.queue.is_accepted(first) && harness.queue.disk_problem(harness.now).is_none());
+    assert!(harness.queue.jobs().is_accepted(first) && harness.queue.disk().problem(harness.now).is_none());
 
     let assignment = harness.start_and_persist(first, "W1");
     harness.finish(&assignment.attempt, "W1", done());
     harness.advance(SECOND * 2);
     let query = JobsQuery { list: true, status: None, service: None, after: None };
-    let listed = harness.queue.list(&query, harness.now).0;
+    let listed = harness.queue.report().list(&query, harness.now).0;
     let reason = listed[0].reason.as_deref().unwrap();
     assert_eq!(listed[0].status, JobStatus::Running);
     assert_eq!(reason, format!("its end is being written to the disk; {slow} 2.0 s"));

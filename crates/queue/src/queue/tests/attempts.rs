@@ -60,7 +60,7 @@ fn the_cause_code_survives_a_restart_whatever_the_reason_text() {
             let state = harness.queue.table.get(number).unwrap().stored_state();
             let mut restarted = QueueHarness::durable();
             restarted.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND, SECOND), restarted.now);
-            assert_eq!((restarted.queue.cause(number), &*restarted.reason(number)), (cause, detail));
+            assert_eq!((restarted.queue.report().cause(number), &*restarted.reason(number)), (cause, detail));
         }
     }
 }

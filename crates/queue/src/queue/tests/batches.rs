@@ -56,7 +56,7 @@ fn short_jobs_give_no_estimate_for_one_that_runs_far_longer() {
     let long = harness.add(Some("b"), &[]);
     harness.start_and_persist(long, "W1");
     harness.settle_all();
-    let mut remaining = |now| harness.queue.batches(&Default::default(), now).batches[0].remaining;
+    let mut remaining = |now| harness.queue.list_batches(&Default::default(), now).batches[0].remaining;
     assert!(remaining(harness.now).is_some());
     assert_eq!(remaining(harness.now + Duration::from_secs(60)), None);
 }
@@ -74,7 +74,7 @@ fn expired_jobs_are_missing_also_after_a_restart_until_the_batch_is_closed() {
     let state = harness.queue.batches.counter_state(first).unwrap();
     restarted.queue.restore(stored(first, spec, state, SECOND, SECOND), restarted.now);
     restarted.finished();
-    let view = restarted.queue.batches(&NamesQuery::default(), restarted.now).batches.remove(0);
+    let view = restarted.queue.list_batches(&NamesQuery::default(), restarted.now).batches.remove(0);
     assert_eq!((view.gaps.expired_ok, view.counts.cancelled, view.is_complete), (2, 0, Some(false)));
     restarted.change(BatchChange::Close { name: name("b") });
     assert!(restarted.try_to_add(None, &["b"]).is_ok());
@@ -134,7 +134,7 @@ fn a_job_whose_dependencies_change_while_it_runs_is_outdated_even_if_they_change
     let merge = harness.dependent(After::of([name("b")]));
     let assignment = harness.start_and_persist(merge, "W1");
     let extra = harness.add(Some("b"), &[]);
-    assert!(harness.queue.has_incomplete_dependencies(merge));
+    assert!(harness.queue.batches().has_incomplete_dependencies(merge));
     harness.remove(extra);
     harness.finish(&assignment.attempt, "W1", done());
     assert!(harness.is_outdated());

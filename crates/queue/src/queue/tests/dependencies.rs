@@ -56,13 +56,13 @@ fn a_job_is_blocked_until_the_results_of_all_its_dependencies_are_stored() {
     assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` are OK");
     let assignment = harness.start_and_persist(sweep[0], "W1");
     harness.finish(&assignment.attempt, "W1", done());
-    harness.queue.set_marks(&name("sweep"), open());
-    harness.queue.set_marks(&name("sweep"), Gaps::default());
+    harness.queue.batches_mut().set_marks(&name("sweep"), open());
+    harness.queue.batches_mut().set_marks(&name("sweep"), Gaps::default());
     harness.queue.open_gates(harness.now);
     assert_eq!(harness.status(merge), JobStatus::Delayed, "a crash could still undo the last end");
     harness.settle_all();
     assert_eq!(harness.status(merge), JobStatus::Queued);
-    let given = harness.queue.dependencies(merge, harness.now).into_iter().map(|it| it.job.job_id);
+    let given = harness.queue.report().dependencies(merge, harness.now).into_iter().map(|it| it.job.job_id);
     assert_eq!(Vec::from_iter(given), [single, sweep[0], sweep[1]].map(|number| harness.queue.id(number)));
 }
 
@@ -79,15 +79,14 @@ fn a_failure_is_reported_throughout_a_pipeline_and_a_retry_unblocks_it() {
         );
         assert_eq!([harness.reason(process), harness.reason(merge)], [reason.clone(), reason.clone()]);
         let query = NamesQuery { name: Some(name("merge")), after: None };
-        assert_eq!(harness.queue.batches(&query, harness.now).batches[0].held, Some(reason));
+        assert_eq!(harness.queue.list_batches(&query, harness.now).batches[0].held, Some(reason));
         harness.queue.kick(split, harness.now).unwrap();
         assert!(harness.reason(merge).starts_with("waits for other jobs"));
         harness.run_to(split, done());
         harness.run_to(process, done());
         harness.run_to(merge, done());
         // The digests are only a cache, which is dropped along with the dependencies.
-        harness.queue.gates.digests.clear();
-        assert_eq!(harness.queue.gates, Default::default(), "nothing is left of the gates");
+        assert!(harness.queue.batches.has_no_gates(), "nothing is left of the gates");
     }
 }
 
@@ -127,13 +126,13 @@ fn unknown_names_and_cycles_are_refused() {
 #[test]
 fn a_batch_that_is_still_being_submitted_is_not_complete() {
     let mut harness = QueueHarness::memory();
-    harness.queue.set_marks(&name("stream"), open());
+    harness.queue.batches_mut().set_marks(&name("stream"), open());
     let merge = harness.add(None, &["stream"]);
     let first = harness.add(Some("stream"), &[]);
     harness.run_to(first, done());
     assert!(harness.reason(merge).contains("is still being submitted"));
     let second = harness.add(Some("stream"), &[]);
-    harness.queue.set_marks(&name("stream"), Gaps::default());
+    harness.queue.batches_mut().set_marks(&name("stream"), Gaps::default());
     harness.settle_all();
     assert_eq!(harness.status(merge), JobStatus::Delayed);
     harness.run_to(second, done());
@@ -155,7 +154,7 @@ fn dependencies_are_kept_for_as_long_as_the_job_may_run() {
     harness.advance(SECOND * 100);
     harness.run_to(merge, failed_permanently("exit code 1"));
     harness.queue.kick(merge, harness.now).unwrap();
-    assert_eq!(harness.queue.dependencies(merge, harness.now).len(), 2);
+    assert_eq!(harness.queue.report().dependencies(merge, harness.now).len(), 2);
     harness.run_to(merge, done());
     harness.advance(SECOND / 2);
     assert!(!harness.queue.contains(early) && !harness.queue.contains(late));

@@ -10,7 +10,7 @@ fn listings_are_paginated_in_order_of_acceptance() {
     let mut seen = Vec::new();
     let mut more = true;
     while more {
-        let (page, rest) = harness.queue.list(&query, harness.now);
+        let (page, rest) = harness.queue.report().list(&query, harness.now);
         assert!(page.len() <= JOBS_PAGE && (!rest || !page.is_empty()));
         query.after = page.last().map(|view| view.job_id.clone());
         seen.extend(page.iter().map(|view| harness.queue.number(&view.job_id).unwrap()));
@@ -28,6 +28,7 @@ fn listings_are_paginated_in_order_of_acceptance() {
         let query = JobsQuery { list: true, status, service, after };
         harness
             .queue
+            .report()
             .list(&query, harness.now)
             .0
             .iter()
@@ -39,7 +40,7 @@ fn listings_are_paginated_in_order_of_acceptance() {
     assert_eq!(only(Some(JobStatus::Running), Some("query"), Some(running[3])), running[4..]);
     assert!(only(Some(JobStatus::Ok), None, None).is_empty() && only(None, Some("other"), None).is_empty());
     let other_master = JobsQuery { after: JobId::new("elsewhere-1-1"), ..JobsQuery::default() };
-    assert_eq!(harness.queue.list(&other_master, harness.now), (vec![], false));
+    assert_eq!(harness.queue.report().list(&other_master, harness.now), (vec![], false));
 }
 
 #[test]
@@ -53,11 +54,11 @@ fn a_listing_shows_no_result_that_is_not_durable() {
     let assignment = harness.start(number, "W1");
     harness.queue.on_assignment_sent(&assignment.attempt, harness.now);
     harness.finish(&assignment.attempt, "W1", done());
-    let (page, more) = harness.queue.list(&JobsQuery::default(), harness.now);
+    let (page, more) = harness.queue.report().list(&JobsQuery::default(), harness.now);
     assert_eq!((page.len(), more), (1, false), "{accepting:?} is not accepted yet");
     assert_eq!((page[0].status, &page[0].result), (JobStatus::Running, &None));
     let ended = JobsQuery { status: Some(JobStatus::Ok), ..JobsQuery::default() };
-    assert_eq!(harness.queue.list(&ended, harness.now).0.len(), 0);
+    assert_eq!(harness.queue.report().list(&ended, harness.now).0.len(), 0);
     harness.written();
-    assert_eq!(harness.queue.list(&ended, harness.now).0.len(), 1);
+    assert_eq!(harness.queue.report().list(&ended, harness.now).0.len(), 1);
 }

@@ -8,7 +8,7 @@ use super::*;
 fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
     let shown = |harness: &QueueHarness, output| {
         let query = literal!(RecordsQuery { output, ..RecordsQuery::default() });
-        harness.queue.records(&query, &|_| None, harness.now).jobs.remove(0).view.result
+        harness.queue.report().records(&query, &|_| None, harness.now).jobs.remove(0).view.result
     };
     let mut harness = QueueHarness::memory();
     let number = harness.submit(job("shell"));
@@ -29,7 +29,7 @@ fn run_time_is_not_reported_as_waiting_and_a_long_error_keeps_its_cause() {
     harness.queue.record_stalls(|_, _| crate::queue::wait_reasons::WaitReason::Busy, harness.now);
     harness.advance(SECOND);
     let first = harness.start(number, "W1").attempt;
-    let past = |harness: &QueueHarness| harness.queue.describe_wait(number, harness.now).unwrap();
+    let past = |harness: &QueueHarness| harness.queue.report().describe_wait(number, harness.now).unwrap();
     assert_eq!(past(&harness), "it started after 1.0 s, as all workers that offer `shell` were busy");
     harness.advance(85 * SECOND);
     harness.queue.on_attempt_lost(&first, AttemptLoss::WorkerDiedAlone, "silent", harness.now);

@@ -47,7 +47,7 @@ fn an_attempt_keeps_its_age_across_restarts() {
     let attempt = Attempt { job_id: harness.queue.id(number), attempt: 1 };
     assert!(harness.queue.claim(&attempt, &worker("W1"), harness.now));
     harness.advance(SECOND);
-    assert_eq!(harness.queue.attempt_age(&attempt, harness.now), SECOND * 361);
+    assert_eq!(harness.queue.report().attempt_age(&attempt, harness.now), SECOND * 361);
     assert!(writes(&harness.effects()).is_empty(), "a new record would have a new time");
 }
 
@@ -69,8 +69,11 @@ fn reported_transfers_are_shown_and_do_not_use_up_the_time_limit() {
             harness.advance(SECOND * 5);
         }
         assert!(harness.reason(number).contains(verb));
-        assert_eq!(harness.queue.batches(&Default::default(), harness.now).batches[0].traffic, traffic);
+        assert_eq!(harness.queue.list_batches(&Default::default(), harness.now).batches[0].traffic, traffic);
         harness.advance(SECOND * 100);
-        assert_eq!((harness.status(number), harness.queue.transfer_progress(number, harness.now)), (afterwards, none));
+        assert_eq!(
+            (harness.status(number), harness.queue.report().transfer_progress(number, harness.now)),
+            (afterwards, none)
+        );
     }
 }

@@ -19,7 +19,7 @@ fn results_expire_by_count_and_age_and_their_removal_is_persisted() {
     harness.advance(SECOND);
     assert_eq!(writes(&harness.effects()), [&JobWrite::Remove { number: numbers[0] }]);
     assert_eq!(harness.queue.counts().ok, 2);
-    assert_eq!(harness.queue.view(numbers[0], harness.now, false), None);
+    assert_eq!(harness.queue.report().view(numbers[0], harness.now, false), None);
     let removed = harness.last_ticket.0;
     harness.write_failed(removed, removed);
     harness.effects();
@@ -27,7 +27,7 @@ fn results_expire_by_count_and_age_and_their_removal_is_persisted() {
     assert_eq!(writes(&harness.effects()), [&JobWrite::Remove { number: numbers[0] }], "until it is");
     harness.written();
     harness.advance(SECOND * 10);
-    assert_eq!((harness.queue.counts().ok, harness.queue.bytes()), (0, 0));
+    assert_eq!((harness.queue.counts().ok, harness.queue.jobs().bytes()), (0, 0));
 }
 
 #[test]
@@ -64,12 +64,12 @@ fn without_retention_a_job_is_removed_once_its_result_is_delivered_unless_it_has
         harness.finish(&assignment.attempt, "W1", done());
         harness.queue.on_result_delivered(number);
     }
-    assert_eq!(harness.queue.view(plain, harness.now, false), None);
+    assert_eq!(harness.queue.report().view(plain, harness.now, false), None);
     assert_eq!(harness.status(with_key), JobStatus::Ok);
     assert_eq!(harness.queue.counts().ok, 1);
     harness.queue.on_result_delivered(plain);
     harness.advance(SECOND);
-    assert_eq!((harness.queue.counts().ok, harness.queue.bytes()), (0, 0));
+    assert_eq!((harness.queue.counts().ok, harness.queue.jobs().bytes()), (0, 0));
 
     let kept = QueueConfig { keep_results: 1, ..config };
     let mut harness = QueueHarness::new(kept);
@@ -89,7 +89,7 @@ fn old_results_do_not_block_new_jobs() {
         let assignment = harness.start(number, "W1");
         harness.finish(&assignment.attempt, "W1", Outcome::Ok(Json::string(&"x".repeat(10_000))));
         harness.advance(SECOND);
-        assert!(harness.queue.bytes() <= 32 << 10, "{}", harness.queue.bytes());
+        assert!(harness.queue.jobs().bytes() <= 32 << 10, "{}", harness.queue.jobs().bytes());
         assert_eq!(harness.status(number), JobStatus::Ok);
     }
 }

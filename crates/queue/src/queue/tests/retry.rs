@@ -45,7 +45,7 @@ fn a_revision_is_rewritten_until_durable_and_the_old_files_are_kept_until_then()
     }
     harness.write_failed(harness.last_ticket.0 - 1, harness.last_ticket.0);
     harness.effects();
-    assert_eq!(harness.queue.file_sets().count(), 2);
+    assert_eq!(harness.queue.jobs().file_sets().count(), 2);
     harness.advance(SECOND);
     let effects = harness.effects();
     let [JobWrite::Put { spec, .. }, JobWrite::State { state, .. }] = writes(&effects)[..] else {
@@ -55,7 +55,7 @@ fn a_revision_is_rewritten_until_durable_and_the_old_files_are_kept_until_then()
     let mut restarted = QueueHarness::durable();
     restarted.queue.restore(stored(number, spec.clone(), state.clone(), SECOND, SECOND), restarted.now);
     assert_eq!(restarted.queue.revision(number), harness.queue.revision(number));
-    assert_eq!(Vec::from_iter(harness.queue.file_sets()), [&name("new")]);
+    assert_eq!(Vec::from_iter(harness.queue.jobs().file_sets()), [&name("new")]);
 }
 
 #[test]

@@ -28,29 +28,29 @@ fn with_one_job(queue: Option<&str>) -> (QueueHarness, JobNumber) {
 fn assert_shown(harness: &QueueHarness, number: JobNumber, status: JobStatus) {
     let QueueHarness { queue, now, .. } = harness;
     let expected = crate::queue::subtotals::counts_by(|counted| u64::from(counted == status));
-    assert_eq!(queue.shown_view(number, *now, false).unwrap().status, status);
-    assert_eq!(queue.listed_counts(), expected);
-    assert_eq!(queue.user_counts("ana").0, expected);
-    assert_eq!(queue.clone().batches(&NamesQuery::default(), *now).batches[0].counts, expected);
+    assert_eq!(queue.report().shown_view(number, *now, false).unwrap().status, status);
+    assert_eq!(queue.jobs().listed_counts(), expected);
+    assert_eq!(queue.jobs().user_counts("ana").0, expected);
+    assert_eq!(queue.clone().list_batches(&NamesQuery::default(), *now).batches[0].counts, expected);
     let queues = queue.queues(&NamesQuery::default()).queues;
     let in_queues: Vec<_> = queues.iter().map(|view| view.counts).filter(|it| *it != JobCounts::default()).collect();
     assert_eq!(in_queues, [expected]);
-    assert_eq!(queue.shown_running(), expected.running);
+    assert_eq!(queue.jobs().shown_running(), expected.running);
     assert_eq!(queue.finished_counts(), (expected.ok, expected.nok + expected.buried));
     for asked in JobStatus::ALL {
         let count = usize::from(asked == status);
-        assert_eq!(queue.counts_by_service()[0].current(asked), count as u64, "{asked:?}");
+        assert_eq!(queue.jobs().counts_by_service()[0].current(asked), count as u64, "{asked:?}");
         let query = JobsQuery { list: true, status: Some(asked), ..JobsQuery::default() };
-        assert_eq!(queue.list(&query, *now).0.len(), count, "{asked:?}");
+        assert_eq!(queue.report().list(&query, *now).0.len(), count, "{asked:?}");
         let query = literal!(RecordsQuery { status: Some(asked), newest: Some(5), ..RecordsQuery::default() });
-        assert_eq!(queue.records(&query, &|_| None, *now).jobs.len(), count, "{asked:?}");
+        assert_eq!(queue.report().records(&query, &|_| None, *now).jobs.len(), count, "{asked:?}");
     }
 }
 
 /// How many attempts TIMELINE lists as running, or as ended.
 fn spans(harness: &QueueHarness, running: bool) -> usize {
     let query = TimelineQuery { running, ..TimelineQuery::default() };
-    harness.queue.timeline(&query, &|_| None, harness.now + SECOND).attempts.len() / 6
+    harness.queue.report().timeline(&query, &|_| None, harness.now + SECOND).attempts.len() / 6
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_job_is_shown_as_queued_until_its_start_is_stored() {
         let (mut harness, number) = with_one_job(queue);
         harness.start(number, "W1");
         assert_shown(&harness, number, JobStatus::Queued);
-        let view = harness.queue.shown_view(number, harness.now, false).unwrap();
+        let view = harness.queue.report().shown_view(number, harness.now, false).unwrap();
         assert_eq!((view.attempt, view.worker, spans(&harness, true)), (0, None, 0));
         assert_eq!(view.reason.unwrap(), "waits until its start is stored, and then goes to worker W1");
         harness.written();
@@ -76,7 +76,7 @@ fn a_job_is_shown_as_running_until_its_end_is_stored() {
         harness.finish(&assignment.attempt, "W1", done());
         harness.write_failed(harness.last_ticket.0, harness.last_ticket.0);
         harness.advance(SECOND);
-        let ends = |harness: &QueueHarness| harness.queue.counts_by_service()[0].finished(JobStatus::Ok);
+        let ends = |harness: &QueueHarness| harness.queue.jobs().counts_by_service()[0].finished(JobStatus::Ok);
         assert_shown(&harness, number, JobStatus::Running);
         assert_eq!((ends(&harness), spans(&harness, false)), (0, 0));
         harness.written();

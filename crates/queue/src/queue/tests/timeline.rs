@@ -28,7 +28,7 @@ fn listed(answer: &TimelineAnswer) -> Vec<ListedAttempt> {
 fn fetch(harness: &QueueHarness, query: &mut TimelineQuery) -> Vec<ListedAttempt> {
     let mut attempts = Vec::new();
     loop {
-        let answer = harness.queue.timeline(query, &|_| Some("\"ç\" name"), harness.now);
+        let answer = harness.queue.report().timeline(query, &|_| Some("\"ç\" name"), harness.now);
         attempts.extend(listed(&answer));
         query.after = Some(answer.next);
         let more = answer.more;

@@ -2,12 +2,10 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
-use mutirao_wire::command::without_terminal;
-use mutirao_wire::files::is_optional;
-use mutirao_wire::{BatchName, JobOptions, Submit};
+use mutirao_wire::{BatchName, JobOptions};
 
-use super::job::Job;
-use super::state_machine::Queue;
+use super::BatchReader;
+use crate::queue::job::Job;
 
 /// How many jobs of a batch each user has on this master.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -48,16 +46,16 @@ impl BatchUsers {
     }
 }
 
-impl Queue {
+impl BatchReader<'_> {
     /// A batch's owners, based only on its jobs on this master.
     pub fn local_owners(&self, name: &BatchName) -> Vec<String> {
-        let owners = self.batches.all.get(name).into_iter().flat_map(|batch| batch.users.owners.keys());
+        let owners = self.records.all.get(name).into_iter().flat_map(|batch| batch.users.owners.keys());
         owners.take(MAX_LISTED_USERS).cloned().collect()
     }
 
     /// The owners of a batch in the whole cluster, sorted.
     pub fn owners_of(&self, name: &BatchName) -> Vec<String> {
-        let Some(batch) = self.batches.all.get(name) else { return Vec::new() };
+        let Some(batch) = self.records.all.get(name) else { return Vec::new() };
         let submitting = batch.gaps.open.iter().filter_map(|mark| mark.owner.as_ref());
         let elsewhere = batch.gaps.elsewhere.iter().flat_map(|part| &part.owners);
         let mut all = SortedSet::from_iter(batch.users.owners.keys().chain(submitting).chain(elsewhere));
@@ -74,24 +72,8 @@ impl Queue {
             full_name(self.owners_of(other).first()?, &short).filter(|full| full == other || *other == short)
         };
         let similar =
-            self.batches.all.keys().filter(|other| *other != name && other.as_str().ends_with(short.as_str()));
+            self.records.all.keys().filter(|other| *other != name && other.as_str().ends_with(short.as_str()));
         similar.filter_map(matching_full_name).take(MAX_LISTED_USERS).collect()
-    }
-
-    /// The other user whose job already has this submission's key, unless both jobs are known to do the same work.
-    pub fn conflicting_key_owner(&self, submit: &Submit, options: &JobOptions) -> Option<&str> {
-        let job = self.table.get(*self.keys.get(submit.key.as_deref()?)?)?;
-        let known = job.options()?;
-        // An update looks up the jobs that it keeps by their keys.
-        let is_same_batch = known.batch.is_some() && known.batch == options.batch;
-        // Jobs with inputs cannot be compared, because a file set's name does not identify its contents.
-        let has_inputs = |options: &JobOptions| {
-            options.after.is_some() || options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))
-        };
-        let is_same_work = without_terminal(&job.params()) == without_terminal(&submit.params)
-            && !has_inputs(known)
-            && !has_inputs(options);
-        if known.owner == options.owner || is_same_batch || is_same_work { None } else { job.owner() }
     }
 
     /// Whether one of a job's dependency names now resolves to a different batch, for example one that its owner

@@ -10,11 +10,17 @@ use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobId, ServiceName};
 
+use super::BatchEditor;
 use super::dependencies::{DependencyCondition, gate_key};
-use super::job::{Job, JobState};
 use super::output_digests::OutputVersion;
-use super::signed_time::SignedTime;
-use super::state_machine::Queue;
+use crate::queue::job::{Job, JobState};
+use crate::queue::signed_time::SignedTime;
+
+/// A new value of a job's `AFTER_SEEN`, which the queue must store.
+pub(crate) struct VersionStamp {
+    pub(crate) number: JobNumber,
+    pub(crate) seen: Option<ServiceName>,
+}
 
 impl Job {
     fn seen_digest(&self, part: usize) -> Option<u64> {
@@ -34,56 +40,51 @@ impl Job {
     }
 }
 
-impl Queue {
-    /// Records which version of its dependencies' outputs a starting job will receive.
+impl BatchEditor<'_> {
+    /// Decides which version of its dependencies' outputs a starting job will receive.
     #[inline]
-    pub(super) fn record_input_version(&mut self, number: JobNumber, now: Time) {
-        if self.gates.is_in_use() && self.table.get(number).and_then(Job::batch).is_some() {
-            self.gates.inputs_fetched.remove(&number);
-            let may_resume = self.table.get(number).is_some_and(|job| job.has_checkpoint() && job.version().is_some());
-            if may_resume && self.has_current_outputs(number) == Some(false) {
-                // The job's checkpoint may have been computed from the earlier outputs.
-                return self.mark_version_unknown(number, now);
-            }
-            self.record_current_version(number, now);
+    pub(crate) fn on_start(&mut self, number: JobNumber) -> Option<VersionStamp> {
+        if !self.gates.is_in_use() {
+            return None;
         }
+        let job = self.table.get(number).filter(|job| job.batch().is_some())?;
+        self.gates.inputs_fetched.remove(&number);
+        if job.has_checkpoint() && job.version().is_some() && self.has_current_outputs(number) == Some(false) {
+            // The job's checkpoint may have been computed from the earlier outputs.
+            return self.unknown_stamp(number);
+        }
+        Some(self.current_stamp(number))
     }
 
-    /// Records that a worker has requested a job's inputs. Later changes to its dependencies no longer affect that
-    /// attempt.
-    pub fn on_inputs_requested(&mut self, job: &JobId, now: Time) {
-        let Some(number) = self.number(job) else { return };
-        let Some(seen) = self.table.get(number).and_then(Job::version) else { return };
-        if self.version_for(number).is_some_and(|version| version.id == seen) {
-            self.gates.inputs_fetched.insert(number);
-        } else {
-            self.mark_version_unknown(number, now);
+    /// Checks that a job whose worker requests its inputs gets the version with which it started.
+    pub(crate) fn on_inputs_requested(&mut self, job: &JobId) -> Option<VersionStamp> {
+        let number = self.ids.number_of(job)?;
+        let seen = self.table.get(number)?.version()?;
+        if self.version_for(number).is_none_or(|version| version.id != seen) {
+            return self.unknown_stamp(number);
         }
+        self.gates.inputs_fetched.insert(number);
+        None
     }
 
-    /// Records that it is unknown which version of its dependencies' outputs a running job received.
-    pub(super) fn mark_version_unknown(&mut self, number: JobNumber, now: Time) {
-        if self.table.get(number).and_then(Job::version).is_some() {
-            self.set_after_seen(number, ServiceName::new(format!("{:016x}", digest([self.id(number).as_str()]))), now);
-        }
+    /// Handles a change to a job's dependencies, which affects the job unless it has fetched its inputs.
+    pub(crate) fn on_inputs_changed(&self, number: JobNumber) -> Option<VersionStamp> {
+        if self.gates.inputs_fetched.contains(&number) { None } else { self.unknown_stamp(number) }
     }
 
-    pub(super) fn record_current_version(&mut self, number: JobNumber, now: Time) {
+    /// The stamp for a job that may have received either of two versions. `None` if it has recorded no version.
+    fn unknown_stamp(&self, number: JobNumber) -> Option<VersionStamp> {
+        self.table.get(number)?.version()?;
+        let seen = ServiceName::new(format!("{:016x}", digest([self.ids.id(number).as_str()])));
+        Some(VersionStamp { number, seen })
+    }
+
+    pub(super) fn current_stamp(&mut self, number: JobNumber) -> VersionStamp {
         let seen = self.version_for(number).and_then(|version| {
             let [visible, top_level] = self.visible_digests(number, &version)?;
             ServiceName::new(format!("{:016x}-{visible:x}-{top_level:x}", version.id))
         });
-        self.set_after_seen(number, seen, now);
-    }
-
-    pub(super) fn set_after_seen(&mut self, number: JobNumber, seen: Option<ServiceName>, now: Time) {
-        if self.table.get(number).and_then(Job::after).is_some_and(|after| after.seen != seen) {
-            self.change_options(number, now, |options| {
-                if let Some(after) = &mut options.after {
-                    after.seen = seen;
-                }
-            });
-        }
+        VersionStamp { number, seen }
     }
 
     /// Whether a job ran with its dependencies' current outputs. True if it has no dependencies or has not started;
@@ -107,7 +108,7 @@ impl Queue {
     /// The current version id of the outputs of a job's dependencies, and whether the job ran with that version. `None`
     /// unless the dependencies are done.
     pub fn compare_outputs(&mut self, job: &JobId, now: Time) -> Option<(u64, bool)> {
-        let number = self.number(job)?;
+        let number = self.ids.number_of(job)?;
         let id = self.version_for(number)?.id;
         let job = self.table.get(number)?;
         let (None, Some((started, _))) = (job.version(), job.last_run(SignedTime::at(now))) else {
@@ -115,7 +116,7 @@ impl Queue {
         };
         // A job outside a batch stores no version. The margin covers the rounding of stored times.
         let after = job.after()?;
-        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.dependency_jobs(name)));
+        let members = Vec::from_iter(after.names.iter().flat_map(|name| self.reader().dependency_jobs(name)));
         let are_older = members.iter().all(|(_, member)| member.since.since(started).as_millis() < 20);
         Some((id, are_older && members.len() as u64 >= after.jobs))
     }
@@ -125,7 +126,7 @@ impl Queue {
     fn visible_digests(&mut self, number: JobNumber, version: &OutputVersion) -> Option<[u64; 2]> {
         let take = &self.table.get(number)?.after()?.take;
         let cache_key = version.id ^ digest(take);
-        let last = &mut self.batches.digest_cache;
+        let last = &mut self.records.digest_cache;
         last.take_if(|(cached_key, _)| *cached_key != cache_key);
         Some(last.get_or_insert_with(|| (cache_key, version.visible_digests(take))).1)
     }
@@ -136,6 +137,6 @@ impl Queue {
     }
 
     pub(super) fn finished_version(&mut self, key: &[DependencyCondition]) -> Option<OutputVersion> {
-        self.dependency_progress(key).is_done().then(|| self.version_of(key))
+        self.reader().dependency_progress(key).is_done().then(|| self.version_of(key))
     }
 }

@@ -14,9 +14,9 @@ use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
 use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{Json, ServiceName};
 
+use super::BatchEditor;
 use super::dependencies::DependencyCondition;
-use super::job::{Job, JobState};
-use super::state_machine::Queue;
+use crate::queue::job::{Job, JobState};
 
 /// Longer patterns are treated as matching everything, because compiling them would stall the node.
 const MAX_PATTERN_BYTES: usize = 4096;
@@ -117,7 +117,7 @@ impl OutputDigests {
     }
 }
 
-impl Queue {
+impl BatchEditor<'_> {
     /// The current version of these dependencies' outputs, even if they are not done.
     pub(super) fn version_of(&mut self, key: &[DependencyCondition]) -> OutputVersion {
         let dependencies = Vec::from_iter(key.iter().map(|(name, _)| self.outputs_of(name)));
@@ -128,7 +128,7 @@ impl Queue {
         if let Some(known) = self.gates.digests.get(name) {
             return Arc::clone(known);
         }
-        let mut jobs = self.dependency_jobs(name);
+        let mut jobs = self.reader().dependency_jobs(name);
         sort_by_position(&mut jobs, |(_, job)| job.options()?.position());
         let mut all = OutputDigests::default();
         let texts =
@@ -156,7 +156,7 @@ impl Queue {
                 fields.to_string()
             }
             // The contents of the files are unknown, so identify them by job and attempt.
-            None => format!("{} {}", self.id(number), job.attempt),
+            None => format!("{} {}", self.ids.id(number), job.attempt),
         };
         if let Some(files) = attached["PATHS"].as_object() {
             files.iter().for_each(|(path, content)| all.add_file(path, content.as_u64().unwrap_or_default(), nth));

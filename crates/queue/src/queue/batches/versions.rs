@@ -7,17 +7,17 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, JobStatus};
 
 use super::dependencies::{GateKey, gate_key};
-use super::job::Job;
+use super::outdated::VersionStamp;
 use super::output_digests::OutputVersion;
-use super::state_machine::Queue;
+use super::{BatchEditor, BatchReader};
+use crate::queue::job::Job;
 
 /// How many successful jobs of a batch ran with each version of their dependencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct VersionCounts {
+pub(crate) struct VersionCounts {
     counts: SortedMap<GateKey, SortedMap<u64, u64>>,
     /// The dependency lists for which more than one version occurs.
     mixed: SortedSet<GateKey>,
@@ -25,7 +25,7 @@ pub(super) struct VersionCounts {
 
 impl VersionCounts {
     /// Adds a job (`step` 1) or subtracts it (-1).
-    pub(super) fn count(&mut self, job: &Job, step: i64) {
+    pub(crate) fn count(&mut self, job: &Job, step: i64) {
         let (Some(JobStatus::Ok), Some(version), Some(after)) = (job.status(), job.version(), job.after()) else {
             return;
         };
@@ -55,8 +55,8 @@ pub(super) struct VersionReview {
     replaced: SortedMap<u64, OutputVersion>,
 }
 
-impl Queue {
-    fn versions(&self, name: &BatchName) -> Option<&VersionCounts> {
+impl<'q> BatchReader<'q> {
+    fn versions(&self, name: &BatchName) -> Option<&'q VersionCounts> {
         self.table.subtotals.batches.get(name).map(|row| &row.versions)
     }
 
@@ -70,54 +70,56 @@ impl Queue {
         jobs.filter(|(_, job)| job.version().is_some()).map(|(number, _)| number).collect()
     }
 
-    /// Moves the jobs of a mixed batch to the current version if their inputs are unchanged. Returns whether any job is
-    /// outdated.
-    pub(super) fn review_versions(&mut self, name: &BatchName, now: Time) -> bool {
-        let VersionCounts { counts, mixed } = self.versions(name).cloned().unwrap_or_default();
+    /// The dependencies from whose outputs a batch's results were computed.
+    pub(crate) fn input_names(&self, name: &BatchName) -> impl Iterator<Item = BatchName> {
+        let keys = self.versions(name).into_iter().flat_map(|versions| versions.counts.keys());
+        keys.flat_map(|key| key.iter()).map(|(name, _)| name.clone())
+    }
+}
+
+impl BatchEditor<'_> {
+    /// Returns whether any job of a batch is outdated and, if the batch is mixed, the stamps that move the jobs with
+    /// unchanged inputs to the current version.
+    pub(crate) fn review_versions(&mut self, name: &BatchName) -> (bool, Vec<VersionStamp>) {
+        let VersionCounts { counts, mixed } = self.reader().versions(name).cloned().unwrap_or_default();
         let mut cache_key = Vec::new();
         for (key, versions) in &counts {
             let Some(current) = self.finished_version(key) else { continue };
             let earlier = versions.iter().filter(|(id, _)| **id != current.id);
             cache_key.extend(earlier.map(|(id, jobs)| (current.id, *id, *jobs, versions.len() > 1)));
         }
-        let Some(batch) = self.batches.all.get_mut(name) else { return false };
+        let Some(batch) = self.records.all.get_mut(name) else { return (false, Vec::new()) };
         batch.review.replaced.retain(|id, _| counts.values().any(|versions| versions.contains_key(id)));
         if batch.review.cache_key == cache_key {
-            return batch.review.is_outdated;
+            return (batch.review.is_outdated, Vec::new());
         }
         batch.review.cache_key = cache_key;
         let mut is_outdated = false;
-        for number in self.versioned_jobs(name) {
+        let mut stamps = Vec::new();
+        for number in self.reader().versioned_jobs(name) {
             let is_mixed =
                 self.table.get(number).and_then(Job::after).is_some_and(|after| mixed.contains(&gate_key(after)));
             match self.has_current_outputs(number) {
-                Some(true) if is_mixed => self.record_current_version(number, now),
+                Some(true) if is_mixed => stamps.push(self.current_stamp(number)),
                 Some(false) => is_outdated = true,
                 _ => {}
             }
         }
-        self.batches.all.entry(name.clone()).and_modify(|batch| batch.review.is_outdated = is_outdated);
+        self.records.all.entry(name.clone()).and_modify(|batch| batch.review.is_outdated = is_outdated);
         self.gates.mark_changed(name);
-        is_outdated
+        (is_outdated, stamps)
     }
 
-    /// Whether this batch or any batch upstream of it has outdated jobs.
-    pub(super) fn is_pipeline_outdated(&mut self, name: &BatchName, now: Time) -> bool {
-        let mut visited = SortedSet::from([name.clone()]);
-        let mut next = vec![name.clone()];
-        while let Some(name) = next.pop() {
-            if self.review_versions(&name, now) {
-                return true;
-            }
-            let keys = self.versions(&name).into_iter().flat_map(|versions| versions.counts.keys());
-            let names = keys.flat_map(|key| key.iter()).map(|(name, _)| name.clone());
-            next.extend(names.filter(|name| visited.insert(name.clone())));
-        }
-        false
+    /// The stamps that clear the input version of a mixed batch's outdated jobs, so that the batch no longer mixes
+    /// versions and the next update reruns them.
+    pub(crate) fn unmix(&mut self, name: &BatchName) -> Vec<VersionStamp> {
+        let jobs = if self.reader().is_mixed(name) { self.reader().versioned_jobs(name) } else { Vec::new() };
+        let outdated = jobs.into_iter().filter(|number| self.has_current_outputs(*number) != Some(true));
+        outdated.map(|number| VersionStamp { number, seen: None }).collect()
     }
 
     /// Saves a batch's current output version in its dependent batches, because an update of it is starting.
-    pub(super) fn snapshot_version(&mut self, updated: &BatchName) {
+    pub(crate) fn snapshot_version(&mut self, updated: &BatchName) {
         let mut dependents = Vec::new();
         for (name, row) in &self.table.subtotals.batches {
             let counts = row.versions.counts.iter().filter(|(key, _)| key.iter().any(|(name, _)| name == updated));
@@ -126,7 +128,7 @@ impl Queue {
         for (name, key, versions) in dependents {
             let version = self.version_of(&key);
             if versions.contains_key(&version.id) {
-                self.batches.all.entry(name).and_modify(|batch| _ = batch.review.replaced.insert(version.id, version));
+                self.records.all.entry(name).and_modify(|batch| _ = batch.review.replaced.insert(version.id, version));
             }
         }
     }
@@ -135,7 +137,7 @@ impl Queue {
     pub(super) fn changed_file(&mut self, number: JobNumber) -> Option<String> {
         let current = self.version_for(number)?;
         let job = self.table.get(number)?;
-        let earlier = self.batches.all.get(job.batch()?)?.review.replaced.get(&job.version()?)?;
+        let earlier = self.records.all.get(job.batch()?)?.review.replaced.get(&job.version()?)?;
         current.changed_file(earlier, &job.after()?.take)
     }
 }
