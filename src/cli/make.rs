@@ -14,9 +14,10 @@ use std::{env, io};
 use clap::Args;
 use mutirao_client::engine::terminal::exported;
 use mutirao_client::user_files::{OldVersionPolicy, UserFiles, canonical_parent};
+use mutirao_conventions::variables::{is_inherited, is_listed};
 use mutirao_os::{CommitMode, FileStamp, replace_private};
 use mutirao_wire::shell;
-use mutirao_wire::terminal::{checksum, is_inherited, is_listed};
+use mutirao_wire::terminal::checksum;
 
 /// The hook, which is injected through `GPATH` because make expands that variable once, after reading all makefiles,
 /// and sub-makes inherit it. Jobs do not inherit `MUTIRAO_*` variables, so a make inside a job is not hooked.

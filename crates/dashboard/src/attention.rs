@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_sorted::SliceOrder;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES};
-use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryUrgency};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime};
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::text::{bytes_text, counted};
@@ -58,7 +59,7 @@ pub(super) fn add(state: &mut ClusterState, surveys: &[(String, &SurveyFindings)
         // Skip members of circles, because in a circle some lab is always offline.
         let missed = neighbours.filter(|view| !view.is_connected && view.circle.is_none());
         own.extend(missed.map(|view| (AlertKind::Worker, format!("~{}", view.name), absent_neighbour(view))));
-        for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= ExpiryUrgency::Soon) {
+        for lifetime in findings.credentials.iter().filter(|it| urgency(it, state.now) >= ExpiryUrgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((AlertKind::Credential, subject, expiry(lifetime, state.now)));
         }
@@ -145,7 +146,7 @@ fn expiry(lifetime: &CredentialLifetime, now: u64) -> OperatorAlert {
     };
     let text = format!("The {what} of {} {when}", quote(&lifetime.holder, 100));
     OperatorAlert {
-        urgent: lifetime.urgency(now) >= ExpiryUrgency::Imminent,
+        urgent: urgency(lifetime, now) >= ExpiryUrgency::Imminent,
         ..alert(text, remedy, command.into(), String::new())
     }
 }

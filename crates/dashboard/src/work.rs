@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use mutirao_conventions::batch_names::{full_name, short_name};
 use mutirao_sorted::{SliceOrder, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
-use mutirao_wire::batch_names::{full_name, short_name};
 use mutirao_wire::message_text::for_display;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, MAX_NAME_BYTES, Share, quote};

@@ -7,6 +7,7 @@
 mod body;
 mod copier;
 mod head;
+pub mod health;
 mod reader;
 mod response;
 #[cfg(test)]
@@ -26,7 +27,7 @@ pub const MAX_HEAD_BYTES: usize = 16 * 1024;
 pub const MAX_FIELDS: usize = 100;
 
 /// The maximum size of a body that [`Reader`] collects. A body becomes a message, so it has the same limit as a line.
-pub const MAX_BODY_BYTES: usize = mutirao_wire::MAX_LINE_BYTES;
+pub const MAX_BODY_BYTES: usize = mutirao_primitives::limits::MAX_LINE_BYTES;
 
 /// Why a request cannot be read. The connection must be closed, because the start of the next request is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

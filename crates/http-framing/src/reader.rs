@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_wire::HEAD_DEADLINE;
-use mutirao_wire::shared::MAX_VALUE_BYTES;
-use mutirao_wire::time::Time;
+use mutirao_primitives::limits::{HEAD_DEADLINE, MAX_VALUE_BYTES};
+use mutirao_primitives::time::Time;
 
 use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation, field_space};
 

@@ -1,6 +1,6 @@
 //! Tests request parsing against RFC 9110 and 9112. The tests for responses are in `tests/it/http/semantics.rs`.
 
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 
 /// Time since the machine started, including suspension if the system counts it. Other processes of this machine read
 /// the same clock.
@@ -28,7 +28,7 @@ pub fn now() -> Time {
     use std::time::Instant;
 
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Time::from_micros(1 + mutirao_wire::time::micros(START.elapsed()))
+    Time::from_micros(1 + mutirao_primitives::time::micros(START.elapsed()))
 }
 
 /// The wall-clock time since 1970, which may jump. Zero if the clock is set to an earlier date.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use mutirao_wire::terminal::MountKind;
+use mutirao_primitives::fingerprint::MountKind;
 
 /// The directory for this user's state: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows. It need not exist.
@@ -11,6 +11,13 @@ use mutirao_wire::terminal::MountKind;
 /// The error is the name of the environment variable that is missing.
 pub fn state_directory() -> Result<PathBuf, &'static str> {
     base_from(env::consts::OS, |name| env::var_os(name).map(PathBuf::from))
+}
+
+/// The message for a node that cannot start because [`state_directory`] lacks the variable `missing`.
+pub fn no_state_directory(missing: &str) -> String {
+    format!(
+        "no place for state: {missing} is not set; choose a directory with --data-dir, or store nothing with --ephemeral"
+    )
 }
 
 fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Result<PathBuf, &'static str> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use mutirao_wire::terminal::{DirectoryId, checksum, short_checksum};
+use mutirao_primitives::fingerprint::{DirectoryId, checksum, short_checksum};
 
 use crate::directories::mount_kind;
 use crate::{FileStamp, nanoseconds_of};

@@ -1,7 +1,7 @@
 //! Operating system services for both clients and nodes: clocks, the state directory, file stamps, atomic file
 //! replacement, permissions, inherited signals, and the program's name.
 //!
-//! This crate depends on `wire`. Code that only an event loop needs is in `runtime`, and process trees are in
+//! This crate depends on `primitives`. Code that only an event loop needs is in `runtime`, and process trees are in
 //! `process`.
 
 mod clocks;
@@ -19,7 +19,7 @@ mod versions;
 pub use clocks::{now, wall_clock};
 pub use directories::{
     create_dir, create_scratch_dir, disk_space, is_on_cluster_filesystem, is_on_network, local_directory, needs_ticket,
-    state_directory, sync_dir,
+    no_state_directory, state_directory, sync_dir,
 };
 pub use permissions::{copy_extended_attributes, is_write_protected, user_id};
 pub use program::{InvokedName, PROGRAM};

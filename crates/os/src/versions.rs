@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use mutirao_wire::batch::digest;
+use mutirao_primitives::fingerprint::digest;
 
 use crate::{FileStamp, is_on_network};
 

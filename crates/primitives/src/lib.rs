@@ -1,16 +1,19 @@
 //! Building blocks below the protocol messages: time and durations, text decoding, shell text analysis, line framing,
-//! and the protocol limits.
+//! digests, and the protocol limits.
 //!
 //! Code belongs here if it does not depend on any message type. This crate uses no sockets, clocks, threads or
-//! randomness. Other crates reach it through `wire`.
+//! randomness. Crates that handle messages reach it through `wire`; the others depend on it directly.
 
+pub mod fingerprint;
 mod json_hints;
 mod json_stream;
 pub mod limits;
 pub mod line;
 pub mod shell;
+mod stream;
 pub mod text;
 pub mod time;
 
 pub use json_hints::json_mistake;
 pub use json_stream::JsonStream;
+pub use stream::Stream;

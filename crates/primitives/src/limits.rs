@@ -6,6 +6,9 @@ use std::time::Duration;
 /// to 65,536 bytes.
 pub const MAX_LINE_BYTES: usize = 64 * 1024;
 
+/// Maximum size of a shared value, in bytes.
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
+
 /// Maximum length of `ID`, `SERVER_ID` and `SERVER_UUID`, in bytes. This fits a UUID (36 bytes) and longer names.
 pub const MAX_ID_BYTES: usize = 128;
 

@@ -87,6 +87,28 @@ pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Whether a character could control a terminal or change how text is displayed. These are control characters and
+/// invisible characters, such as zero-width characters and bidirectional marks.
+pub fn is_unsafe_char(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+/// The first `most` characters of an untrusted text, without characters that could control a terminal. The result is
+/// one displayable line.
+pub fn quote(text: &str, most: usize) -> String {
+    text.chars().filter(|c| !is_unsafe_char(*c)).take(most).collect()
+}
+
+/// Like [`quote`], but elides the middle instead of the end, because an error message ends with its cause.
+pub fn abridge(text: &str, most: usize) -> String {
+    let mut chars: Vec<char> = text.chars().filter(|c| !is_unsafe_char(*c)).collect();
+    if chars.len() > most {
+        chars.splice(most.saturating_sub(1) / 2..chars.len() - most / 2, ['…']);
+    }
+    chars.into_iter().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

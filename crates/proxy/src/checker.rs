@@ -9,12 +9,12 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use mutirao_client::connection::resolve;
+use mutirao_http_framing::health::{DEFAULT_HEALTH_PATH, is_healthy};
 use mutirao_sorted::SliceOrder;
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::Address;
 use serde_json::Value;
 
-use super::config::DEFAULT_HEALTH_PATH;
 use super::health::HealthInput;
 use super::{Backend, HealthChecks};
 
@@ -112,12 +112,6 @@ fn select_address(
     Ok(None)
 }
 
-/// Whether `status` counts as healthy for a check of `path`. A 4xx status is accepted only for the default path, which
-/// servers need not implement.
-pub fn is_healthy(status: u16, path: &str) -> bool {
-    (200..400).contains(&status) || ((400..500).contains(&status) && path == DEFAULT_HEALTH_PATH)
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
@@ -127,12 +121,6 @@ mod tests {
 
     use super::super::health::BackendHealth;
     use super::*;
-
-    #[test]
-    fn a_backend_that_switches_protocols_unasked_is_not_healthy() {
-        let healthy = [101, 200, 302, 404, 500].map(|status| is_healthy(status, DEFAULT_HEALTH_PATH));
-        assert_eq!(healthy, [false, true, true, true, false]);
-    }
 
     #[test]
     fn a_backend_moves_to_the_address_that_accepts_connections() {

@@ -4,13 +4,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use mutirao_auth::Secret;
+use mutirao_http_framing::health::DEFAULT_HEALTH_PATH;
 use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
 use super::{Algorithm, ForwardingConfig};
-
-/// The default health check path. Backends are not required to implement it.
-pub(super) const DEFAULT_HEALTH_PATH: &str = "/health";
 
 /// The proxy's reloadable configuration.
 #[derive(Clone, Default)]

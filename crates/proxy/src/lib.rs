@@ -3,7 +3,7 @@
 mod admin;
 mod backend;
 mod balance;
-pub mod checker;
+mod checker;
 mod config;
 mod connection_pressure;
 pub mod discovery;

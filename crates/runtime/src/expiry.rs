@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SliceOrder;
-use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
+use mutirao_wire::expiry::CredentialLifetime;
 
 use crate::metrics::page::MetricValue::Gauge;
 use crate::metrics::page::MetricsPage;
@@ -22,7 +23,7 @@ pub fn metrics(lifetimes: &[CredentialLifetime]) -> String {
     };
     add("credential_expiry_timestamp_seconds", "When a token or certificate expires.", &|it| it.expires);
     add("credential_expires_soon", "1 if it should be renewed now.", &|it| {
-        (it.urgency(now) >= ExpiryUrgency::Soon).into()
+        (urgency(it, now) >= ExpiryUrgency::Soon).into()
     });
     page.into_text()
 }
@@ -32,7 +33,7 @@ pub fn metrics(lifetimes: &[CredentialLifetime]) -> String {
 pub fn most_urgent_of_each(mut all: Vec<CredentialLifetime>) -> Vec<CredentialLifetime> {
     let now = wall_clock().as_secs();
     let mut seen = HashSet::new();
-    all.order_by_key(|it| (Reverse(it.urgency(now)), it.expires));
+    all.order_by_key(|it| (Reverse(urgency(it, now)), it.expires));
     all.retain(|it| seen.insert((it.holder.clone(), it.kind)));
     all
 }

@@ -200,7 +200,9 @@ impl ActiveRun {
     pub(super) fn deadline(&self) -> Instant {
         let time = self.setup_time();
         let took = time.finished + time.current_since.map_or(Duration::ZERO, |started_at| started_at.elapsed());
-        self.deadline + self.raised().extra_time + took.min(mutirao_wire::setup::time_limit(self.run.timeout))
+        self.deadline
+            + self.raised().extra_time
+            + took.min(mutirao_conventions::time_limits::max_setup_time(self.run.timeout))
     }
 
     fn raised(&self) -> MutexGuard<'_, RaisedLimits> {

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, thread};
 
-use mutirao_wire::terminal::is_listed;
+use mutirao_conventions::variables::is_listed;
 
 use crate::resources::DEVICES;
 

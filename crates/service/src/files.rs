@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mutirao_conventions::time_limits::max_stop_time;
 use mutirao_wire::Json;
-use mutirao_wire::checkpoint::{UnsavedOutput, max_stop_time};
+use mutirao_wire::checkpoint::UnsavedOutput;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::terminal::InheritedVariables;

@@ -111,7 +111,8 @@ pub fn read_tail(file: &mut File) -> io::Result<String> {
 /// Joins the last three non-empty lines of `text` into one line.
 pub fn last_lines(text: &str) -> String {
     let lines = Vec::from_iter(text.lines().map(str::trim).filter(|line| !line.is_empty()));
-    Vec::from_iter(lines[lines.len().saturating_sub(3)..].iter().map(|line| mutirao_wire::quote(line, 400))).join(" / ")
+    Vec::from_iter(lines[lines.len().saturating_sub(3)..].iter().map(|line| mutirao_primitives::text::quote(line, 400)))
+        .join(" / ")
 }
 
 /// Extracts `ID` or `ID;CLUSTER` from the output of `sbatch`. A site's wrapper script may add banners or ignore

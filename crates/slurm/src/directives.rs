@@ -1,7 +1,7 @@
 //! Translates the `#SBATCH` directives of a submitted script into an equivalent `node` command. The command is only
 //! suggested to the user, never run.
 
-use mutirao_wire::shell::shell_word;
+use mutirao_primitives::shell::shell_word;
 
 use crate::options::{SbatchOptions, parse_size};
 

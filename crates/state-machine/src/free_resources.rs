@@ -1,9 +1,9 @@
 //! The free resources of one worker. The master, a lender and the worker itself all use this to decide whether a job or
 //! an app instance fits.
 
+use mutirao_conventions::software::is_later_glibc;
 use mutirao_wire::Needs;
 use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
-use mutirao_wire::software::is_later_glibc;
 
 /// The free slots, memory and named resources of a worker.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 //! stored records, and small collections.
 //!
 //! Code belongs here if state machines in at least two crates need it. Like those crates, this one depends only on
-//! `wire`, and uses no sockets, clocks, threads or randomness.
+//! `wire` and `conventions`, and uses no sockets, clocks, threads or randomness.
 
 pub mod attempts;
 pub mod balances;
@@ -20,6 +20,7 @@ pub mod requests;
 pub mod ring_map;
 pub mod ring_set;
 pub mod rng;
+pub mod time_requirement;
 pub mod unacked_output;
 pub mod worker_timing;
 

@@ -56,9 +56,7 @@ pub enum StateError {
         error: io::Error,
     },
     /// There is no home directory from which to derive the default directory.
-    #[error(
-        "no place for state: {missing} is not set; choose a directory with --data-dir, or store nothing with --ephemeral"
-    )]
+    #[error("{}", mutirao_os::no_state_directory(.missing))]
     NoHome {
         /// The environment variable that is missing.
         missing: &'static str,

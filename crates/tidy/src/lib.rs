@@ -133,7 +133,7 @@ fn the_source_files_are_found() {
 }
 
 fn no_impure_names(source: &SourceFile) -> Vec<String> {
-    if !source.is_state_machine() && !source.is_under("wire") && !source.is_under("primitives") {
+    if !source.is_state_machine() && !["conventions", "wire", "primitives"].iter().any(|name| source.is_under(name)) {
         return Vec::new();
     }
     let words =
@@ -374,6 +374,7 @@ fn transitive_dependencies(name: &str) -> BTreeSet<String> {
 fn the_client_depends_on_no_node_crate() {
     let allowed = [
         "auth",
+        "conventions",
         "dependency-features",
         "files",
         "http-framing",
@@ -391,8 +392,15 @@ fn the_client_depends_on_no_node_crate() {
 
 #[test]
 fn the_process_crate_depends_on_no_node_crate() {
-    let expected = ["dependency-features", "os", "primitives", "process", "sorted", "wire"];
+    let expected = ["dependency-features", "os", "primitives", "process", "sorted"];
     assert_eq!(Vec::from_iter(transitive_dependencies("process")), expected);
+}
+
+#[test]
+fn crates_that_handle_no_messages_do_not_depend_on_wire() {
+    for name in ["http-framing", "os", "process", "slurm"] {
+        assert!(!transitive_dependencies(name).contains("wire"), "{name}");
+    }
 }
 
 #[test]

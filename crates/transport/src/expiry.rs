@@ -1,6 +1,7 @@
 //! Logs warnings about tokens and certificates that will expire soon.
 
-use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
+use mutirao_conventions::expiry::{ExpiryUrgency, remedy, urgency};
+use mutirao_wire::expiry::CredentialLifetime;
 
 /// The log target for credential renewal. Commands that have no log show only this target.
 pub const LOG: &str = "mutirao::expiry";
@@ -16,11 +17,11 @@ pub struct ExpiryWarnings(Vec<(u64, ExpiryUrgency)>);
 impl ExpiryWarnings {
     /// Logs one warning per urgency level, so at most three per credential.
     pub fn warn_if_due(&mut self, lifetime: &CredentialLifetime, now: u64) {
-        let warning = (lifetime.expires, lifetime.urgency(now));
-        if lifetime.urgency(now) >= ExpiryUrgency::Soon && !self.0.contains(&warning) {
+        let warning = (lifetime.expires, urgency(lifetime, now));
+        if urgency(lifetime, now) >= ExpiryUrgency::Soon && !self.0.contains(&warning) {
             self.0.insert(0, warning);
             self.0.truncate(MAX_REMEMBERED);
-            log::warn!(target: LOG, "{}; {}", lifetime.describe(now), lifetime.remedy());
+            log::warn!(target: LOG, "{}; {}", lifetime.describe(now), remedy(lifetime));
         }
     }
 }

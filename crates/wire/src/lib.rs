@@ -3,6 +3,10 @@
 //! [`Message`] documents the protocol: each line that a node reads or writes is one of its variants. `protocol.md`
 //! describes the same protocol for people who write clients or type lines into netcat.
 //!
+//! Code belongs here if it says how a value is written, which values are valid, or what a message requires of its
+//! sender and of the receiver's release. Code that decides what to do with a value belongs to the crate that acts on
+//! it, or to `conventions` if clients and nodes must agree. Code that needs no message type belongs to `primitives`.
+//!
 //! Each connection has a [`Session`], which converts between bytes and messages. It does no I/O: it maps `(bytes, now)`
 //! to messages and a deadline. It keeps answers in request order, and signals when to stop reading because too many are
 //! pending. Its [`Edge`] splits the bytes into lines, detects other protocols from their first bytes, and writes
@@ -81,7 +85,7 @@ pub use jobs::{
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;
-pub use mutirao_primitives::{JsonStream, json_mistake, shell, text, time};
+pub use mutirao_primitives::{JsonStream, Stream, json_mistake, shell, text, time};
 pub use names::*;
 pub use workers::control::*;
 pub use workers::farm::*;

@@ -10,15 +10,15 @@
 
 use std::time::Duration;
 
+use mutirao_conventions::time_limits::{max_stop_time, time_for_jobs};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::{LogLevel, Outcome, Output, RunId};
 use mutirao_wire::JobOrder;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::checkpoint::max_stop_time;
 use mutirao_wire::files::FileInstructions;
 use mutirao_wire::time::{Time, human_duration};
-use mutirao_wire::time_left::{TimeLeft, time_for_jobs};
+use mutirao_wire::time_left::TimeLeft;
 
 use super::WorkerNotice;
 use super::adjustment::SHORT_GRACE;

@@ -3,11 +3,12 @@
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
+use mutirao_conventions::expiry::{ExpiryUrgency, remedy, urgency};
 use mutirao_dashboard::LabPresence;
 use mutirao_os::PROGRAM;
 use mutirao_process::sandbox::{NAMESPACES_HINT, SandboxSupport};
 use mutirao_wire::doctor::{DISK_FULL_BYTES, DISK_LOW_BYTES, DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
-use mutirao_wire::expiry::{CredentialLifetime, ExpiryUrgency};
+use mutirao_wire::expiry::CredentialLifetime;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::non_voters::{NonVoter, NonVoterCause};
@@ -293,10 +294,10 @@ pub(super) fn failing_worker(reason: String) -> DoctorFinding {
 /// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is
 /// in Unix seconds.
 pub(super) fn expiry(lifetimes: &[CredentialLifetime], now: u64) -> Vec<DoctorFinding> {
-    let judge = |it: &CredentialLifetime| match it.urgency(now) {
+    let judge = |it: &CredentialLifetime| match urgency(it, now) {
         ExpiryUrgency::Distant => None,
-        ExpiryUrgency::Soon | ExpiryUrgency::Imminent => Some(warning(it.describe(now), it.remedy())),
-        ExpiryUrgency::Expired => Some(problem(it.describe(now), it.remedy())),
+        ExpiryUrgency::Soon | ExpiryUrgency::Imminent => Some(warning(it.describe(now), remedy(it))),
+        ExpiryUrgency::Expired => Some(problem(it.describe(now), remedy(it))),
     };
     let urgent: Vec<_> = lifetimes.iter().filter_map(judge).collect();
     match lifetimes.first() {

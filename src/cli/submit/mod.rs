@@ -28,11 +28,12 @@ use mutirao_client::engine::{BatchPlan, JobDraft, long_output_set, new_key, sing
 use mutirao_client::files::edits::{EditCandidate, EditTracker};
 use mutirao_client::files::saved::SavedOutputs;
 use mutirao_client::waiting::{JobWaiter, check_no_worker};
+use mutirao_conventions::software;
 use mutirao_os::PROGRAM;
 use mutirao_wire::batch::digest;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{quoted_line, shell_word};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch, software};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
 use crate::cli::batch::collect::print_report;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_wire::batch_names::{full_name, full_name_required, named_owner};
+use mutirao_conventions::batch_names::{full_name, full_name_required, named_owner};
 use mutirao_wire::text::printable;
 use mutirao_wire::{AuthAnswer, BatchName, BatchView, Body, ErrorCode, RecordsAnswer, RecordsQuery, literal};
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use mutirao_conventions::software;
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
@@ -11,7 +12,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{MAX_WORKER_RESOURCES, WorkerResources};
 use mutirao_wire::time::Time;
 use mutirao_wire::time_left::TimeLeft;
-use mutirao_wire::{MAX_JOB_TIME, MAX_SLOTS, Needs, ServerId, WorkerState, quote, software};
+use mutirao_wire::{MAX_JOB_TIME, MAX_SLOTS, Needs, ServerId, WorkerState, quote};
 use serde::{Deserialize, Serialize};
 
 use super::dispatch::requirements_of;

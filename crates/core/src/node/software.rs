@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use mutirao_conventions::software::{is_needed, needs_python, runs_default_python};
 use mutirao_farm::farm::Farm;
 use mutirao_loans::slots::{OfferedPython, SlotLoans};
 use mutirao_queue::queue::{JobClassId, Queue};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::setup::needs_python;
-use mutirao_wire::software::{SoftwareAdvice, is_needed, runs_default_python};
+use mutirao_wire::software::SoftwareAdvice;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, conda, is_shell, quote};
 

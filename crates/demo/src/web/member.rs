@@ -8,8 +8,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
+use mutirao_http_framing::health::is_healthy;
 use mutirao_process::tree::{self, ProcessTree, TreeOptions};
-use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
 use mutirao_transport::blocking::{BlockingStream, http, is_timeout};
 use mutirao_wire::text::one_line;

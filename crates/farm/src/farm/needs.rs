@@ -8,15 +8,16 @@
 
 use std::sync::Arc;
 
+use mutirao_conventions::software::needs_python;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::attempts::{AttemptLoss, MemoryEstimates, WorkerFilter};
 use mutirao_state_machine::free_resources::FreeResources;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{AttemptNeeds, WorkerResources};
 use mutirao_wire::schedule::AttemptLimits;
-use mutirao_wire::setup::{PYTHON_PREFIX, PYTHONS_FOUND, describes_python, needs_python};
-use mutirao_wire::time_left::TimeRequirement;
+use mutirao_wire::setup::{PYTHON_PREFIX, PYTHONS_FOUND, describes_python};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
 use super::state_machine::Farm;

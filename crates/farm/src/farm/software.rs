@@ -1,9 +1,9 @@
 //! Checks the software installed on workers against job requirements.
 
+use mutirao_conventions::software::{default_python, mismatch};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::Needs;
-use mutirao_wire::software::{default_python, mismatch};
 
 use super::state_machine::Farm;
 use super::worker::FarmWorker;

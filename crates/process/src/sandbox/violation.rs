@@ -27,7 +27,7 @@ impl fmt::Display for SandboxViolation {
         match self {
             // The command chooses its paths, so they may contain control characters.
             SandboxViolation::File(path) => {
-                write!(out, "denied access to {}", mutirao_wire::abridge(path, 200).escape_debug())
+                write!(out, "denied access to {}", mutirao_primitives::text::abridge(path, 200).escape_debug())
             }
             SandboxViolation::Syscall(name) => write!(out, "refused the system call {name}"),
             SandboxViolation::Network(destination) => write!(out, "denied a connection to {destination}"),

@@ -3,7 +3,7 @@
 //! The lease and a stop request each have their own schedule, and the earlier times apply. A lease can still be
 //! extended during a stop, so the grace period may be longer than the lease.
 
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 
 use super::KillSchedule;
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 
 use super::members::TreeMembers;
 

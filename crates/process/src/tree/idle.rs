@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 
 /// A search can miss a process, so even an idle tree is sampled this often.
 const MAX_SKIP_TIME: Duration = Duration::from_secs(2);

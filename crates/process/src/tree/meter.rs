@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use mutirao_os::now;
-use mutirao_wire::time::Time;
-use mutirao_wire::usage::ResourceUsage;
+use mutirao_primitives::time::Time;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
+use super::TreeUsage;
 use super::idle::IdleDetector;
 use super::members::{TreeMembers, TreeSample};
 use super::oom::OomWatch;
@@ -51,7 +51,7 @@ const MIN_SAMPLED_TIME: Duration = Duration::from_millis(750);
 pub(super) struct UsageMeter {
     /// The usage of the watchdog's earlier trees. `None` if the watchdog is a thread, whose process has other children
     /// too.
-    baseline: Option<ResourceUsage>,
+    baseline: Option<TreeUsage>,
     limit: Option<u64>,
     started_at: Time,
     /// The highest sampled memory use, in bytes.
@@ -149,17 +149,17 @@ impl UsageMeter {
     }
 
     /// The tree's resource usage, once all its processes are reaped.
-    pub(super) fn usage(&self) -> Option<ResourceUsage> {
+    pub(super) fn usage(&self) -> Option<TreeUsage> {
         let before = self.baseline?;
         let after = rusage(UsageWho::RUSAGE_CHILDREN)?;
         let prefers_sample = after.peak_memory <= NEGLIGIBLE_PEAK && self.peak > 0;
         let peak_memory = if prefers_sample { self.peak } else { after.peak_memory.max(self.peak) };
-        Some(ResourceUsage { cpu: after.cpu.saturating_sub(before.cpu), peak_memory })
+        Some(TreeUsage { cpu: after.cpu.saturating_sub(before.cpu), peak_memory })
     }
 }
 
 /// Whether a watchdog whose tree has used this much can measure another tree.
-pub(super) fn leaves_watchdog_usable(usage: ResourceUsage) -> bool {
+pub(super) fn leaves_watchdog_usable(usage: TreeUsage) -> bool {
     usage.peak_memory <= NEGLIGIBLE_PEAK
 }
 
@@ -185,12 +185,12 @@ fn own_cpu() -> Duration {
 }
 
 /// The resource usage of this process, or of all children that it has reaped.
-fn rusage(who: UsageWho) -> Option<ResourceUsage> {
+fn rusage(who: UsageWho) -> Option<TreeUsage> {
     let counted = getrusage(who).ok()?;
     let micros = u64::try_from((counted.user_time() + counted.system_time()).num_microseconds()).ok()?;
     let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
     let peak_memory = u64::try_from(counted.max_rss()).ok()?.saturating_mul(unit);
-    Some(ResourceUsage { cpu: Duration::from_micros(micros), peak_memory })
+    Some(TreeUsage { cpu: Duration::from_micros(micros), peak_memory })
 }
 
 #[cfg(test)]

@@ -64,8 +64,7 @@ use std::time::Duration;
 pub use children::adopt_orphans;
 #[cfg(unix)]
 pub use children::raise_descriptor_limit;
-use mutirao_wire::time::Time;
-use mutirao_wire::usage::ResourceUsage;
+use mutirao_primitives::time::Time;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub use unix::{ProcessTree, TreeWaiter};
@@ -150,6 +149,15 @@ pub struct KillSchedule {
     pub kill_at: Time,
 }
 
+/// The resources that the processes of a tree have used together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct TreeUsage {
+    /// User plus system CPU time, on all cores.
+    pub cpu: Duration,
+    /// The peak memory, in bytes.
+    pub peak_memory: u64,
+}
+
 /// The exit status, resource usage and sandbox violations of a finished process tree.
 #[derive(Clone, Debug, Default)]
 pub struct TreeExit {
@@ -162,7 +170,7 @@ pub struct TreeExit {
     /// The pids and names of some of the processes that had to be stopped after the first process exited on its own.
     pub left_behind: Vec<String>,
     /// The resource usage of a measured tree. `None` if its watchdog was a thread.
-    pub usage: Option<ResourceUsage>,
+    pub usage: Option<TreeUsage>,
     /// The tree's memory use in bytes, if it was killed for exceeding its limit.
     pub excess_memory: Option<u64>,
     /// If the OOM killer may have hit a measured tree, this is an upper bound on its largest process, in bytes.

@@ -12,8 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::sync::Arc;
 
-use mutirao_wire::time::Time;
-use mutirao_wire::usage::ResourceUsage;
+use mutirao_primitives::time::Time;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -22,7 +21,7 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{TreeOptions, children};
+use super::{TreeOptions, TreeUsage, children};
 use crate::sandbox::SandboxSpec;
 
 /// The placeholder that `Command` stores for an argument that contains a null byte.
@@ -117,7 +116,7 @@ pub(super) enum WatchdogReport {
         killed: bool,
         left_behind: Vec<String>,
         survivors: Vec<String>,
-        usage: Option<ResourceUsage>,
+        usage: Option<TreeUsage>,
         excess: Option<u64>,
         oom_suspect: Option<u64>,
         busy_threads: u32,

@@ -14,8 +14,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mutirao_os::now;
-use mutirao_wire::Stream;
-use mutirao_wire::time::Time;
+use mutirao_primitives::Stream;
+use mutirao_primitives::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::SendFlags;
 use rustix::process::{Pid, Signal};

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use mutirao_os::now;
-use mutirao_wire::time::Time;
+use mutirao_primitives::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait, waitpid};

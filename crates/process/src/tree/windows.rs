@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use mutirao_os::now;
-use mutirao_wire::Stream;
-use mutirao_wire::time::Time;
+use mutirao_primitives::Stream;
+use mutirao_primitives::time::Time;
 use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 

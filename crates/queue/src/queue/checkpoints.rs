@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use mutirao_conventions::time_limits::max_stop_time;
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::checkpoint::max_stop_time;
 use mutirao_wire::command::CommandSummary;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobOptions, JobTask, MAX_JSON_BYTES, ServiceName, Submit};

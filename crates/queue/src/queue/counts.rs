@@ -4,7 +4,7 @@
 //! node. All further services share one row.
 
 use mutirao_state_machine::attempts::PlacementScope;
-use mutirao_wire::time_left::TimeRequirement;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::job_classes::JobClassId;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::command::without_terminal;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
 
 use super::SubmitResult;

@@ -483,7 +483,7 @@ impl Job {
     fn time_for_setup(&self) -> Duration {
         let needs = |name| self.options().is_some_and(|options| options.needs.has_name(name));
         let has_setup = needs(mutirao_wire::setup::NEED) || needs(mutirao_wire::conda::NEED);
-        if has_setup { mutirao_wire::setup::time_limit(self.timeout()) } else { Duration::ZERO }
+        if has_setup { mutirao_conventions::time_limits::max_setup_time(self.timeout()) } else { Duration::ZERO }
     }
 
     /// The retry delay after attempt `nth` failed. It doubles with each attempt of a round.

@@ -5,7 +5,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
-use mutirao_wire::time_left::TimeRequirement;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
 use super::placement_stats::PlacementStats;

@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::command::CommandSummary;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::{Time, micros};
-use mutirao_wire::time_left::TimeRequirement;
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
     ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, RetryRequest, Revision, Submit, is_shell,

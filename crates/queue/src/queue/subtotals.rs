@@ -3,7 +3,7 @@
 //! A row exists as long as one of its jobs is kept. Jobs without options have no row.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::time_left::TimeRequirement;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName, ServiceName, Submit};
 
 use super::batches::VersionCounts;

@@ -5,9 +5,10 @@
 use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Time, human_duration};
-use mutirao_wire::time_left::{TimeLimitLosses, TimeRequirement};
+use mutirao_wire::time_left::TimeLimitLosses;
 use mutirao_wire::{Attempt, JobStatus, Json, StoredOptions};
 
 use super::failure_attribution::AlternativeWorkers;

@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_conventions::batch_names::{BatchNameResolver, SEPARATOR, full_name, full_name_required, named_owner};
 use mutirao_core::CoreView;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::batch::{BatchChange, Gaps, marked_batch};
-use mutirao_wire::batch_names::{BatchAlias, BatchNameResolver, SEPARATOR, full_name, full_name_required, named_owner};
+use mutirao_wire::batch_names::BatchAlias;
 use mutirao_wire::shared::Publish;
 use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission};

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_conventions::expiry::{ExpiryUrgency, urgency};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::expiry::ExpiryWarnings;
 use mutirao_transport::{Certificates, TokenFile};
-use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryQuery, ExpiryUrgency};
+use mutirao_wire::expiry::{CredentialKind, CredentialLifetime, ExpiryQuery};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Permission, RequestId, Token};
@@ -194,7 +195,7 @@ impl AccessGate<'_> {
         // Remember disconnected callers, so that one that keeps reconnecting does not repeat the warnings.
         known.retain(|_, it| {
             it.is_listed = it.lifetime.expires <= it.last_seen + LAPSE_SECONDS;
-            it.lifetime.urgency(now) >= ExpiryUrgency::Soon && now < it.lifetime.expires + LISTED_SECONDS
+            urgency(&it.lifetime, now) >= ExpiryUrgency::Soon && now < it.lifetime.expires + LISTED_SECONDS
                 || now < it.last_seen + LAPSE_SECONDS
         });
         for lifetime in most_urgent_of_each(current) {

@@ -12,6 +12,7 @@ use mutirao_process::tree::TreeExit;
 use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, UnsavedOutput};
 use mutirao_wire::slots::{ISOLATED_METHOD, SANDBOX_VIOLATION};
 use mutirao_wire::terminal::{DIFFERENCES, TerminalDifferences};
+use mutirao_wire::usage::ResourceUsage;
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
@@ -169,7 +170,7 @@ impl<'a> OutputCollector<'a> {
                 result[DIFFERENCES] = json!(self.differences);
             }
             if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
-                usage.add_to(&mut result);
+                ResourceUsage { cpu: usage.cpu, peak_memory: usage.peak_memory }.add_to(&mut result);
             }
             result
         })

@@ -8,12 +8,11 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, io};
 
+use mutirao_conventions::variables::{is_inherited, setting_checksum};
 use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::terminal::{
-    ENVIRONMENTS, InheritedVariables, MAX_NAMES, TerminalSnapshot, checksum, is_inherited, setting_checksum,
-};
+use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, MAX_NAMES, TerminalSnapshot, checksum};
 
 use super::PreparedCommand;
 use crate::{Context, Failure, locale, set_unless_given};

@@ -6,9 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mutirao_conventions::time_limits::max_setup_time;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
-use mutirao_wire::setup::{SETUP_FAILED, SetupSpec, time_limit};
+use mutirao_wire::setup::{SETUP_FAILED, SetupSpec};
 use mutirao_wire::time::human_duration;
 use serde_json::Value;
 
@@ -182,7 +183,7 @@ impl ShellService {
             (None, None) if context.0.stop_reason() == Some(RunStopReason::TimedOut) => {
                 format!(
                     "it has not ended within {}; raise --job-timeout above that",
-                    human_duration(time_limit(context.0.run.timeout))
+                    human_duration(max_setup_time(context.0.run.timeout))
                 )
             }
             (None, None) => context.0.stop_failure(context.0.stop_reason().unwrap_or(RunStopReason::Stopped)).detail,

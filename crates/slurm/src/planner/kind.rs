@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_wire::time::{Backoff, Time};
+use mutirao_primitives::time::{Backoff, Time};
 
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(30 * 60));
 

@@ -10,8 +10,8 @@ mod tests;
 
 use std::time::Duration;
 
+use mutirao_primitives::time::{Backoff, Time};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::time::{Backoff, Time};
 use serde::{Deserialize, Serialize};
 
 pub use self::kind::KindDemand;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use mutirao_cli_support::option_types::DurationArg;
+use mutirao_conventions::time_limits::time_for_jobs;
 use mutirao_core::PendingWorker;
 use mutirao_lab::LabResult;
 use mutirao_lab::contacts::{MachineInfo, VERSION};
@@ -19,7 +20,6 @@ use mutirao_wire::MAX_SLOTS;
 use mutirao_wire::needs::{MAX_COUNT, MAX_MEMORY};
 use mutirao_wire::shell::shell_word;
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::time_for_jobs;
 
 use super::allocation::{END_MARKER, OUTPUT_EXTENSION, RETIRE_MARKER, allocation_file, remove_files, worker_name};
 use super::demand::{DemandError, DemandPoller, DemandQuery, MasterBacklogs};

@@ -7,10 +7,11 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use mutirao_conventions::variables::{exported_function_name, is_listed};
 use mutirao_lab::LabResult;
 use mutirao_slurm::commands::last_lines;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::terminal::{MODULES, exported_function_name, is_listed};
+use mutirao_wire::terminal::MODULES;
 use serde::{Deserialize, Serialize};
 
 /// The variables that tell the `module` command where to find its files.

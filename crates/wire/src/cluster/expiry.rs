@@ -1,4 +1,4 @@
-//! `DOCTOR` with `EXPIRY`: reports when tokens and certificates expire, and decides when to warn about it.
+//! `DOCTOR` with `EXPIRY`: reports when tokens and certificates expire.
 //!
 //! All times are seconds since 1970, because that is how tokens and certificates state them.
 
@@ -63,19 +63,6 @@ declare! {
     }
 }
 
-/// How close a credential is to expiring.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ExpiryUrgency {
-    /// Too far off to warn about.
-    Distant,
-    /// In the warning period: the last quarter of the lifetime, but at most the last 30 days.
-    Soon,
-    /// In the last quarter of the warning period.
-    Imminent,
-    /// No longer valid.
-    Expired,
-}
-
 impl CredentialLifetime {
     /// Creates a lifetime without a holder. If `begins` is unknown, the lifetime is assumed to be one day.
     pub fn new(kind: CredentialKind, begins: Option<u64>, expires: u64) -> CredentialLifetime {
@@ -86,17 +73,6 @@ impl CredentialLifetime {
 
     pub fn with_holder(self, holder: &str) -> CredentialLifetime {
         CredentialLifetime { holder: holder.to_owned(), ..self }
-    }
-
-    /// How close the credential is to expiring at `now`.
-    pub fn urgency(&self, now: u64) -> ExpiryUrgency {
-        let warning_period = (self.expires.saturating_sub(self.begins) / 4).min(30 * DAY);
-        match self.expires.saturating_sub(now) {
-            0 => ExpiryUrgency::Expired,
-            left if left <= warning_period / 4 => ExpiryUrgency::Imminent,
-            left if left <= warning_period => ExpiryUrgency::Soon,
-            _ => ExpiryUrgency::Distant,
-        }
     }
 
     /// Describes the credential and its expiry time for users.
@@ -110,39 +86,6 @@ impl CredentialLifetime {
         match Duration::from_secs(self.expires.saturating_sub(now)) {
             Duration::ZERO => format!("the {kind} of {} expired at {date}", self.holder),
             left => format!("the {kind} of {} expires in {}, at {date}", self.holder, age_text(left)),
-        }
-    }
-
-    /// Explains how to renew the credential.
-    pub fn remedy(&self) -> &'static str {
-        match self.kind {
-            CredentialKind::Token => {
-                "write a new token from `node admin token` to its token file; only workers of older versions need a restart"
-            }
-            CredentialKind::Certificate => {
-                "replace its certificate and key, for example by removing them and running `node admin cert`; it needs no restart"
-            }
-            CredentialKind::Authority => {
-                "add a new authority to the file of trusted ones everywhere, then replace the certificates"
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_warning_period_is_a_quarter_of_the_lifetime_and_at_most_30_days() {
-        for (days, is_known, warning_period) in [(1, true, DAY / 4), (365, true, 30 * DAY), (365, false, DAY / 4)] {
-            let lifetime = CredentialLifetime::new(CredentialKind::Token, is_known.then_some(0), days * DAY);
-            let urgencies = [warning_period + 1, warning_period, warning_period / 4, 0]
-                .map(|left| lifetime.urgency(days * DAY - left));
-            assert_eq!(
-                urgencies,
-                [ExpiryUrgency::Distant, ExpiryUrgency::Soon, ExpiryUrgency::Imminent, ExpiryUrgency::Expired]
-            );
         }
     }
 }

@@ -11,15 +11,13 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 
+pub use crate::MAX_VALUE_BYTES;
 use crate::ServerId;
 use crate::declaration::codecs::{IdString, InRange, UpTo, ms};
 use crate::declaration::declare::{FieldValue, MoreFlag, PagedList, Sparse, codec, declare, maybe};
 use crate::declaration::parts::{FieldError, string};
 use crate::declaration::schema::{Schema, field};
 use crate::encode::push_text;
-
-/// The maximum size of a value, in bytes.
-pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The maximum time to live: 365 days.
 pub const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -7,11 +7,9 @@
 //! the course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
 
 mod identity;
-mod manifest;
 mod payload;
 
 pub use identity::{Master, Party, Role, derived_id};
-pub use manifest::TeamManifest;
 pub use payload::{Assignment, Loan, LoanState, Payload, Range, SUM_RANGE, TaskResult};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};

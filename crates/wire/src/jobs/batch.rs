@@ -1,6 +1,6 @@
 //! Batch-level messages: the record of a batch's missing jobs, and the BATCH task, which lists and edits its jobs.
 
-use uuid::Uuid;
+pub use mutirao_primitives::fingerprint::digest;
 
 use super::job_options::NameField;
 use crate::declaration::codecs::IdString;
@@ -335,13 +335,6 @@ fn json_of(value: &impl FieldValue) -> Vec<u8> {
 pub fn marked_batch(key: &str) -> Option<BatchName> {
     let rest = key.strip_prefix(OPEN_PREFIX).or_else(|| key.strip_prefix(PART_PREFIX))?;
     BatchName::new(rest.split(':').next()?)
-}
-
-/// An order-sensitive hash of these texts. It detects changes, but does not protect against forgery.
-pub fn digest<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> u64 {
-    let all = texts.into_iter().fold(Uuid::NAMESPACE_URL, |before, text| Uuid::new_v5(&before, text.as_ref()));
-    let (high, low) = all.as_u64_pair();
-    high ^ low
 }
 
 impl JobOptions {

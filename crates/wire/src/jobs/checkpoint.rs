@@ -108,12 +108,6 @@ impl JobOptions {
     }
 }
 
-/// The maximum time needed to stop a job. With a checkpoint, SIGTERM may be delayed by up to one more grace period so
-/// that a write can finish.
-pub fn max_stop_time(grace_period: Duration, has_checkpoint: bool) -> Duration {
-    grace_period.saturating_mul(if has_checkpoint { 2 } else { 1 })
-}
-
 codec! {
     /// The path of a checkpoint.
     CheckpointPath for Option<String> {

@@ -12,14 +12,14 @@ use crate::declaration::declare::{
     Codec, Declared, FieldValue, Flat, MessageText, MoreFlag, OrDefault, PagedList, PlainCodec, Sparse, declare, maybe,
     words,
 };
-use crate::declaration::parts::{FieldError, JsonParts};
+use crate::declaration::parts::{FieldError, JsonParts, string};
 use crate::declaration::scan::all_bytes;
 use crate::declaration::schema::{FieldSchema, Schema, field};
-use crate::encode::ObjectWriter;
+use crate::encode::{ObjectWriter, push_text};
 use crate::names::inline_str;
 use crate::{
     Address, Attempt, DEFAULT_PRIORITY, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_ID_BYTES, MAX_JOB_TIME, MAX_PRIORITY,
-    ServerId, ServiceName,
+    ServerId, ServiceName, Stream,
 };
 
 /// The id of a job: `<master>-<boot>-<number>`, such as `3fa9c1d2-7-42`, at most 128 bytes. `<master>` is the first
@@ -273,14 +273,17 @@ impl Watch {
     }
 }
 
-words! {
-    /// The stream to which a job printed.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-    pub enum Stream of "stdout or stderr" {
-        /// Standard output. `stdout`.
-        Out = "stdout",
-        /// Standard error. `stderr`.
-        Err = "stderr",
+impl FieldValue for Stream {
+    const FORM: &'static str = "stdout or stderr";
+    const SCHEMA: Schema =
+        Schema::Words(&[("stdout", " Standard output. `stdout`."), ("stderr", " Standard error. `stderr`.")]);
+
+    fn read_json(json: &str) -> Option<Stream> {
+        Stream::parse(&string(json)?)
+    }
+
+    fn write_json(&self, out: &mut Vec<u8>) {
+        push_text(out, self.as_str());
     }
 }
 

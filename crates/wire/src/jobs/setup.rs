@@ -1,11 +1,9 @@
 //! Commands with a *setup*, which runs once on each worker, and *resident* commands, whose process serves one job after
 //! the other. Both are members of the `PARAMS` of `shell.run`; `docs/protocol/setup.md` describes them.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
-use crate::{Json, MAX_JSON_BYTES, Needs};
+use crate::{Json, MAX_JSON_BYTES};
 
 /// The need of a job with a setup. It keeps the job away from workers that would ignore the setup.
 pub const NEED: &str = "mutirao-setup";
@@ -15,11 +13,6 @@ pub const NEED_ONCE: &str = "mutirao-setup-once";
 
 /// The need of a resident command with [`crate::command::ResidentRequest::has_outputs`].
 pub const NEED_OUTPUTS: &str = "mutirao-resident-outputs";
-
-/// How long a job may spend on its setup before its own time limit, `job_limit`, starts to count.
-pub fn time_limit(job_limit: Duration) -> Duration {
-    job_limit.max(Duration::from_secs(3600))
-}
 
 /// The prefix of the named resource that a worker has for each Python version, such as `python3-11`.
 pub const PYTHON_PREFIX: &str = "python3-";
@@ -71,11 +64,6 @@ pub struct SetupSpec {
 /// Whether a worker's named resource describes a Python version or a platform.
 pub fn describes_python(name: &str) -> bool {
     name.starts_with(PYTHON_PREFIX) || super::software::is_platform(name)
-}
-
-/// Whether a job requires a specific Python version.
-pub fn needs_python(needs: &Needs) -> bool {
-    needs.named().iter().any(|(name, _)| name.as_str().starts_with(PYTHON_PREFIX))
 }
 
 /// The neighbour that produced a result, under the names used in this cluster.

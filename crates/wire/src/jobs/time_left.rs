@@ -1,13 +1,8 @@
-//! Workers with a time limit, such as those in a Slurm allocation, and which jobs they may start.
+//! The fields that describe workers with a time limit, such as those in a Slurm allocation, and the runs lost on them.
 
 use std::time::Duration;
 
-use crate::command::CommandSummary;
 use crate::declaration::declare::declare;
-use crate::{JobOptions, Json, MAX_JOB_TIME};
-
-/// A job that has outlasted this many workers no longer starts on workers with a time limit.
-pub const MAX_OUTLASTED: u32 = 2;
 
 declare! {
     /// The time that a worker has left for running jobs.
@@ -29,67 +24,5 @@ declare! {
         /// `CHECKPOINT`: a digest of the last checkpoint that the job has saved since. An attempt may save the same
         /// checkpoint again.
         pub checkpoint: Option<u32> = "CHECKPOINT",
-    }
-}
-
-/// The part of a worker's `lifetime` that is available to jobs without a checkpoint. The rest is reserved for stopping
-/// them.
-pub fn time_for_jobs(lifetime: Duration) -> Duration {
-    lifetime - (lifetime / 10).min(Duration::from_secs(30))
-}
-
-/// The remaining time that a job requires of a worker with a time limit. The default requires none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct TimeRequirement {
-    /// The time limit that the user set, rounded up. 0 if there is none, or if the job has a checkpoint.
-    pub limit: Duration,
-    /// The longest run that the job has lost: [`TimeLimitLosses::longest`].
-    pub lost: Duration,
-    /// The typical duration of jobs in the same batch. 0 if unknown, or if the job has a checkpoint.
-    pub usual: Duration,
-    /// Whether the job can run only on workers without a time limit.
-    pub needs_unlimited: bool,
-}
-
-impl TimeRequirement {
-    /// Derives a job's requirement. `timeout` is the job's time limit, or `None` if that is the master's default.
-    #[inline]
-    pub fn for_job(timeout: Option<Duration>, params: &Json, options: Option<&JobOptions>) -> TimeRequirement {
-        let Some(mut limit) = timeout.filter(|timeout| *timeout < MAX_JOB_TIME) else {
-            return TimeRequirement::default();
-        };
-        if options.is_some_and(|options| options.checkpoint.is_some()) {
-            return TimeRequirement::default();
-        }
-        if options.is_some_and(|options| options.needs.has_name(crate::setup::NEED)) {
-            limit = CommandSummary::of(params).time_limit.unwrap_or(limit).min(limit);
-        }
-        // Round up, because each distinct requirement gets its own ready queue.
-        let step = match limit.as_secs() {
-            0..600 => 1,
-            600..172_800 => 60,
-            _ => 4 * 3600,
-        };
-        let seconds = crate::time::micros(limit).div_ceil(1_000_000).next_multiple_of(step);
-        TimeRequirement { limit: Duration::from_secs(seconds), ..TimeRequirement::default() }
-    }
-
-    /// Updates the requirement with the runs that the job has lost.
-    #[must_use]
-    #[inline]
-    pub fn after_losses(self, losses: Option<TimeLimitLosses>) -> TimeRequirement {
-        let TimeLimitLosses { outlasted, longest, .. } = losses.unwrap_or_default();
-        TimeRequirement { lost: longest, needs_unlimited: outlasted >= MAX_OUTLASTED, ..self }
-    }
-
-    /// Whether the job may start on a worker with this remaining time. `None` means no time limit.
-    ///
-    /// After a lost run, the job needs clearly more time than that run had, or a fresh worker, which is the best
-    /// available. On a fresh worker the typical duration is ignored too, because this job may be a short one.
-    #[inline]
-    pub fn fits(&self, time: Option<TimeLeft>) -> bool {
-        let Some(TimeLeft { left, whole }) = time else { return true };
-        let is_new = whole.saturating_sub(left) <= (whole / 10).max(Duration::from_secs(2));
-        !self.needs_unlimited && self.limit <= left && (is_new || self.lost <= left / 3 * 2 && self.usual <= left)
     }
 }

@@ -14,7 +14,7 @@ use crate::{Attempt, AttemptProgress, Json};
 const USAGE_KEY: &str = "mutirao.usage";
 
 /// The total resource usage of a command's processes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceUsage {
     /// User plus system CPU time, on all cores.
     pub cpu: Duration,

@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
+use mutirao_classroom::manifest::TeamManifest;
 use mutirao_cli_support::option_types::{CollectorArg, GroupLabel};
 use mutirao_client::connection::Connection;
 use mutirao_client::user_files::UserFiles;
 use mutirao_os::PROGRAM;
-use mutirao_wire::course::{Master, Party, TeamManifest};
+use mutirao_wire::course::{Master, Party};
 use mutirao_wire::{Address, Host};
 use uuid::Uuid;
 

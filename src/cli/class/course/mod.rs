@@ -10,11 +10,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use mutirao_classroom::manifest::TeamManifest;
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SliceOrder;
 use mutirao_store::default_base;
-use mutirao_wire::course::{Envelope, Party, Payload, TaskResult, TeamManifest};
+use mutirao_wire::course::{Envelope, Party, Payload, TaskResult};
 use mutirao_wire::text::printable;
 use mutirao_wire::{ServerId, quote, text};
 use serde_json::json;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::Args;
+use mutirao_classroom::manifest::TeamManifest;
 use mutirao_cli_support::option_types::{
     AdvertiseArg, BindHost, CollectorArg, DurationArg, GroupLabel, NameArg, PeerArg, PeerListArg,
 };
@@ -13,7 +14,7 @@ use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::course::CourseSettings;
 use mutirao_os::PROGRAM;
 use mutirao_wire::Host;
-use mutirao_wire::course::{Master, Party, Role, TeamManifest};
+use mutirao_wire::course::{Master, Party, Role};
 use serde::Deserialize;
 
 use crate::cli::node::options::RunArgs;

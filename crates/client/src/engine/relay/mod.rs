@@ -18,8 +18,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded, unbounded};
+use mutirao_conventions::variables::is_inherited;
 use mutirao_wire::BatchName;
-use mutirao_wire::terminal::is_inherited;
 use serde_json::{Value, json};
 
 use super::Error;

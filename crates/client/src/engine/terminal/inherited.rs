@@ -10,11 +10,12 @@ use std::path::Path;
 use std::{env, fs};
 
 use mutirao_auth::nonce;
+use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed};
 use mutirao_files::link::{LinkPool, LinkRequest, TransferPeer};
 use mutirao_os::{create_scratch_dir, state_directory};
 use mutirao_wire::ServiceName;
 use mutirao_wire::batch::digest;
-use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables, exported_function_name, is_inherited, is_listed};
+use mutirao_wire::terminal::{ENVIRONMENTS, InheritedVariables};
 use ring::hmac;
 
 use crate::connection::Connection;

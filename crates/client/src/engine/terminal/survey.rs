@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mutirao_conventions::variables::{exported_function_name, is_inherited, is_listed, setting_checksum};
 use mutirao_os::FileStamp;
 use mutirao_os::fingerprints::{boot_id, directory_id, directory_of_program, file_version, read_script};
 use mutirao_slurm::directives::{JOB_NAME, SbatchDirectives};
@@ -16,7 +17,6 @@ use mutirao_wire::command::CommandSpec;
 use mutirao_wire::shell::{self, VariableUse, is_name_char};
 use mutirao_wire::terminal::{
     DirectoryId, ENVIRONMENTS, InheritedVariables, MAX_NAMES, MODULES, TerminalSnapshot, checksum,
-    exported_function_name, is_inherited, is_listed, setting_checksum,
 };
 
 const SHELLS: &str = "sh bash dash zsh ksh";

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
+use mutirao_conventions::variables::{exported_function_name, is_inherited};
 use mutirao_wire::terminal::{
-    DIFFERENCES, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences, exported_function_name,
-    is_inherited,
+    DIFFERENCES, ENVIRONMENTS, MODULES, SEND_DIRECTORY, SHARED_SLURM_ID, TerminalDifferences,
 };
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobView, ServerId};

@@ -1,7 +1,7 @@
 //! The software that lenders report for their workers.
 
+use mutirao_conventions::software::TOO_OLD;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::software::TOO_OLD;
 use mutirao_wire::{ServerId, conda};
 
 use super::LenderState;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::MAX_WORKERS;
+use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::ServerId;
 use mutirao_wire::slots::OfferedSlots;
 use mutirao_wire::time::Time;
-use mutirao_wire::time_left::{TimeLeft, TimeRequirement};
+use mutirao_wire::time_left::TimeLeft;
 
 use crate::slots::SlotLoans;
 

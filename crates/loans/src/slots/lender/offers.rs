@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use mutirao_conventions::software::{default_python, default_python_for_circles};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::free_resources::FreeResources;
@@ -13,7 +14,6 @@ use mutirao_wire::slots::{
     CIRCLE_METHOD, ISOLATED_METHOD, MAX_REOFFERED_METHODS, OfferedSlots, QualifiedMethod, SlotHello, SlotMessage,
     SlotRefusal, SlotRequest,
 };
-use mutirao_wire::software::{default_python, default_python_for_circles};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 

@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mutirao_wire::text::bytes_text;
+use mutirao_primitives::text::bytes_text;
 use rustix::fs::{Dir, Mode, OFlags};
 
 use crate::sandbox::SandboxSpec;

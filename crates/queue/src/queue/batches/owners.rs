@@ -1,7 +1,7 @@
 //! Determines who owns each batch, from its jobs and from the marks set by submitting clients and other masters.
 
+use mutirao_conventions::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::batch_names::{BatchNameResolver, MAX_LISTED_USERS, full_name, short_name};
 use mutirao_wire::{BatchName, JobOptions};
 
 use super::BatchReader;

@@ -1,6 +1,7 @@
 //! Tests of jobs on workers with a limited lifetime.
 
-use mutirao_wire::time_left::{TimeLeft, TimeRequirement};
+use mutirao_state_machine::time_requirement::TimeRequirement;
+use mutirao_wire::time_left::TimeLeft;
 use mutirao_wire::{JobOptions, MAX_JOB_TIME, Needs};
 
 use super::*;

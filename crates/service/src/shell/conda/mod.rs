@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+use mutirao_conventions::time_limits::max_setup_time;
 use mutirao_process::sandbox::SandboxViolation;
 use mutirao_process::tree::{self, ProcessTree, TreeExit, TreeOptions};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::command::CommandSpec;
 use mutirao_wire::quote;
-use mutirao_wire::setup::time_limit;
 use mutirao_wire::time::human_duration;
 use serde_json::{Value, json};
 
@@ -173,7 +173,7 @@ impl ShellService {
             ..tree_options(prepared.sandbox(), context)
         };
         let token = Arc::new(InstallToken);
-        let time_limit = time_limit(context.0.run.timeout);
+        let time_limit = max_setup_time(context.0.run.timeout);
         let installation = CondaInstaller {
             prepared,
             download_variables,

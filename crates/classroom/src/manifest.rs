@@ -2,12 +2,11 @@
 //!
 //! Reading accepts whatever a node can work with. [`TeamManifest::problems`] lists what strict programs would refuse.
 
+use mutirao_wire::course::{Master, Party, Role, VERSION};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use uuid::Variant;
-
-use super::{Master, Party, Role, VERSION};
 
 /// The nodes of one team.
 #[derive(Clone, Debug, Default, PartialEq)]

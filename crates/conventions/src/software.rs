@@ -1,0 +1,117 @@
+//! Decides whether a worker's software suits a job, and explains a mismatch.
+
+use mutirao_wire::command::{CommandSpec, may_be_resident};
+use mutirao_wire::conda::GLIBC;
+use mutirao_wire::needs::{INTERNAL_PREFIX, WorkerResources};
+use mutirao_wire::setup::PYTHON_PREFIX;
+use mutirao_wire::software::{CIRCLES_PYTHON, GUESTS_PYTHON, RUNS_PYTHON, is_platform};
+use mutirao_wire::{Json, Needs, checkpoint, shell};
+
+/// The mismatch message for a worker or master whose release lacks a required feature.
+pub const TOO_OLD: &str = "too old a release of mutirao";
+
+/// Whether a job requires a specific Python version.
+pub fn needs_python(needs: &Needs) -> bool {
+    needs.named().iter().any(|(name, _)| name.as_str().starts_with(PYTHON_PREFIX))
+}
+
+/// Whether the resource name is a later glibc version than `needed`.
+pub fn is_later_glibc(name: &str, needed: &str) -> bool {
+    let minor = |name: &str| name.strip_prefix(GLIBC)?.parse::<u32>().ok();
+    minor(name).zip(minor(needed)).is_some_and(|(own, needed)| own > needed)
+}
+
+/// Whether the job requires a named resource that depends on a worker's software.
+pub fn is_needed(needs: &Needs) -> bool {
+    let mut names = needs.named().iter().map(|(name, _)| name.as_str());
+    names.any(|name| {
+        is_platform(name) || [GLIBC, PYTHON_PREFIX, INTERNAL_PREFIX].iter().any(|start| name.starts_with(start))
+    })
+}
+
+/// Describes how a worker's software differs from what a job needs, such as `Python 3.11 instead of 3.13`. `None` if
+/// nothing is missing.
+pub fn mismatch(resources: Option<&WorkerResources>, needs: &Needs) -> Option<String> {
+    let Some(resources) = resources else { return is_needed(needs).then(|| TOO_OLD.to_owned()) };
+    let names = || resources.named.all().iter().map(|(name, _)| name.as_str());
+    let has = |needed: &str| match needed {
+        checkpoint::NEED => resources.checkpoints,
+        _ => names().any(|name| name == needed || is_later_glibc(name, needed)),
+    };
+    let lacking = || needs.named().iter().map(|(name, _)| name.as_str()).filter(|name| !has(name));
+    let other_version = |start: &str, software: &str, major: u32, more: &str| {
+        let needed = lacking().find_map(|name| name.strip_prefix(start))?;
+        let own = Vec::from_iter(names().filter_map(|name| Some(format!("{major}.{}", name.strip_prefix(start)?))));
+        if own.is_empty() {
+            return Some(format!("no {software} {major}.{needed}{more}"));
+        }
+        Some(format!("{software} {} instead of {major}.{needed}{more}", own.join(" and ")))
+    };
+    if let Some((own, needed)) = names().find(|name| is_platform(name)).zip(lacking().find(|name| is_platform(name))) {
+        return Some(format!("the platform {own} instead of {needed}"));
+    }
+    // Earlier releases do not report their glibc version.
+    if lacking().any(|name| name.starts_with(INTERNAL_PREFIX)) {
+        return Some(TOO_OLD.to_owned());
+    }
+    other_version(PYTHON_PREFIX, "Python", 3, "").or_else(|| other_version(GLIBC, "glibc", 2, " or later"))
+}
+
+/// The version that `python3` runs on a worker, such as `3.11`. `None` for earlier releases, which do not report it.
+pub fn default_python(resources: &WorkerResources, is_sandboxed: bool) -> Option<String> {
+    let minor = |start: &str| resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(start));
+    let guest_version = if is_sandboxed { minor(GUESTS_PYTHON) } else { None };
+    Some(format!("3.{}", guest_version.or_else(|| minor(RUNS_PYTHON))?))
+}
+
+/// Like [`default_python`], for a member of a circle that the worker does not trust.
+pub fn default_python_for_circles(resources: &WorkerResources) -> Option<String> {
+    let minor = resources.named.all().iter().find_map(|(name, _)| name.as_str().strip_prefix(CIRCLES_PYTHON));
+    minor.map(|minor| format!("3.{minor}")).or_else(|| default_python(resources, true))
+}
+
+/// Whether a command or its setup runs the Python on the worker's `PATH`. Script files are not inspected.
+pub fn runs_default_python(params: &Json) -> bool {
+    if !params.as_str().contains("py") || may_be_resident(params) {
+        return false;
+    }
+    let spec = CommandSpec::parse(params);
+    let runs_python = |texts: &[String]| shell::runs_python_on_path(texts.iter().map(String::as_str));
+    let setup_command = spec.setup.as_ref().map_or(&[][..], |setup| &setup.command);
+    let has_own = spec.specifies_conda() || spec.python.is_some();
+    !has_own && [&spec.command, spec.line.as_slice(), setup_command].into_iter().any(runs_python)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_most_basic_difference_of_a_worker_is_named() {
+        let conda = "mutirao-conda linux-x86_64 glibc-2-28";
+        for (has, needs, expected) in [
+            ("mutirao-conda linux-x86_64 glibc-2-100", conda, None),
+            ("mutirao-conda linux-x86_64 glibc-2-9", conda, Some("glibc 2.9 instead of 2.28 or later")),
+            ("mutirao-conda linux-x86_64", conda, Some("no glibc 2.28 or later")),
+            ("macos-aarch64", conda, Some("the platform macos-aarch64 instead of linux-x86_64")),
+            ("linux-x86_64", conda, Some(TOO_OLD)),
+            ("python3-14", "python3-14t", Some("Python 3.14 instead of 3.14t")),
+            ("python3-14", "python3-14 gpu", None),
+        ] {
+            let mut resources = WorkerResources::default();
+            has.split(' ').for_each(|name| resources.named.add(name).unwrap());
+            let needs = Needs::default().with_named(needs.split(' ')).unwrap();
+            assert_eq!(mismatch(Some(&resources), &needs).as_deref(), expected, "{has}");
+        }
+    }
+
+    #[test]
+    fn a_command_that_chooses_its_python_does_not_run_the_usual_one() {
+        let runs = |line: &str| runs_default_python(&Json::of(&json!({"command": ["sh", "-c", line]})));
+        assert_eq!(["python3 a.py", "cd a;python -V", "./fit.py 1"].map(runs), [true; 3]);
+        assert_eq!(["env/bin/python ./a.py", "python3.12 a.py", "uv run python a.py", "wc a.py"].map(runs), [false; 4]);
+        assert!(!runs_default_python(&Json::of(&json!({"line": "python3", "conda": {}}))));
+    }
+}
