@@ -102,7 +102,10 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
     let (list, key, parameter) = match body.bare() {
         Body::NodesAnswer(_) => ("NODES", "KEY", "after"),
         Body::KeysAnswer(_) => ("KEYS", "KEY", "after"),
-        Body::JobsAnswer(_) => ("JOBS", "JOB_ID", "after"),
+        Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchAnswer(_) => ("JOBS", "JOB_ID", "after"),
+        Body::BatchesAnswer(_) => ("BATCHES", "NAME", "after"),
+        Body::QueuesAnswer(_) => ("QUEUES", "NAME", "after"),
+        Body::FleetAnswer(_) => ("SERVICES", "NAME", "after"),
         Body::WorkersAnswer(_) => ("WORKERS", "WORKER_UUID", "after"),
         Body::LeasesAnswer(_) => ("LEASES", "NAME", "after"),
         Body::LoansAnswer(_) => ("LOANS", "LOAN_ID", "after"),
@@ -134,4 +137,27 @@ fn broadcast(answer: &BroadcastAnswer, now: u64) -> String {
     let all = answer.results.len() + answer.omitted as usize;
     let counts = format!(r#""success_count":{good},"total_count":{all}"#);
     format!(r#"{{"broadcast_id":"broadcast_{now}","results":[{entries}],{counts},"target_domain":null}}"#)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_of_records_batches_queues_and_apps_link_to_their_next_page() {
+        let job = r#"{"JOB_ID":"last","STATUS":"OK","PRIORITY":4}"#;
+        for (task, list, entry) in [
+            ("RECORDS", "JOBS", job),
+            ("BATCH", "JOBS", job),
+            ("BATCHES", "BATCHES", r#"{"NAME":"last","AGE_MS":1,"WORK_MS":1}"#),
+            ("QUEUES", "QUEUES", r#"{"NAME":"last"}"#),
+            ("FLEET", "SERVICES", r#"{"NAME":"last","COPIES":0,"REVISION":1,"SETTLED":true,"INSTANCES":[]}"#),
+        ] {
+            for more in [true, false] {
+                let line = format!(r#"{{"TASK":"{task}","RESPONSE":"OK","{list}":[{entry}],"MORE":{more}}}"#);
+                let answer = mutirao_wire::decode(line.as_bytes()).unwrap().body;
+                assert_eq!(next_page(&answer), more.then(|| ("after", "last".to_owned())), "{task}");
+            }
+        }
+    }
 }
