@@ -12,7 +12,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceMethod;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    After, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, quote,
+    After, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, destructure,
+    quote,
 };
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
@@ -386,26 +387,31 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
         fields.text(field)?.map(|text| parse(&text).map_err(|expected| format!("`{field}`: {expected}"))).transpose()
     };
     let mut options = defaults.clone();
-    options.batch = name("BATCH", parse_batch)?.or(options.batch);
-    options.queue = name("QUEUE", parse_name)?.or(options.queue);
-    options.retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(options.retry_on_exit);
-    options.copies = fields.number("COPIES", 1, 2)?.or(options.copies);
-    options.local = fields.read("LOCAL", "true or false")?.unwrap_or(options.local);
-    if let Some(path) = fields.text("CHECKPOINT")? {
-        options.checkpoint =
-            Some(crate::fields::parse_checkpoint(&path).map_err(|why| format!("`CHECKPOINT`: {why}"))?);
+    destructure! {
+        let JobOptions { batch, queue, retry_on_exit, copies, local, checkpoint, stop_within, needs, after } =
+            &mut options;
+        // The engine or the master sets these. The keys of the others must be in `FIELDS`.
+        ignore batch_owner, files, tree, row, owner, identity, variables
     }
-    let stop_within = fields.number("STOP_WITHIN_MS", 100, 3_600_000)?;
-    options.stop_within = stop_within.map(Duration::from_millis).or(options.stop_within);
+    *batch = name("BATCH", parse_batch)?.or(batch.take());
+    *queue = name("QUEUE", parse_name)?.or(queue.take());
+    *retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(*retry_on_exit);
+    *copies = fields.number("COPIES", 1, 2)?.or(*copies);
+    *local = fields.read("LOCAL", "true or false")?.unwrap_or(*local);
+    if let Some(path) = fields.text("CHECKPOINT")? {
+        *checkpoint = Some(crate::fields::parse_checkpoint(&path).map_err(|why| format!("`CHECKPOINT`: {why}"))?);
+    }
+    let millis = fields.number("STOP_WITHIN_MS", 100, 3_600_000)?;
+    *stop_within = millis.map(Duration::from_millis).or(*stop_within);
     if let Some(slots) = fields.number("SLOTS", 1, mutirao_wire::MAX_SLOTS.into())? {
-        options.needs = options.needs.with_slots(slots);
+        *needs = needs.clone().with_slots(slots);
     }
     if let Some(size) = fields.0.get("MEMORY") {
         let bytes = crate::fields::parse_memory(size.get().trim_matches('"'));
-        options.needs = options.needs.with_memory(bytes.map_err(|expected| format!("`MEMORY`: {expected}"))?);
+        *needs = needs.clone().with_memory(bytes.map_err(|expected| format!("`MEMORY`: {expected}"))?);
     }
     if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
-        options.needs = options.needs.with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
+        *needs = needs.clone().with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
     }
     let names = |field: &str| {
         let Some(value) = fields.0.get(field) else { return Ok(Vec::new()) };
@@ -413,9 +419,9 @@ fn job_options(fields: &JobFields, defaults: &JobOptions) -> Result<JobOptions, 
             .ok_or_else(|| format!("`{field}` is {}; expected {}", quote(value.get(), 40), After::FORM))
     };
     if fields.0.contains_key("AFTER") || fields.0.contains_key("AFTER_ANY") {
-        let take = options.after.take().map(|after| after.take).unwrap_or_default();
-        options.after = After::with_any(names("AFTER")?, names("AFTER_ANY")?);
-        options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
+        let take = after.take().map(|after| after.take).unwrap_or_default();
+        *after = After::with_any(names("AFTER")?, names("AFTER_ANY")?);
+        after.iter_mut().for_each(|after| after.take.clone_from(&take));
     }
     Ok(options)
 }

@@ -12,7 +12,7 @@ use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
     Address, AddressError, Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, JobView, MAX_HOPS, MAX_LINE_BYTES,
-    Message, Submit, TargetError,
+    Message, Submit, TargetError, cluster_request, job_listing, node_message, plain_answer,
 };
 
 use super::connection::{Connection, ConnectionError};
@@ -218,7 +218,10 @@ pub(crate) fn is_idempotent(body: &Body) -> bool {
         Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Retry(_) | Body::Publish(_) | Body::Query { .. } => {
             false
         }
-        _ => true,
+        Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::BatchChange(_) | Body::Read(_) | Body::Why(_) => true,
+        Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) => true,
+        Body::History(_) | Body::FleetLogs(_) | Body::InnerCall(_) | Body::Course(_) | Body::Explained(_) => true,
+        cluster_request!() | node_message!() | job_listing!() | plain_answer!() => true,
     }
 }
 

@@ -33,6 +33,7 @@ mod framing;
 mod jobs;
 mod json;
 mod message;
+mod message_groups;
 pub mod message_text;
 mod names;
 pub mod stable_text;

@@ -533,7 +533,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "AFTER" | "AFTER_ANY" | "IDENTITY" | "OWNER" | "CHECKPOINT" | "STOP_WITHIN_MS") needs Submit;
+        ask SubmitWith(submit with any of crate::JobOptions) needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {

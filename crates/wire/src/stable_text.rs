@@ -7,6 +7,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::needs::NeedsFields;
 use crate::{Json, Needs, ServiceName};
 
 /// A value that can be written in the stable text format.
@@ -85,9 +86,9 @@ fn fields_of(needs: &Needs) -> Option<StableText> {
     if *needs == Needs::default() {
         return None;
     }
-    let slots = (needs.slots() != 1 || needs.has_explicit_single_slot()).then_some(needs.slots());
+    let NeedsFields { slots, memory, named } = needs.fields();
     let template = "NeedsFields { slots: %, memory: %, named: Amounts(%) }";
-    Some(format_stable(template, &[&slots, &needs.memory(), &needs.named().to_vec()]))
+    Some(format_stable(template, &[&slots, &memory, &named.all().to_vec()]))
 }
 
 #[cfg(test)]

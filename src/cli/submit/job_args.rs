@@ -21,8 +21,8 @@ use mutirao_wire::setup::SetupSpec;
 use mutirao_wire::stable_text::{StableText, format_stable};
 use mutirao_wire::time::exact_duration_text;
 use mutirao_wire::{
-    After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
-    QueueName, RecordsQuery, ServiceName, Submit, literal,
+    After, BatchName, DEFAULT_PRIORITY, HasTwin, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME,
+    MAX_PRIORITY, QueueName, RecordsQuery, ServiceName, Submit, destructure, literal,
 };
 
 use super::work::ServiceMethod;
@@ -141,6 +141,10 @@ pub(crate) struct JobSettings {
     needs: super::needs_args::ParsedNeeds,
 }
 
+impl HasTwin for JobSettings {
+    type Twin = JobSettings;
+}
+
 impl JobSettings {
     /// Points a command with `--after` at the master that holds the dependencies.
     pub(crate) fn target_dependency_master(&self, to: &mut ToArgs) -> Result<(), String> {
@@ -227,17 +231,23 @@ impl JobSettings {
     /// These settings as they appear in the key of a stored run record. A new option may only change the text when it
     /// is given.
     pub(crate) fn run_key_text(&self) -> StableText {
-        let JobSettings { priority, attempts, retry_on_exit, batch, update, env, queue, copies, .. } = self;
-        let checkpoint = &format_stable("%%", &[&self.checkpoint.first().cloned(), &self.run_key_paths()]);
-        let durations = [self.delay, self.timeout, self.stop_within];
+        destructure! {
+            let JobSettings {
+                priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within, batch, update, env, setup,
+                queue, copies, local, after, after_any, take, needs,
+            } = self;
+            // `run_key_paths` covers `setup_input`. A resumed run compares job identities, which cover the others.
+            ignore setup_input, inherit_env, inherited, conda, solve_again, bundle, in_place
+        }
+        let checkpoint = &format_stable("%%", &[&checkpoint.first().cloned(), &self.run_key_paths()]);
+        let durations = [delay, timeout, stop_within];
         let [delay, timeout, stop_within] =
             &durations.map(|duration| duration.map(|duration| format_stable("Span(%)", &[&duration.0])));
-        let setup = &format_stable(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
+        let setup = &format_stable(if setup.is_some() { ", setup: %" } else { "" }, &[setup]);
         let limits = &format_stable(
             "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %",
             &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within],
         );
-        let JobSettings { local, after, after_any, take, needs, .. } = self;
         format_stable(
             "JobSettings { %, batch: %, update: %, env: %%, queue: %, copies: %, local: %, after: %, after_any: %, \
              take: %, needs: JobNeeds(%) }",

@@ -9,7 +9,7 @@ use std::fmt;
 use mutirao_wire::batch::{BatchJob, NewPosition, digest};
 use mutirao_wire::command::{CommandSpec, may_have_datasets};
 use mutirao_wire::stable_text::format_stable;
-use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit, destructure};
 
 /// Digests of everything that determines a job's result, except the outputs of its dependencies, which the master
 /// compares.
@@ -29,8 +29,15 @@ pub(crate) struct JobIdentity {
 
 /// The value of [`JobIdentity::settings`].
 pub(super) fn settings_digest(submit: &Submit, options: &JobOptions) -> u32 {
-    let Submit { priority, delay, timeout, attempts, .. } = submit;
-    let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
+    destructure! {
+        let Submit { priority, delay, timeout, attempts } = submit;
+        ignore service, method, params, key, wait, output, follow, hops, ignored
+    }
+    destructure! {
+        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within } = options;
+        // These options are covered by the other parts of the identity, or do not affect how the job runs.
+        ignore batch, batch_owner, files, tree, row, after, owner, identity, variables
+    }
     let settings = format_stable(
         "(%, %, %, %, %, %, %, %, %, %, %)",
         &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],

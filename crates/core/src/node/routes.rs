@@ -9,7 +9,7 @@ use mutirao_wire::message_text;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,
-    quote,
+    cluster_request, job_listing, node_message, plain_answer, quote,
 };
 
 use super::Node;
@@ -274,7 +274,34 @@ impl Node {
                 self.request_app_reports(link, now);
             }
             // Ignore unexpected answers, and commands from nodes that are not allowed to send them.
-            _ => self.outbox.skip_answer(&reply),
+            node_message!() | job_listing!() | plain_answer!() => self.outbox.skip_answer(&reply),
+            // `route_message` handles these requests, or they are not accepted on an outbound link.
+            Body::Hello
+            | Body::Login(_)
+            | Body::AuthQuestion
+            | Body::Auth(_)
+            | Body::Nodes(_)
+            | Body::NodesOffering(_)
+            | Body::Load
+            | Body::Events
+            | Body::Usage(_)
+            | Body::ElectQuestion
+            | Body::LedgerQuestion
+            | Body::MembersQuestion
+            | Body::Exercise(_)
+            | Body::Members(_)
+            | Body::Settings(_)
+            | Body::LeaseQuestion { .. }
+            | Body::Lease(_)
+            | Body::Fleet(_)
+            | Body::FleetChange(_)
+            | Body::FleetLogs(_)
+            | Body::Course(_)
+            | Body::BatchChange(_)
+            | Body::Publish(_)
+            | Body::Read(_)
+            | Body::Keys(_)
+            | Body::Watch { .. } => self.outbox.skip_answer(&reply),
         }
     }
 
@@ -295,7 +322,9 @@ impl Node {
             Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),
             Body::Guests(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
-            _ => None,
+            Body::Why(_) | Body::Publish(_) | Body::Read(_) | Body::FleetChange(_) | Body::FleetLogs(_) => None,
+            Body::Course(_) | Body::Explained(_) => None,
+            cluster_request!() | node_message!() | job_listing!() | plain_answer!() => None,
         }
     }
 

@@ -13,7 +13,10 @@ use mutirao_wire::batch::{BatchChange, Gaps, marked_batch};
 use mutirao_wire::batch_names::BatchAlias;
 use mutirao_wire::shared::Publish;
 use mutirao_wire::time::Time;
-use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission};
+use mutirao_wire::{
+    BatchName, Body, ErrorAnswer, ErrorCode, JobOptions, MAX_ID_BYTES, OPEN_PREFIX, Permission, cluster_request,
+    destructure, job_listing, node_message, plain_answer, work_request,
+};
 
 /// How long a batch name stays reserved after its open-batch mark was published.
 const RESERVATION_TTL: Duration = Duration::from_secs(30);
@@ -97,7 +100,12 @@ impl LabBatchNames {
                     self.reserved.insert(stored, (owner, now + RESERVATION_TTL));
                 }
             }
-            _ => {}
+            // These messages contain no batch name.
+            Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Jobs(_) | Body::Why(_) => {}
+            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) => {}
+            Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::FleetChange(_) | Body::FleetLogs(_) => {}
+            Body::History(_) | Body::Read(_) | Body::Publish(_) | Body::Explained(_) => {}
+            cluster_request!() | node_message!() | job_listing!() | plain_answer!() => {}
         }
         Ok(())
     }
@@ -124,22 +132,27 @@ impl LabBatchNames {
                     show(&mut batch.name);
                 }
             }
-            _ => {}
+            Body::JobsAnswer(_) | work_request!() | cluster_request!() | node_message!() | plain_answer!() => {}
         }
     }
 }
 
 fn resolve_job(resolver: &BatchNameResolver<'_>, options: &mut JobOptions) -> Result<(), ErrorAnswer> {
-    if let Some(name) = options.batch.take() {
+    destructure! {
+        let JobOptions { batch, batch_owner, queue, after } = options;
+        ignore retry_on_exit, copies, files, tree, local, needs, row, owner, checkpoint, stop_within, identity,
+            variables
+    }
+    if let Some(name) = batch.take() {
         let (stored, owner) = resolve_write_target(resolver, &name)?;
         // A limit on the queue with this name applies to all users.
         if full_name(&owner, &name).as_ref() == Some(&stored) {
-            options.queue.get_or_insert(name);
+            queue.get_or_insert(name);
         }
-        options.batch = Some(stored);
-        options.batch_owner = Some(owner).filter(|owner| owner != resolver.user);
+        *batch = Some(stored);
+        *batch_owner = Some(owner).filter(|owner| owner != resolver.user);
     }
-    let Some(after) = &mut options.after else { return Ok(()) };
+    let Some(after) = after else { return Ok(()) };
     let aliases =
         after.names.iter().map(|name| BatchAlias { batch: resolver.resolve_for_read(name), name: name.clone() });
     // Without an alias, a job would find its user's own batch only under the short name.

@@ -30,7 +30,7 @@ use mutirao_wire::gossip::Bits;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName,
-    Turn,
+    Turn, cluster_request, job_listing, node_message, plain_answer, work_request,
 };
 
 pub use self::neighbours::NeighbourLogin;
@@ -326,12 +326,7 @@ impl AccessGate<'_> {
     /// Writes an answer, after removing the parts that its receiver must not see.
     #[inline]
     pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
-        if let Some(Message {
-            body:
-                page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_) | Body::TimelineAnswer(_)),
-            ..
-        }) = &mut message
-        {
+        if let Some(Message { body: page @ job_listing!(), .. }) = &mut message {
             self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
         self.writer().answer(link, turn, message.as_deref());
@@ -431,7 +426,12 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
             }
             Ok(())
         }
-        _ => Ok(()),
+        // `hide_results` filters the answers to these requests.
+        Body::Jobs(_) | Body::Records(_) => Ok(()),
+        // These messages neither run a method nor ask for its results.
+        Body::Batches(_) | Body::Batch(_) | Body::Timeline(_) | Body::Why(_) | Body::History(_) => Ok(()),
+        Body::Publish(_) | Body::Read(_) | Body::Course(_) | Body::Explained(_) => Ok(()),
+        cluster_request!() | node_message!() | job_listing!() | plain_answer!() => Ok(()),
     }
 }
 
@@ -453,7 +453,8 @@ pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
                 job.exit = None;
             }
         }
-        _ => {}
+        Body::BatchesAnswer(_) | Body::TimelineAnswer(_) => {}
+        work_request!() | cluster_request!() | node_message!() | plain_answer!() => {}
     }
 }
 

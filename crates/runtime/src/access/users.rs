@@ -13,7 +13,8 @@ use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_name_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
-    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, literal, quote,
+    Permission, RetryRequest, Role, ServiceName, Submit, WhyQuery, cluster_request, destructure, job_listing, literal,
+    node_message, plain_answer, quote, work_request,
 };
 use serde_json::{Map, Value};
 
@@ -46,7 +47,13 @@ pub(super) fn set_owner(rights: &Rights, body: &mut Body) {
                 publish.value = Some(Value::Object(record).to_string().into_bytes().into());
             }
         }
-        _ => {}
+        // These messages create nothing that has an owner.
+        (Body::Submit(_) | Body::Query { .. } | Body::Course(_) | Body::Publish(_) | Body::Read(_), _) => {}
+        (Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) | Body::Why(_), _) => {}
+        (Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Batch(_) | Body::BatchChange(_), _) => {}
+        (Body::Timeline(_) | Body::History(_) | Body::FleetChange(_) | Body::FleetLogs(_), _) => {}
+        (Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_) | Body::Explained(_), _) => {}
+        (cluster_request!() | node_message!() | job_listing!() | plain_answer!(), _) => {}
     }
 }
 
@@ -159,16 +166,20 @@ fn authorise_job(
     options: &mut JobOptions,
     node: CoreView<'_>,
 ) -> Result<(), ErrorAnswer> {
-    if let Some(queue) = options.queue.as_ref().filter(|queue| !is_common_queue(queue)) {
+    destructure! {
+        let JobOptions { batch, queue, files, variables, after } = options;
+        ignore batch_owner, retry_on_exit, copies, tree, local, needs, row, owner, checkpoint, stop_within, identity
+    }
+    if let Some(queue) = queue.as_ref().filter(|queue| !is_common_queue(queue)) {
         return Err(forbidden(format!(
             "the queue `{queue}` may be that of a user's batch; choose a name without `__`"
         )));
     }
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
-    options.batch = options.batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
-    options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
-    options.variables = options.variables.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
-    for name in options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any)) {
+    *batch = batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
+    *files = files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    *variables = variables.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    for name in after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any)) {
         // The id of another user's job is treated as the name of a batch, which does not exist.
         if JobId::new(name.as_str()).is_none_or(|id| node.owner_of(&JobRef::Id(id)) != Some(user.name())) {
             *name = user.stored_name(name.as_str())?;
@@ -259,7 +270,9 @@ pub(super) fn translate_answer(answer: &mut Body, user: Option<&UserClaims>) {
             page.batches.retain_mut(|batch| user.shown_name(&batch.name).map(|name| batch.name = name).is_some());
             page.more &= page.batches.len() == all;
         }
-        _ => {}
+        // `authorise` refuses `TIMELINE` for a user.
+        (Body::JobsAnswer(_) | Body::BatchesAnswer(_) | Body::TimelineAnswer(_), _) => {}
+        (work_request!() | cluster_request!() | node_message!() | plain_answer!(), _) => {}
     }
 }
 

@@ -1,11 +1,11 @@
-//! Struct expressions for `#[non_exhaustive]` structs of other crates.
+//! Struct expressions and patterns for `#[non_exhaustive]` structs of other crates.
 //!
 //! Messages that will get more fields are `#[non_exhaustive]`, so that programs which use the library keep compiling.
-//! Our own crates must still build them, and should fail to compile when they forget a new field.
-//! [`literal!`](crate::literal!) does that.
+//! Our own crates must still build and read them, and should fail to compile when they forget a new field.
+//! [`literal!`](crate::literal!) and [`destructure!`](crate::destructure!) do that.
 
 /// A struct that has a *twin*: a struct with the same fields but without `#[non_exhaustive]`. `declare!` implements
-/// this trait.
+/// this trait. An ordinary struct may be its own twin, in order to use [`destructure!`](crate::destructure!).
 pub trait HasTwin {
     /// The twin struct. Its `build` method converts it to `Self`.
     type Twin;
@@ -28,5 +28,19 @@ macro_rules! literal {
     }};
     ($type:ident { $($fields:tt)+ }) => {
         $crate::Twin::<$type> { $($fields)+ }.build()
+    };
+}
+
+/// Binds some fields of a struct, and fails to compile unless all others are listed after `ignore`:
+/// `destructure! { let Share { weight } = share; ignore limit }`.
+#[macro_export]
+macro_rules! destructure {
+    (let $type:ident { $($field:ident),+ $(,)? } = $value:expr; $(ignore $($ignored:ident),+)?) => {
+        // This closure is never called. For an expression, unlike a pattern, the error names the missing field.
+        let _ = |all: $crate::Twin<$type>| $crate::Twin::<$type> {
+            $( $field: all.$field, )+
+            $($( $ignored: all.$ignored, )+)?
+        };
+        let $type { $($field,)+ .. } = $value;
     };
 }

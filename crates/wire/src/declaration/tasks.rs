@@ -15,7 +15,8 @@
 //! - Each request (`ask`) and each answer with `RESPONSE` `OK` (`tell`) is a variant of [`Body`]. Its content
 //!   is a declared struct or enum, or fields with their keys, as in [`declare`](super::declare).
 //! - The first matching request is used. An enum request matches if the line has the enum's tag; a request made of
-//!   fields always matches. With `if` after its content, the line must also have one of the listed fields.
+//!   fields always matches. With `if` after its content, the line must also have one of the listed fields, and
+//!   with `with any of`, one of the fields of that declared struct.
 //! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
 //! - An answer matches if the line has the field after `if`.
 //! - The [`ParseMode`] says how requests are read. After `upper` the name of the task must be in upper case, unless
@@ -62,7 +63,7 @@ macro_rules! tasks {
     }};
     ($(
         $task:literal $manner:ident $($case:ident)? {
-            $( ask $ask:ident $(($asked:ident $(if $($given:literal)|+)?))?
+            $( ask $ask:ident $(($asked:ident $(if $($given:literal)|+)? $(with any of $options:ty)?))?
                 $({ $( $ask_field:ident: $ask_key:literal $(as $ask_codec:ty)? ),* })? needs $permission:ident; )*
             $( tell $tell:ident $(($told:ident))?
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
@@ -90,7 +91,8 @@ macro_rules! tasks {
             use $crate::declaration::declare::{Codec, Declared, declare};
             match task {
                 $( $task => {$(
-                    $( if $(parts.has_any(&[$($given),+]) &&)? let Some($asked) = Declared::maybe(parts)? {
+                    $( if $(parts.has_any(&[$($given),+]) &&)? $(parts.has_any(<$options>::KEYS) &&)?
+                        let Some($asked) = Declared::maybe(parts)? {
                         return Ok(Some(Body::$ask($asked)));
                     } )?
                     $( return Ok(Some(Body::$ask {
@@ -129,6 +131,12 @@ macro_rules! tasks {
             }
             Ok(None)
         }
+
+        /// Matches the messages in the task table.
+        macro_rules! declared_message {
+            () => { $( $( | Body::$ask { .. } )* $( | Body::$tell { .. } )* )+ };
+        }
+        pub(crate) use declared_message;
 
         /// Appends a declared request or answer as a line. Appends nothing if `body` is another message.
         pub(crate) fn write_declared(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {

@@ -19,7 +19,7 @@ pub use object::{ObjectWriter, push_number};
 pub(super) use object::{push_decimal, push_text, push_thousandths};
 pub use report::{ReportNames, encode_named_report, encode_report};
 
-use super::message::write_declared;
+use super::message::{declared_message, write_declared};
 use super::{Body, Message, Proof, RequestId};
 use crate::cause::ExtraKeys;
 use crate::declaration::declare::{Codec, Declared, PAGE_END_RESERVE, PlainCodec, TaggedEnum};
@@ -108,7 +108,7 @@ fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
         Body::Piggyback(line) => line.write(None, out),
         Body::PeerLoad(load) => response("LOAD", "OK", id, out).flatten(&(**load).clone().unwrap_or_default()).end(),
-        body => write_declared(body, id, out),
+        declared_message!() => write_declared(body, id, out),
     }
 }
 

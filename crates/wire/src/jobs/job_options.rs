@@ -196,6 +196,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn every_option_is_read_when_it_is_the_only_one() {
+        let decode = |key: &str, value: &str| {
+            let line = format!(r#"{{"TASK":"SUBMIT","SERVICE":"s","{key}":{value}}}"#);
+            crate::decode(line.as_bytes()).map(|message| message.body)
+        };
+        assert!(matches!(decode("TREE", "true"), Ok(Body::SubmitWith(with)) if with.options.tree));
+        // These keys only qualify `AFTER`, and mean nothing without it.
+        let qualifiers = ["AFTER_SEEN", "AFTER_AS", "AFTER_JOBS", "AFTER_METHODS", "TAKE"];
+        let keys = <JobOptions as crate::declaration::declare::Declared>::KEYS;
+        for key in keys.iter().filter(|key| !qualifiers.contains(key)) {
+            assert!(!matches!(decode(key, r#""a""#), Ok(Body::Submit(_))), "{key} is ignored");
+        }
+    }
+
+    #[test]
     fn the_row_is_stripped_if_the_parameters_are_long() {
         let row = Json::new(r#"{"N":7,"INPUTS":{"1":"a"}}"#);
         let mut options = JobOptions { row: row.clone(), ..JobOptions::default() };

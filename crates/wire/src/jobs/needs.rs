@@ -191,7 +191,7 @@ impl Needs {
         }
     }
 
-    fn fields(&self) -> NeedsFields {
+    pub(crate) fn fields(&self) -> NeedsFields {
         self.0.as_deref().cloned().unwrap_or_default()
     }
 
@@ -274,8 +274,8 @@ impl Needs {
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
-        self.0.as_deref().is_some_and(|fields| {
-            self.slots() != 1 || fields.memory.is_some() || self.named().len() > usize::from(self.has_checkpoints())
+        self.0.as_deref().is_some_and(|NeedsFields { slots, memory, named }| {
+            slots.unwrap_or(1) != 1 || memory.is_some() || named.all().len() > usize::from(self.has_checkpoints())
         })
     }
 

@@ -58,16 +58,18 @@ declare! {
 impl RetryRequest {
     /// Returns the job's options with this request's changes applied.
     pub fn applied_to(&self, before: Option<&JobOptions>) -> JobOptions {
+        let RetryRequest { job: _, options: RetryOptions { cancelled: _, slots, memory, timeout: _ }, files, tree } =
+            self;
         let mut options = before.cloned().unwrap_or_default();
-        if let Some(slots) = self.options.slots {
+        if let Some(slots) = *slots {
             options.needs = options.needs.with_slots(slots);
         }
-        if let Some(memory) = self.options.memory {
+        if let Some(memory) = *memory {
             options.needs = options.needs.with_memory(memory);
         }
-        if self.files.is_some() {
-            options.files.clone_from(&self.files);
-            options.tree = self.tree;
+        if files.is_some() {
+            options.files.clone_from(files);
+            options.tree = *tree;
         }
         options
     }

@@ -8,7 +8,7 @@ use crate::declaration::codecs::{AtMost, InRange, UpTo};
 use crate::declaration::declare::{FieldValue, Flat, MessageText, MoreFlag, PagedList, Sparse, declare, words};
 use crate::declaration::schema::Schema;
 use crate::needs::{MAX_MEMORY, NestedNeeds, WorkerResources};
-use crate::{Address, AppName, Json, MAX_SLOTS, Needs, ServerId};
+use crate::{Address, AppName, Json, MAX_SLOTS, Needs, ServerId, destructure};
 
 /// The maximum number of apps of a group.
 pub const MAX_APPS: usize = 100;
@@ -450,12 +450,16 @@ impl Declaration {
     /// Whether the declaration has a setting that older masters would ignore.
     #[doc(hidden)]
     pub fn has_newer_option(&self) -> bool {
-        let numbers = [self.port.map(u64::from), self.slots.map(u64::from), self.memory];
-        self.keep_running == Some(true)
+        destructure! {
+            let Declaration { keep_running, port, stop_within, slots, memory, needs, input } = self;
+            ignore name, copies, command, dir, health, start_within, lease, env, dry_run, open
+        }
+        let numbers = [port.map(u64::from), slots.map(u64::from), *memory];
+        *keep_running == Some(true)
             || numbers.into_iter().flatten().any(|number| number > 0)
-            || self.stop_within.is_some()
-            || self.input.as_ref().is_some_and(|set| !set.is_empty())
-            || self.needs.as_ref().is_some_and(|names| !names.is_empty())
+            || stop_within.is_some()
+            || input.as_ref().is_some_and(|set| !set.is_empty())
+            || needs.as_ref().is_some_and(|names| !names.is_empty())
     }
 }
 
@@ -469,11 +473,16 @@ impl Spec {
     /// The command-line option of the first setting that older masters and workers would ignore, if any.
     #[doc(hidden)]
     pub fn newer_option(&self) -> Option<&'static str> {
+        destructure! {
+            let Spec { keep_running, port, input, stop_within } = self;
+            // `instance_needs` covers `slots` and `needs`.
+            ignore command, dir, health, start_within, lease, slots, needs, open, env
+        }
         let options = [
-            ("--keep-running", self.keep_running),
-            ("--port", self.port.is_some()),
-            ("--input", self.input.is_some()),
-            ("--stop-within", self.stop_within.is_some()),
+            ("--keep-running", *keep_running),
+            ("--port", port.is_some()),
+            ("--input", input.is_some()),
+            ("--stop-within", stop_within.is_some()),
             ("--slots, --memory or --needs", self.instance_needs().is_some()),
         ];
         options.into_iter().find_map(|(option, is_set)| is_set.then_some(option))

@@ -1,0 +1,50 @@
+//! Patterns that divide the variants of [`Body`](crate::Body) into five disjoint groups.
+//!
+//! A `match` that decides access, translation, routing or repetition uses them instead of a wildcard. It then fails to
+//! compile until a new variant is in a group, and until it handles that variant unless it ignores the whole group.
+
+macro_rules! groups {
+    ($( $(#[$doc:meta])* $name:ident: $($variant:ident),+; )+) => {$(
+        $(#[$doc])*
+        #[macro_export]
+        macro_rules! $name {
+            () => { $( $crate::Body::$variant { .. } )|+ };
+        }
+    )+};
+}
+
+groups! {
+    /// Matches the requests about jobs, batches, calls and apps' commands, and the wrappers that may contain one.
+    /// Access control and routing list these one by one, so the compiler asks for each decision about a new member.
+    /// `Publish` and `Read` are here because the key of an open-batch mark contains a batch name.
+    work_request:
+        Submit, SubmitWith, Query, Result, Cancel, Bury, Kick, Retry, Jobs, Records, Batches, Batch, BatchChange,
+        Timeline, Why, History, Call, InnerCall, Broadcast, FleetChange, FleetLogs, Publish, Read, Course, Explained;
+
+    /// Matches the requests that name no job, batch or method, and that a client may safely send twice.
+    cluster_request:
+        Hello, Login, AuthQuestion, Auth, Nodes, NodesOffering, Load, Events, Usage, Queues, Stats, Failing, Calls,
+        WhereTo, Workers, Control, ElectQuestion, LedgerQuestion, MembersQuestion, Exercise, Members, Settings,
+        LeaseQuestion, Lease, Loans, LoanAction, Totals, Guests, Doctor, Disk, Expiry, Keys, Watch, Fleet;
+
+    /// Matches the requests and notices that masters and workers send on their own behalf. They use stored names.
+    node_message:
+        Heartbeat, Gossip, Leave, JobOutput, OutputTaken, Progress, Withdrawal, WorkerAlive, TaskRequest, QueryWith,
+        Job, JobStop, JobNeeds, WorkerStatus, KeepAlive, Pong, ElectionAck, Elect, Agree, Proof, LoanRequest, Move,
+        Register, Release, Returned, Slots, Copy, Replicate, FleetSync, Version1, Piggyback;
+
+    /// Matches the answers that must be adapted to their reader, because they list batch names or results.
+    job_listing:
+        JobsAnswer, RecordsAnswer, BatchesAnswer, TimelineAnswer;
+
+    /// Matches the answers and events that are the same for everyone who may receive them.
+    plain_answer:
+        HeartbeatAnswer, GossipAck, GossipPage, HelloAnswer, NodesAnswer, LoadAnswer, EventsAnswer, Event, Incident,
+        RetryAnswer, UsageAnswer, JobAnswer, BatchAnswer, QueuesAnswer, StatsAnswer, FailingAnswer, CallAnswer,
+        CallsAnswer, Redirect, WorkersAnswer, ControlAnswer, WorkerWelcome, NoTask, StatusAck, ElectionAccepted,
+        ElectAnswer, ElectVote, LedgerAnswer, AgreeAnswer, ExerciseAnswer, MembersAnswer, Admission, MembersDone,
+        SettingsAnswer, LeasesAnswer, LeaseAnswer, LoanAnswer, ReleaseAnswer, LoansAnswer, LoanDone, TotalsAnswer,
+        GuestsAnswer, WhyAnswer, DoctorAnswer, DiskAnswer, ExpiryAnswer, HistoryAnswer, PublishAnswer, ReadAnswer,
+        KeysAnswer, WatchAnswer, Change, CopyAnswer, ReplicateAnswer, FleetAnswer, FleetChanged, FleetLines,
+        FleetOrders, AuthProof, AuthAnswer, BroadcastAnswer, Error, PeerLoad;
+}
