@@ -68,6 +68,7 @@ mod slots;
 mod tests;
 mod third_party;
 mod values;
+mod wait_reasons;
 mod world;
 
 use std::ops::AddAssign;

@@ -95,7 +95,7 @@ impl Oracles {
     }
 
     fn others(plan: &Plan) -> Vec<Box<dyn Oracle>> {
-        let mut others: Vec<Box<dyn Oracle>> = Vec::new();
+        let mut others: Vec<Box<dyn Oracle>> = vec![Box::new(super::wait_reasons::WaitReasonOracle)];
         if plan.has_gossip {
             others.push(Box::new(MembershipOracle));
         }

@@ -289,6 +289,16 @@ impl<K, V> SortedMap<K, V> {
     }
 }
 
+impl<V: Default> SortedMap<String, V> {
+    /// Gets or inserts a value, allocating the key only if it is new.
+    pub fn get_or_default(&mut self, key: &str) -> &mut V {
+        if !self.contains_key(key) {
+            self.insert(key.to_owned(), V::default());
+        }
+        self.get_mut(key).expect("it was there or was just added")
+    }
+}
+
 impl<K: Ord, V> SortedMap<K, V> {
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let (position, found) = self.find(&key);

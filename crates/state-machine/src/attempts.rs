@@ -1,9 +1,6 @@
 //! Types that the queue, the farm and slot lending share to describe the start and the loss of an attempt.
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{Attempt, ServerId};
-
-use crate::JobNumber;
 
 /// Conditions that delay sending an attempt's assignment to its worker. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -88,38 +85,4 @@ impl PlacementScope {
         PlacementScope::AfterFailure,
         PlacementScope::LocalOnly,
     ];
-}
-
-/// Decides where jobs may run, based on the workers on which they have failed.
-pub trait PlacementPolicy: std::fmt::Debug {
-    /// Whether a job with this placement scope may start on the worker.
-    fn admits(&self, scope: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool;
-}
-
-/// Estimates of the memory that jobs use. All amounts are in bytes.
-pub trait MemoryEstimates: std::fmt::Debug {
-    /// The expected undeclared memory use of an attempt's job, or 0 if unknown.
-    fn for_attempt(&self, attempt: &Attempt) -> u64;
-
-    /// The expected undeclared memory use of a waiting job, or 0 if unknown.
-    fn for_job(&self, job: JobNumber) -> u64;
-
-    /// An amount of memory that similar jobs have recently failed to get on this worker.
-    fn ceiling(&self, job: JobNumber, worker: &ServerId) -> Option<u64>;
-
-    /// Whether the job is retried after an OOM kill.
-    fn is_oom_retry(&self, job: JobNumber) -> bool;
-}
-
-/// Selects the workers that may run the jobs of one ready queue.
-#[derive(Clone, Copy, Debug)]
-pub struct WorkerFilter<'a> {
-    pub policy: &'a dyn PlacementPolicy,
-    pub scope: PlacementScope,
-}
-
-impl WorkerFilter<'_> {
-    pub fn admits(&self, worker: &ServerId, is_borrowed: bool) -> bool {
-        self.policy.admits(self.scope, worker, is_borrowed)
-    }
 }

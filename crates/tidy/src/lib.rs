@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 const MAX_LINES: usize = 800;
 
 /// The crates of the state machines.
-const STATE_MACHINE_CRATES: [&str; 8] = ["state-machine", "group", "queue", "farm", "worker", "loans", "peers", "core"];
+const STATE_MACHINE_CRATES: [&str; 9] =
+    ["state-machine", "group", "queue", "farm", "scheduler", "worker", "loans", "peers", "core"];
 
 /// The names that state machines and `wire` must not use: clocks, randomness, threads, sockets and hash-ordered
 /// collections.

@@ -110,10 +110,10 @@ impl ControlHandler<'_> {
     /// Clears the failure records of the local or borrowed workers with this id, short id or name. Returns `None` if
     /// there are none.
     fn clear_failures(&mut self, query: &ServerId, now: Time) -> Option<ControlAnswer> {
-        let failing = self.queue.failing_workers(now).chain(self.farm.quarantined());
+        let failing = self.scheduler.failing_workers(self.queue, now).chain(self.farm.quarantined());
         let mut named = Vec::from_iter(failing.filter(|it| it.matches_name(query.as_str())));
         for it in &named {
-            self.queue.resume_worker(&it.worker);
+            self.scheduler.resume_worker(self.queue, &it.worker);
             self.farm.end_quarantine(&it.worker);
         }
         let resumed = named.pop()?;

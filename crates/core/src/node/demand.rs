@@ -8,7 +8,6 @@ use mutirao_sorted::{SliceOrder, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
-use super::dispatch::requirements_of;
 use super::subjects::DemandReporter;
 
 /// The shortest time between two reports if only the number of waiting jobs has changed.
@@ -90,8 +89,8 @@ impl DemandReporter<'_> {
 
     /// The services with the most waiting jobs, ordered by name.
     fn service_demand(&self) -> Vec<ServiceDemand> {
-        let mut waiting =
-            self.queue.waiting_services(|class| self.farm.would_borrowing_help(&requirements_of(self.queue, class)));
+        let matcher = self.scheduler.matcher(self.queue, self.farm);
+        let mut waiting = self.queue.shares().waiting_services(|class| matcher.would_borrowing_help(class));
         if waiting.len() > MAX_NEEDS {
             waiting.order_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);

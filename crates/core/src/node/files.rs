@@ -7,9 +7,6 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
 
-use super::installations::Installations;
-use super::locality::Locality;
-use super::prefetch::PrefetchPromises;
 use super::subjects::JobHandler;
 
 /// How long `doctor` reports a full disk after the last job that ran into it. Such jobs retry more often than this.
@@ -51,9 +48,6 @@ pub enum FileEvent {
 pub(super) struct FileState {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
-    pub(super) prefetches: PrefetchPromises,
-    pub(super) locality: Locality,
-    pub(super) installations: Installations,
     pub(super) inspected: Option<(u64, bool)>,
     /// This master's disk is reported as full until this time.
     full_until: Time,
@@ -73,23 +67,15 @@ pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnsw
 impl JobHandler<'_> {
     pub(super) fn on_file_event(&mut self, attempt: &Attempt, event: FileEvent, now: Time) {
         match event {
-            FileEvent::WantsPrefetch => {
-                return self.files.prefetches.promise_next(
-                    self.queue,
-                    self.farm,
-                    &mut self.files.locality,
-                    attempt,
-                    now,
-                );
-            }
+            FileEvent::WantsPrefetch => return self.scheduler.promise_next(self.queue, self.farm, attempt, now),
             FileEvent::Transferred { is_upload, bytes, took } => {
                 if is_upload {
-                    self.queue.on_outputs_uploaded(attempt, bytes, took, now);
+                    self.scheduler.on_outputs_uploaded(self.queue, attempt, bytes, took, now);
                 }
-                return self.files.locality.record_transfer(is_upload, bytes, took);
+                return self.scheduler.locality.record_transfer(is_upload, bytes, took);
             }
             FileEvent::RequestsStart => {
-                self.files.installations.record(self.queue, attempt);
+                self.scheduler.on_installed(self.queue, attempt);
                 return self.queue.on_fetched(attempt);
             }
             FileEvent::RequestsInputs => return self.queue.on_inputs_requested(&attempt.job_id, now),

@@ -108,17 +108,16 @@ impl Node {
     /// Records the contents cached by an attempt's worker. Lenders' workers are ignored, because this master does not
     /// choose among them.
     pub(super) fn on_cached(&mut self, attempt: &mutirao_wire::Attempt, contents: &[super::InputContent]) {
-        if let Some((nth, worker)) = self.queue.number(&attempt.job_id).and_then(|job| self.queue.running_attempt(job))
-            && nth == attempt.attempt
+        if let Some((.., worker)) = self.queue.job_running(attempt)
             && self.farm.is_native(worker)
         {
-            self.files.locality.record_cached(worker, contents);
+            self.scheduler.locality.record_cached(worker, contents);
         }
     }
 
     pub(super) fn on_inputs_found(&mut self, found: Vec<Vec<super::InputContent>>, now: Time) {
         let now = self.begin_input(now);
-        self.files.locality.on_inputs_found(found);
+        self.scheduler.locality.on_inputs_found(found);
         self.settle(now);
     }
 

@@ -213,7 +213,9 @@ impl Core {
         if let Some((to, packet)) = self.node.poll_packet() {
             return Some(CoreOutput::Packet(to, Box::new(packet)));
         }
-        self.extra_outputs.pop_front().or_else(|| self.node.files.locality.take_request().map(CoreOutput::LookUpInputs))
+        self.extra_outputs
+            .pop_front()
+            .or_else(|| self.node.scheduler.locality.take_request().map(CoreOutput::LookUpInputs))
     }
 
     /// The latest time at which [`Input::Tick`] must be passed. `None` if no timer is pending.

@@ -210,6 +210,7 @@ impl JobHandler<'_> {
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, WaitUntil::Ended(_));
         let mut codes = None;
         if job.status == JobStatus::Queued {
+            self.scheduler.sync(self.queue);
             if !asked {
                 // A client that has just submitted the job does not need the reason.
                 job.reason = None;

@@ -19,7 +19,8 @@ impl LimitSender<'_> {
         let mut not_raised = 0;
         for (worker, limits) in jobs.iter().filter_map(|number| self.queue.raised_limits(*number)) {
             let is_borrowed = self.slots.as_deref_mut().is_some_and(|slots| slots.raise_limits(&limits, now));
-            not_raised += u64::from(!is_borrowed && !self.farm.raise_limits(worker, &limits));
+            not_raised +=
+                u64::from(!is_borrowed && !self.farm.raise_limits(worker, &limits, |it| self.scheduler.lendable(it)));
         }
         not_raised
     }

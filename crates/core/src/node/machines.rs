@@ -95,6 +95,7 @@ impl Node {
     pub(super) fn carry_out_effects(&mut self, now: Time) -> bool {
         self.run_follow_ups(now);
         for round in 0..MAX_ROUNDS {
+            self.scheduler.sync(&mut self.queue);
             if !self.has_effects() {
                 return round > 0;
             }

@@ -200,8 +200,9 @@ impl RemainingDuties<'_> {
 
     /// The number of queued jobs and pending retries that this master's workers can run.
     fn runnable_jobs(&self) -> u64 {
-        let fits = |class| self.farm.could_take(None, &super::dispatch::requirements_of(self.queue, class));
-        let waiting = self.queue.waiting_services(fits).into_iter().filter(|(service, _)| self.farm.serves(service));
+        let fits = |class| self.scheduler.matcher(self.queue, self.farm).has_worker_for(class);
+        let waiting =
+            self.queue.shares().waiting_services(fits).into_iter().filter(|(service, _)| self.farm.serves(service));
         let retrying = self.queue.retrying().filter(|service| self.farm.serves(service)).count() as u64;
         // Include jobs blocked by a queue's limit, since they can start when a running job finishes.
         let limited = if self.queue.running() > 0 { self.queue.counts().queued - self.queue.pending() } else { 0 };

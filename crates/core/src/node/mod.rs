@@ -33,13 +33,11 @@ mod history;
 mod ignored;
 mod inner_calls;
 mod inputs;
-mod installations;
 mod intake;
 mod interface;
 mod jobs;
 mod limits;
 mod loans;
-mod locality;
 mod log_limiter;
 mod loopback;
 mod machines;
@@ -56,28 +54,25 @@ mod own_state;
 mod ownership;
 mod peer_tasks;
 mod pending_workers;
-mod placement;
-mod prefetch;
 mod readers;
 mod records;
 mod replication;
 mod report;
+mod results;
 mod roster;
 mod routes;
 mod settings;
 mod slots;
 mod small_dialects;
-mod software;
-mod speculation;
 mod startup;
 mod statistics;
 mod subjects;
 mod third_parties;
-mod time_left;
 mod user_views;
 mod values;
 mod view;
 mod waiters;
+mod waits;
 mod why;
 mod worker_side;
 
@@ -87,7 +82,6 @@ use deadlines::TickMonitor;
 pub use files::FileEvent;
 pub use inner_calls::{SERVICES_LINK, ServiceCall};
 pub use interface::{Core, CoreInput, CoreOutput, FilePush, ForbiddenRequest};
-pub use locality::InputContent;
 use maintenance::RetirementStep;
 use mutirao_farm::calls::{CallKey, CallRouter};
 use mutirao_farm::farm::Farm;
@@ -103,6 +97,8 @@ use mutirao_queue::history::History;
 use mutirao_queue::history::search::HistorySearches;
 use mutirao_queue::queue::Queue;
 use mutirao_queue::replication::Replicator;
+pub use mutirao_scheduler::InputContent;
+use mutirao_scheduler::Scheduler;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{RequestPolicy, RequestTracker};
 use mutirao_state_machine::worker_timing::lost_after;
@@ -138,6 +134,7 @@ machines::node! {
         outbox: NodeOutbox = NodeOutbox::new(config) => no_handler,
         registry: Registry = Registry::new(config, identity.server_id.clone(), seed, now) => on_registry,
         queue: Queue = Queue::new(config.queue.clone(), &identity.server_id, boot) => on_queue in jobs,
+        scheduler: Scheduler = Scheduler::default() => no_handler,
         /// `None` until the first replicated job.
         replicator: Option<Box<Replicator>> = None => on_replication,
         farm: Farm = Farm::new(identity, config) => on_farm,
@@ -248,6 +245,7 @@ impl Node {
         for job in jobs {
             self.queue.restore(job, now);
         }
+        self.scheduler.sync(&mut self.queue);
         if self.queue.has_replica_changes() {
             self.replication().refresh_backups(now);
         }
@@ -578,11 +576,11 @@ impl Node {
             self.replication().step_replication(now);
             self.batches().sync(now);
             self.assignments.may_assign |= self.queue.open_gates(now);
-            self.jobs().dispatch(now);
-            self.jobs().fill_borrowed_slots(now);
-            self.jobs().review_placement(now);
+            self.jobs().schedule(now);
             self.sharing().trade_slots(now);
-            self.jobs().speculate(now);
+            if !self.own.stopped {
+                self.scheduler.speculate(&mut self.queue, &mut self.farm, now);
+            }
             self.farm.end_of_input(now);
             if !self.carry_out_effects(now) {
                 break;

@@ -102,14 +102,14 @@ impl Node {
                 let class = self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number));
                 self.farm.resolve_claim(worker, &attempt, kept);
                 if let Some((class, ..)) = class.filter(|_| kept) {
-                    self.farm.allocate(worker, &attempt, self.queue.needs_of(class));
+                    self.farm.allocate(worker, &attempt, self.queue.classes().needs(class));
                 }
             }
             FarmNotice::UserNeeded { worker, attempt } => {
                 if let Some((class, ..)) =
                     self.queue.number(&attempt.job_id).and_then(|number| self.queue.class_of(number))
                 {
-                    self.farm.set_attempt_user(worker, &attempt, self.queue.owner_of(class));
+                    self.farm.set_attempt_user(worker, &attempt, self.queue.classes().owner(class));
                 }
             }
             FarmNotice::AssignmentSent { attempt } => self.queue.on_assignment_sent(&attempt, now),

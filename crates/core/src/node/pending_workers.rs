@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use mutirao_conventions::software;
-use mutirao_queue::queue::{JobClassId, Queue};
+use mutirao_queue::queue::JobClassId;
+use mutirao_scheduler::JobRequirements;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::free_resources::FreeResources;
 use mutirao_wire::cause::Cause;
@@ -15,7 +16,6 @@ use mutirao_wire::time_left::TimeLeft;
 use mutirao_wire::{MAX_JOB_TIME, MAX_SLOTS, Needs, ServerId, WorkerState, quote};
 use serde::{Deserialize, Serialize};
 
-use super::dispatch::requirements_of;
 use super::own_state::OwnState;
 use super::subjects::WaitExplainer;
 use super::view::CoreView;
@@ -112,21 +112,19 @@ impl PendingWorker {
     }
 
     /// How many jobs of a class such a worker would run concurrently, up to `limit`.
-    fn capacity(&self, queue: &Queue, class: JobClassId, limit: u64) -> u64 {
-        let demand = requirements_of(queue, class);
+    fn capacity(&self, required: &JobRequirements<'_>, limit: u64) -> u64 {
         let has_service =
-            self.services.as_ref().is_none_or(|all| all.iter().any(|name| name == demand.service.as_str()));
-        let is_excluded =
-            demand.filter.zip(ServerId::new("future")).is_some_and(|(filter, id)| !filter.admits(&id, false));
+            self.services.as_ref().is_none_or(|all| all.iter().any(|name| name == required.service.as_str()));
+        let is_excluded = ServerId::new("future").is_some_and(|id| !required.admits(&id, false));
         let whole = self.seconds.map_or(MAX_JOB_TIME, Duration::from_secs);
-        if !has_service || is_excluded || !demand.time.fits(Some(TimeLeft { left: whole, whole })) {
+        if !has_service || is_excluded || !required.time.fits(Some(TimeLeft { left: whole, whole })) {
             return 0;
         }
-        let resources = self.resources_for(demand.needs);
+        let resources = self.resources_for(required.needs);
         let mut free = FreeResources::new(self.slots.min(MAX_SLOTS), Some(&resources));
         let mut jobs = 0;
-        while jobs < limit && free.fits(demand.needs) {
-            free.take(demand.needs);
+        while jobs < limit && free.fits(required.needs) {
+            free.take(required.needs);
             jobs += 1;
         }
         jobs
@@ -159,25 +157,26 @@ impl CoreView<'_> {
     /// Counts the jobs waiting for these pending workers, and reports which of the workers in `names` are connected.
     pub fn backlog(self, pending_workers: &[PendingWorker], names: &[String], now: Time) -> AllocationBacklog {
         let queue = &self.node().queue;
+        let matcher = self.node().waits().matcher();
         let mut queue_capacities = SortedMap::new();
         // Workers are counted in millionths, because jobs of several classes can share one.
         let mut shares = vec![(BacklogShare::default(), 0u64); pending_workers.len()];
-        for (class, count, _) in queue.startable() {
-            let Some(kind) = pending_workers.iter().position(|it| it.capacity(queue, class, 1) > 0) else { continue };
+        for (class, count, _) in queue.shares().startable() {
+            let required = &matcher.requirements(class);
+            let Some(kind) = pending_workers.iter().position(|it| it.capacity(required, 1) > 0) else { continue };
             let (share, workers) = &mut shares[kind];
             let recent_workers =
                 pending_workers[kind].recent_workers.iter().take(MAX_RECENT_WORKERS).cloned().filter_map(ServerId::new);
-            let has_worker = || self.node().farm.could_take(None, &requirements_of(queue, class));
-            if let Some(why) = queue.why_more_workers_would_fail(class, &Vec::from_iter(recent_workers), has_worker) {
+            if let Some(why) = matcher.why_more_workers_would_fail(class, &Vec::from_iter(recent_workers)) {
                 share.failing = Some(why);
                 continue;
             }
-            let (name, _) = queue.queue_and_locality(class);
-            let free = queue_capacities.entry(name).or_insert(queue.capacity_in(name));
+            let name = queue.classes().queue(class);
+            let free = queue_capacities.entry(name).or_insert(queue.shares().capacity_in(name));
             let jobs = count.min(*free);
             *free -= jobs;
             share.jobs += jobs;
-            *workers += jobs * 1_000_000 / pending_workers[kind].capacity(queue, class, u64::MAX);
+            *workers += jobs * 1_000_000 / pending_workers[kind].capacity(required, u64::MAX);
             share.wanted = workers.div_ceil(1_000_000) as usize;
         }
         let mut shares = shares.into_iter().map(|(share, _)| share);
@@ -226,10 +225,10 @@ impl WaitExplainer<'_> {
 
     /// Adds the Slurm login node's status to a job's wait reason, if no connected worker can run the job.
     pub(super) fn with_pending_workers(&self, class: JobClassId, (cause, reason): (Cause, String)) -> (Cause, String) {
-        if self.announcements().next().is_none() || self.farm.could_take(None, &requirements_of(self.queue, class)) {
+        if self.announcements().next().is_none() || self.matcher().has_worker_for(class) {
             return (cause, reason);
         }
-        let fits = |pending: &PendingWorker| pending.capacity(self.queue, class, 1) > 0;
+        let fits = |pending: &PendingWorker| pending.capacity(&self.matcher().requirements(class), 1) > 0;
         let fitting = self.announcements().filter(|login| login.pending_workers.iter().any(fits));
         match fitting.min_by_key(|login| &login.member) {
             Some(LoginAnnouncement { member, status_text, .. }) => {

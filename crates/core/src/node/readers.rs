@@ -235,7 +235,7 @@ impl JobHandler<'_> {
                 self.queue.number(&progress.attempt.job_id).and_then(|job| self.queue.class_of(job))
             {
                 // Never suggest more slots than the worker has, or the jobs could never start.
-                self.queue.suggest_slots(class, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
+                self.scheduler.suggest_slots(self.queue, class, cores.min(self.farm.slots_of(worker).unwrap_or(0)));
             }
             return;
         }

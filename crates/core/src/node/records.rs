@@ -28,7 +28,7 @@ impl JobHandler<'_> {
             Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
             Body::Batches(query) => Body::BatchesAnswer(Box::new(self.queue.list_batches(query, now))),
             Body::Batch(query) => Body::BatchAnswer(Box::new(self.queue.batch(query))),
-            Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
+            Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.shares().list(query, |_, _| true))),
             _ => unreachable!("only requests for records are routed here"),
         };
         self.outbox.reply(reply, answer);

@@ -1,237 +1,29 @@
 //! Connects the slot-lending state machine to the queue, the farm and other masters.
 //!
-//! Once the node has dispatched jobs to its own workers, [`JobHandler::fill_borrowed_slots`] assigns the remaining jobs
-//! to borrowed slots. Any local slots that are still free are then offered to other masters.
+//! Once the scheduler has placed the waiting jobs, any local slots that are still free are offered to other masters.
 
-use mutirao_farm::farm::{Farm, JobRequirements, WorkerKey};
-use mutirao_loans::slots::{
-    KnownPeerInfo, LenderCandidate, ReadyQueueInfo, SlotLoans, SlotNotice, SlotOffer, WaitingJobs,
-};
+use mutirao_farm::farm::Farm;
+use mutirao_loans::slots::{KnownPeerInfo, LenderCandidate, ReadyQueueInfo, SlotLoans, SlotNotice};
+use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{JobClassId, Queue};
-use mutirao_state_machine::attempts::{AttemptLoss, WorkerFilter};
+use mutirao_scheduler::{JobRequirements, queue_info_of, software_mismatches, why_unmet};
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::attempts::AttemptLoss;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::ExtraKeys;
 use mutirao_wire::guests::is_starvation_report;
-use mutirao_wire::slots::{QualifiedMethod, SlotMessage, SlotRequest};
+use mutirao_wire::slots::{QualifiedMethod, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, Needs, NodeEntry, Role, ServerId, ServiceName, Status, Watch,
-    quote,
+    Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, Needs, NodeEntry, Role, ServerId, ServiceName, Status, quote,
 };
 
-use super::dispatch::requirements_of;
-use super::software::{self, PythonMatcher};
 use super::subjects::{JobHandler, SlotSharing};
 use super::worker_side::not_a_master;
 
 const TASK: &str = "SLOTS";
 
-/// Describes a job class's ready queue for the slot-lending state machine.
-pub(super) fn queue_info_of(queue: &Queue, class: JobClassId) -> ReadyQueueInfo {
-    let (service, method) = queue.method_of(class);
-    let (_, is_local) = queue.queue_and_locality(class);
-    let method = QualifiedMethod { service: service.clone(), method: method.clone() };
-    ReadyQueueInfo { method, number: class.index() as u32, is_local, needs: queue.needs_of(class).clone() }
-}
-
-/// What the jobs of a ready queue require of a worker. The queue must have jobs.
-pub(super) fn requirements_of_queue<'q>(queue: &'q Queue, ready_queue: &ReadyQueueInfo) -> JobRequirements<'q> {
-    let class = JobClassId::new(ready_queue.number);
-    JobRequirements { estimates: queue.estimates_for_class(class), ..requirements_of(queue, class) }
-}
-
-pub(super) fn queue_info_of_job(queue: &Queue, number: JobNumber) -> Option<ReadyQueueInfo> {
-    Some(queue_info_of(queue, queue.class_of(number)?.0))
-}
-
-/// Whether a job can run on an offered slot, assuming that the slot supports its method.
-fn fits(queue: &Queue, slots: &SlotLoans, offer: &SlotOffer, number: JobNumber) -> bool {
-    queue.class_of(number).is_some_and(|(class, ..)| {
-        let is_admitted = queue.worker_filter(class).is_none_or(|filter| filter.admits(offer.worker(), true));
-        is_admitted
-            && !queue.would_exceed_ceiling(class, offer.worker())
-            && queue.required_time(class).fits(offer.time_left())
-            && slots.fits(offer, &queue_info_of(queue, class))
-    })
-}
-
-/// Takes back a job that is still fetching its files on a slower borrowed worker, to run it on an offered slot.
-fn take_over_for(
-    queue: &mut Queue,
-    farm: &Farm,
-    slots: &SlotLoans,
-    offer: &SlotOffer,
-    now: Time,
-) -> Option<(JobNumber, ReadyQueueInfo)> {
-    let number = queue.fetching_jobs().into_iter().find(|number| {
-        queue_info_of_job(queue, *number)
-            .is_some_and(|ready_queue| offer.methods().contains(&ready_queue.method) && slots.fits(offer, &ready_queue))
-            && queue.class_of(*number).is_some_and(|(class, ..)| queue.required_time(class).fits(offer.time_left()))
-            && queue.may_take_over(*number, offer.worker(), true, now)
-            && PythonMatcher { queue, farm, slots }.admits(*number, offer.worker(), now)
-    })?;
-    queue.revoke_attempt(number, now);
-    Some((number, queue_info_of_job(queue, number)?))
-}
-
-/// Adds to `waiting` the jobs that a faster borrowed worker could take over.
-fn add_takeovers(waiting: &mut Vec<WaitingJobs>, queue: &mut Queue, farm: &Farm, slots: &SlotLoans, now: Time) {
-    for number in queue.fetching_jobs().into_iter().filter(|number| queue.is_fetching_as_guest(*number)) {
-        let Some(ready_queue) = queue_info_of_job(queue, number)
-            .filter(|ready_queue| waiting.iter().all(|it| it.ready_queue != *ready_queue))
-        else {
-            continue;
-        };
-        let (takers, except): (Vec<_>, Vec<_>) = slots.offered_workers().cloned().partition(|worker| {
-            queue.may_take_over(number, worker, true, now)
-                && slots
-                    .workers_without_time(queue.required_time(JobClassId::new(ready_queue.number)))
-                    .all(|short| short != worker)
-                && PythonMatcher { queue, farm, slots }.admits(number, worker, now)
-        });
-        if !takers.is_empty() {
-            waiting.push(WaitingJobs {
-                ready_queue,
-                count: 1,
-                since: Time::ZERO,
-                is_slow: true,
-                can_run_locally: true,
-                except,
-                user: None,
-            });
-        }
-    }
-}
-
-/// The next job for an offered slot.
-fn job_for(
-    queue: &mut Queue,
-    farm: &Farm,
-    slots: &SlotLoans,
-    offer: &SlotOffer,
-    now: Time,
-) -> Option<(JobNumber, ReadyQueueInfo)> {
-    let mut ready = Vec::new();
-    for QualifiedMethod { service, method } in offer.methods() {
-        let heads = queue.heads_of(service).filter(|(it, ..)| *it == method);
-        let fitting = heads.filter(|(.., number)| {
-            fits(queue, slots, offer, *number)
-                && PythonMatcher { queue, farm, slots }.admits(*number, offer.worker(), now)
-        });
-        ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
-    }
-    let number = match queue.uses_fair_share() {
-        true => queue.pick_fairly(ready.into_iter()).inspect(|turn| queue.charge_start(turn))?.job,
-        false => ready.iter().min_by_key(|(urgency, _)| *urgency)?.1.0,
-    };
-    Some((number, queue_info_of_job(queue, number)?))
-}
-
 impl JobHandler<'_> {
-    /// Offers the capacity that a job is about to get to a user at another master who has fewer slots, if there is one.
-    /// Returns whether it did.
-    #[inline]
-    pub(super) fn yield_to_fair_share(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> bool {
-        let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_competing_masters()) else { return false };
-        let next = self.queue.class_of(number).and_then(|(class, ..)| self.queue.user_share_of(class));
-        let Some((next, spare)) = next.zip(self.farm.spare_worker(worker)) else { return false };
-        let healthy = if slots.policy().keep > 0 { self.farm.healthy_count() } else { 0 };
-        let is_retiring = self.maintenance.is_stopping() || self.drains.has_master(&self.own.identity.server_id);
-        if is_retiring || !slots.offer_for_fair_share(&spare, &next, healthy, now) {
-            return false;
-        }
-        let worker = spare.worker.clone();
-        let (jobs, needs) = slots.reserved_on(&worker);
-        self.farm.reserve_slots(&worker, jobs, needs, now);
-        true
-    }
-
-    /// Fills the slots that other masters offer, and preempts a guest if one of this master's jobs has waited too long
-    /// for its slot.
-    #[inline]
-    pub(super) fn fill_borrowed_slots(&mut self, now: Time) {
-        let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else { return };
-        while let Some(offer) = slots.next_offer() {
-            let job = job_for(self.queue, self.farm, slots, offer, now);
-            let job = job.map(|(first, ready_queue)| {
-                let chosen = self.files.prefetches.choose(self.queue, first, offer.worker(), now);
-                let pythons = PythonMatcher { queue: self.queue, farm: self.farm, slots };
-                (
-                    if chosen == first || pythons.admits(chosen, offer.worker(), now) { chosen } else { first },
-                    ready_queue,
-                )
-            });
-            let job = job.or_else(|| take_over_for(self.queue, self.farm, slots, offer, now));
-            let started = job.and_then(|(number, ready_queue)| {
-                Some((number, ready_queue, self.queue.start(number, offer.worker(), now)?))
-            });
-            match started {
-                Some((number, ready_queue, mut order)) => {
-                    order.output = if self.waiters.is_watched(number) || self.readers.buffers.contains(number) {
-                        Watch::Bytes
-                    } else {
-                        Watch::No
-                    };
-                    self.queue.on_placed(JobClassId::new(ready_queue.number), offer.worker(), || true);
-                    self.queue.on_assigned_to_lender(number);
-                    // Do not speculate on a job whose output is being streamed: what the client has already shown
-                    // cannot be replaced.
-                    if offer.is_isolated() && !order.output.is_wanted() {
-                        self.queue.on_isolated_guest_started(number);
-                    }
-                    let gate = self.queue.start_gate(number);
-                    let user = self.queue.options_of(number).and_then(|options| options.owner.as_deref());
-                    slots.run(ready_queue, order, user, gate, now);
-                }
-                None => slots.decline(),
-            }
-        }
-        if slots.needs_waiting_jobs(now) {
-            let mut excluded = software::review(self.queue, self.farm, slots, now);
-            let startable = self.queue.startable();
-            let waiting = startable.map(|(class, count, since)| {
-                let ready_queue = queue_info_of(self.queue, class);
-                let is_slow = self.farm.is_slow(&ready_queue.method.service, &ready_queue.method.method);
-                let avoided = |filter: WorkerFilter<'_>| {
-                    slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
-                };
-                let mut except: Vec<_> = self.queue.worker_filter(class).map(avoided).unwrap_or_default();
-                except.extend(excluded.remove(&class.index()).unwrap_or_default());
-                except.extend(
-                    slots.offered_workers().filter(|worker| self.queue.would_exceed_ceiling(class, worker)).cloned(),
-                );
-                except.extend(slots.workers_without_time(self.queue.required_time(class)).cloned());
-                let can_run_locally = self.farm.could_take(None, &requirements_of(self.queue, class));
-                WaitingJobs {
-                    ready_queue,
-                    count,
-                    since,
-                    is_slow,
-                    can_run_locally,
-                    except,
-                    user: self.queue.user_share_of(class),
-                }
-            });
-            let mut waiting = waiting.collect();
-            add_takeovers(&mut waiting, self.queue, self.farm, slots, now);
-            slots.set_waiting_jobs(waiting, now);
-            let stopped = slots.preempt_blocking_guest(
-                &|worker, guest, ready_queue| {
-                    self.farm.is_worth_preempting(worker, guest, &requirements_of_queue(self.queue, ready_queue))
-                },
-                now,
-            );
-            if let Some((worker, ready_queue)) = stopped {
-                let is_in_queue =
-                    |number: &JobNumber| queue_info_of_job(self.queue, *number).as_ref() == Some(&ready_queue);
-                if let Some(number) = self.queue.large_heads().into_iter().find(is_in_queue) {
-                    self.farm.move_reservation(number, &ready_queue.needs, &worker);
-                }
-            }
-        }
-    }
-
     pub(super) fn on_slots(&mut self, notice: SlotNotice, now: Time) {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         match notice {
@@ -243,15 +35,17 @@ impl JobHandler<'_> {
                 }
             }
             SlotNotice::Stop { worker, attempt, reason } => self.farm.stop_guest(&worker, &attempt, reason, now),
-            SlotNotice::RaiseLimits { worker, limits } => _ = self.farm.raise_limits(&worker, &limits),
+            SlotNotice::RaiseLimits { worker, limits } => {
+                _ = self.farm.raise_limits(&worker, &limits, |it| self.scheduler.lendable(it))
+            }
             SlotNotice::OutputAck { worker, taken } => {
                 if let Some(link) = self.farm.link_of(&worker) {
                     self.outbox.send(link, mutirao_wire::Message::plain(Body::OutputTaken(Box::new(taken))));
                 }
             }
             SlotNotice::Claim { lender, worker, name, attempt } => {
-                let ready_queue =
-                    self.queue.number(&attempt.job_id).and_then(|number| queue_info_of_job(self.queue, number));
+                let job = self.queue.number(&attempt.job_id).and_then(|number| self.queue.job(number));
+                let ready_queue = job.map(|job| queue_info_of(self.queue, job.class()));
                 // Reject the lender's claim if the worker is connected here, because it then claims its attempts
                 // directly.
                 let may_continue = |ready_queue: &ReadyQueueInfo| {
@@ -273,7 +67,7 @@ impl JobHandler<'_> {
             }
             SlotNotice::Lost { attempt, reason, loss } => {
                 let others = self.alternatives_for(&attempt);
-                self.queue.on_guest_lost(&attempt, loss, &reason, &others, now);
+                self.scheduler.on_guest_lost(self.queue, &attempt, loss, &reason, &others, now);
                 self.bury_if_too_long(&attempt, loss, now);
             }
             SlotNotice::Output(link, output) => return self.on_output(link, &output),
@@ -333,28 +127,17 @@ impl SlotSharing<'_> {
         self.farm.reindex_dirty();
         slots.set_unlendable(self.farm.why_none_lendable(), self.farm.lacks_cores());
         let has = |needs: &Needs| {
-            self.farm.software_mismatches(needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
+            software_mismatches(self.farm, needs).keys().take(3).cloned().reduce(|all, one| format!("{all}, or {one}"))
         };
-        slots.check_wants(&|needs| self.farm.why_unmet(needs), &has, &|worker, SlotRequest { method, needs, .. }| {
+        let matcher = self.scheduler.matcher(self.queue, self.farm);
+        slots.check_wants(&|needs| why_unmet(self.farm, needs), &has, &|worker, request| {
             worker.is_none_or(|worker| self.farm.why_not_lendable(worker).is_none())
-                && self.farm.could_take(
-                    worker,
-                    &JobRequirements {
-                        service: &method.service,
-                        method: &method.method,
-                        needs,
-                        is_local: true,
-                        time: Default::default(),
-                        filter: None,
-                        estimates: None,
-                        user: None,
-                    },
-                )
+                && matcher.could_take(worker, &JobRequirements::of_guest(request))
         });
         slots.check_worker_policies(&|want, test| self.farm.any_lendable_for(want, test));
         let has_free_slot = |method: &QualifiedMethod| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.available_variants() > 0 && slots.wanted_methods().any(has_free_slot);
-        let spares = if may_offer { self.farm.spare_workers() } else { Vec::new() };
+        let spares = if may_offer { self.farm.spare_workers(|it| self.scheduler.lendable(it)) } else { Vec::new() };
         let healthy = if slots.policy().keep > 0 { self.farm.healthy_count() } else { 0 };
         let is_member = |id: &ServerId| self.group.as_deref().is_some_and(|group| group.has_member(id));
         slots.lend(&spares, (healthy, self.farm.has_whole_only_workers()), &is_member, now);
@@ -412,14 +195,19 @@ pub(super) fn why_not_offered(slots: &SlotLoans, farm: &Farm, worker: &ServerId,
 }
 
 /// The ids and names of the other masters that advertise this service in their heartbeats.
-pub(super) fn masters_offering(
-    registry: &mutirao_peers::registry::Registry,
-    service: &ServiceName,
-) -> Vec<(ServerId, String)> {
+pub(super) fn masters_offering(registry: &Registry, service: &ServiceName) -> Vec<(ServerId, String)> {
     let offers = |it: &mutirao_wire::Presence| {
         let is_built_in = service.as_str() == "system" && it.load.workers > 0;
         is_built_in || it.services.iter().any(|offer| offer.name == *service)
     };
     let masters = registry.masters().into_iter().map(|master| master.presence);
     masters.filter(|it| offers(it)).map(|it| (it.server_id.clone(), it.name.clone())).collect()
+}
+
+/// Whether another master might lend a worker or a slot for the jobs of a class.
+pub(super) fn has_lender_for(queue: &Queue, class: JobClassId, slots: Option<&SlotLoans>, registry: &Registry) -> bool {
+    slots.is_some_and(|slots| {
+        slots.has_lender_for(&queue_info_of(queue, class))
+            || !masters_offering(registry, queue.classes().service(class)).is_empty()
+    })
 }

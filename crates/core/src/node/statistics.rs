@@ -90,7 +90,7 @@ impl StatusReporter<'_> {
 
     /// Answers STATS with `FAILING`, listing each failing worker once.
     pub(super) fn failing(&mut self, reply: &Reply, now: Time) {
-        let all = self.queue.failing_workers(now).chain(self.farm.quarantined());
+        let all = self.scheduler.failing_workers(self.queue, now).chain(self.farm.quarantined());
         let by_worker: SortedMap<_, _> = all.map(|it| (it.worker.clone(), it)).collect();
         let workers = by_worker.into_values().take(MAX_FAILING).collect();
         self.outbox.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
@@ -115,7 +115,7 @@ impl StatusReporter<'_> {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
         let writes = !ledger_fails && self.queue.disk().problem(now).is_none();
         let files_wait = self.files.awaits_space(now);
-        let worker_is_full = self.queue.any_worker_disk_full(now);
+        let worker_is_full = self.scheduler.any_worker_disk_full(self.queue, now);
         let (kept_bytes_percent, kept_jobs_percent) = self.queue.retention_usage();
         let answer =
             DiskAnswer { writes, free: None, files_wait, worker_is_full, kept_bytes_percent, kept_jobs_percent };

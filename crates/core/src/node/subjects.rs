@@ -79,13 +79,14 @@ subjects! {
         }
         /// The work that a master must finish before it can be switched off.
         RemainingDuties as duties {
-            reads: own, outbox, registry, queue, replicator, farm, group, loans, gossip, cluster, drains, maintenance;
+            reads: own, outbox, registry, queue, replicator, farm, group, loans, gossip, cluster, drains, maintenance,
+                scheduler;
             uses: availability, members;
         }
         /// Answers WHY.
         Explainer as explainer {
-            reads: own, outbox, load, registry, queue, replicator, farm, worker, group, loans, slots, gossip, cluster, drains,
-                maintenance, history;
+            reads: own, outbox, load, registry, queue, replicator, farm, worker, group, loans, slots, gossip, cluster,
+                drains, maintenance, history, scheduler;
             uses: directory, duties, members, waits;
         }
         /// All nodes known through heartbeats or gossip.
@@ -99,7 +100,7 @@ subjects! {
         }
         /// Explains why jobs are waiting.
         WaitExplainer as waits {
-            reads: own, load, registry, queue, farm, loans, slots;
+            reads: own, load, registry, queue, farm, loans, slots, scheduler;
         }
     }
 
@@ -142,13 +143,13 @@ subjects! {
         }
         /// Reports the load, and the masters that may be asked for workers, to the loans state machine.
         DemandReporter as demand {
-            reads: own, outbox, load, registry, queue, farm, slots, group, course, drains;
+            reads: own, outbox, load, registry, queue, farm, slots, group, course, drains, scheduler;
             changes: loans, load_report, reported_load;
             uses: directory;
         }
         /// Answers HELLO, WORKERS, STATS and DOCTOR, and reports to the supervisor.
         StatusReporter as status_reporter {
-            reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput, files;
+            reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput, files, scheduler;
             changes: outbox, reports;
             uses: description, directory, roster;
         }
@@ -167,7 +168,7 @@ subjects! {
         JobHandler as jobs {
             reads: own, load, registry, replicator, worker, values, drains, maintenance;
             changes: outbox, waiters, queue, farm, loans, slots, history, assignments, readers, reader_timer, files,
-                locality_timer;
+                locality_timer, scheduler;
             uses: waits;
         }
         /// Connects the whole-worker loans state machine to other masters and the ledger.
@@ -180,7 +181,7 @@ subjects! {
         ControlHandler as control_handler {
             reads: own, registry, replicator, gossip, cluster;
             changes: outbox, queue, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains,
-                maintenance;
+                maintenance, scheduler;
             uses: availability, directory, duties, members, roster;
         }
         /// Handles other masters' workers whose owner is gone or drained.
@@ -197,7 +198,7 @@ subjects! {
         }
         /// Connects the slot-lending state machine to other masters, and offers them the farm's free slots.
         SlotSharing as sharing {
-            reads: own, registry, queue, worker, group, gossip, cluster, drains, maintenance;
+            reads: own, registry, queue, worker, group, gossip, cluster, drains, maintenance, scheduler;
             changes: outbox, farm, slots;
             uses: availability, directory, members;
         }
@@ -208,13 +209,13 @@ subjects! {
         }
         /// Applies changes to batches, and publishes their status in the shared key-value store.
         BatchHandler as batches {
-            reads: own, gossip;
+            reads: own, gossip, scheduler;
             changes: outbox, queue, values, value_clients, batch_sync, assignments, farm, slots, raise_timer;
             uses: limit_sender;
         }
         /// Sends the raised limits of running jobs to workers and lenders.
         LimitSender as limit_sender {
-            reads: own;
+            reads: own, scheduler;
             changes: queue, farm, slots, raise_timer;
         }
         /// Serves client requests to the shared key-value store.

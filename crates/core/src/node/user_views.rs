@@ -44,7 +44,7 @@ impl<'a> CoreView<'a> {
     /// A page of the queues that `wanted` accepts. It is given each queue's name, and whether the queue is the default
     /// or has a share.
     pub fn queues_where(self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
-        self.node().queue.queues_where(query, wanted)
+        self.node().queue.shares().list(query, wanted)
     }
 
     /// A page of the user's own keys. It is empty on a node without shared values.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_group::{GroupStanding, GroupView};
 use mutirao_peers::values::ValueTable;
 use mutirao_queue::history::History;
+use mutirao_scheduler::{JobRequirements, WaitReason};
 use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
 use mutirao_wire::credit::CreditTotals;
@@ -170,9 +171,9 @@ impl<'a> CoreView<'a> {
         if is_alone || slots.is_borrowing() || loans.as_ref()?.is_borrowing() {
             return None;
         }
-        let overdue = queue.startable().filter(|(.., since)| *since + min_wait <= now);
+        let overdue = queue.shares().startable().filter(|(.., since)| *since + min_wait <= now);
         let (class, ..) = overdue.min_by_key(|(.., since)| *since)?;
-        let clauses = self.node().waits().why_not_borrowing(&super::slots::queue_info_of(queue, class));
+        let clauses = self.node().waits().why_not_borrowing(&mutirao_scheduler::queue_info_of(queue, class));
         let clauses = clauses.into_iter().map(|(_, clause)| clause).reduce(|first, next| format!("{first}; {next}"));
         clauses.or_else(|| {
             Some(format!("this master {}", super::loans::explain_borrowing(loans.as_ref()?, Some(slots), now)))
@@ -381,7 +382,25 @@ impl<'a> CoreView<'a> {
     /// started waiting.
     pub fn waiting_classes(self) -> impl Iterator<Item = (&'a ServiceName, bool, Time)> {
         let queue = &self.node().queue;
-        queue.startable().map(|(class, _, since)| (queue.method_of(class).0, queue.queue_and_locality(class).1, since))
+        let classes = queue.classes();
+        queue.shares().startable().map(|(class, _, since)| (classes.service(class), classes.is_local(class), since))
+    }
+
+    /// Whether a native worker has a slot that is neither in use nor offered to a borrower.
+    pub fn has_free_slot(self, worker: &ServerId) -> bool {
+        let farm = &self.node().farm;
+        farm.is_native(worker) && farm.get(worker).is_some_and(|worker| worker.free_resources().slots() > 0)
+    }
+
+    /// What the next job of each class requires, and the scheduler's reason for not starting it. Empty once the
+    /// node has stopped.
+    pub fn wait_reasons(self) -> impl Iterator<Item = (JobRequirements<'a>, WaitReason<'a>)> {
+        let Node { queue, slots, .. } = self.node();
+        let matcher = self.node().waits().matcher();
+        let heads = (!self.node().own.stopped).then(|| queue.ready().heads()).into_iter().flatten();
+        heads.filter_map(move |(class, job)| {
+            Some((matcher.requirements(class), matcher.wait_reason(job, slots.as_deref())?))
+        })
     }
 
     /// The guest jobs that a stopped master must persist.
@@ -417,7 +436,7 @@ impl<'a> CoreView<'a> {
     /// The timeout of each attempt of a job.
     pub fn time_limit_of(self, job: &JobId) -> Option<Duration> {
         let queue = &self.node().queue;
-        queue.time_limit_of(queue.number(job)?)
+        Some(queue.job(queue.number(job)?)?.timeout())
     }
 
     /// A job's file set and client-visible state. `None` if it has no files.
@@ -450,13 +469,13 @@ impl<'a> CoreView<'a> {
     /// Whether this job's inputs may differ from those of the other jobs in its batch.
     pub fn has_own_inputs(self, job: &JobId) -> bool {
         let queue = &self.node().queue;
-        queue.number(job).and_then(|number| queue.options_of(number)).is_some_and(super::prefetch::has_own_inputs)
+        queue.number(job).and_then(|number| queue.options_of(number)).is_some_and(mutirao_scheduler::has_own_inputs)
     }
 
     /// The job that this job's worker will probably get next.
     pub fn promised_after(self, job: &JobId) -> Option<JobId> {
         let queue = &self.node().queue;
-        self.node().files.prefetches.promised_after(queue.number(job)?).map(|number| queue.id(number))
+        self.node().scheduler.promised_after(queue.number(job)?).map(|number| queue.id(number))
     }
 
     /// The slot-lending state machine. `None` on a worker.
@@ -539,7 +558,7 @@ impl<'a> CoreView<'a> {
 
     /// Whether any worker is rejecting jobs because its disk is full.
     pub fn any_worker_disk_full(self, now: Time) -> bool {
-        self.node().queue.any_worker_disk_full(now)
+        self.node().scheduler.any_worker_disk_full(&self.node().queue, now)
     }
 
     /// The file sets that are still in use. A set may appear more than once.

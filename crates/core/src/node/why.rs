@@ -133,7 +133,7 @@ impl Explainer<'_> {
                 let server_id = self.own.identity.server_id.clone();
                 let answer = Body::WhyAnswer(Box::new(WhyAnswer { server_id, why, decisions, more }));
                 let job = if let WhyQuery::Job(job) = query { self.queue.find(job) } else { None };
-                match job.and_then(|number| self.waits().advice(number, now)) {
+                match job.and_then(|number| self.waits().matcher().advice(self.slots.as_deref(), number, now)) {
                     Some(advice) => answer.with(ExtraKeys::Advice(advice)),
                     None => answer,
                 }
@@ -217,7 +217,7 @@ impl Explainer<'_> {
         if let Some(machine) = self.worker.as_ref().filter(|_| *worker == self.own.identity.server_id) {
             return Ok(machine.why(now));
         }
-        let failing = self.queue.failing_workers(now).filter(|it| it.matches_name(worker.as_str()));
+        let failing = self.scheduler.failing_workers(self.queue, now).filter(|it| it.matches_name(worker.as_str()));
         let here = self.farm.describe_state(worker, now).into_iter().chain(failing.take(3).map(|it| it.reason));
         let here = here.reduce(|first, second| format!("{first}; {second}"));
         let lent = self.why_slots(worker, now).or_else(|| self.why_whole_loan(worker, now));

@@ -1,24 +1,16 @@
 //! Desktops: workers whose lending policy applies to the jobs of all users except the machine's owners.
 //!
-//! The worker enforces its own policy. The farm tells it which user submitted each job, and sends it no job that it
-//! would refuse.
+//! The worker enforces its own policy. The farm tells it which user submitted each job, and the scheduler places no
+//! job there that it would refuse.
 
 use mutirao_wire::needs::AttemptNeeds;
 use mutirao_wire::{Attempt, Body, Message};
 
 use super::state_machine::Farm;
 use super::worker::FarmWorker;
-use super::{FarmNotice, JobRequirements, WorkerKey};
+use super::{FarmNotice, WorkerKey};
 
 impl FarmWorker {
-    /// Whether the worker's lending policy currently excludes these jobs.
-    #[inline]
-    pub(super) fn policy_excludes(&self, demand: &JobRequirements<'_>) -> bool {
-        self.resources()
-            .zip(demand.user)
-            .is_some_and(|(resources, user)| resources.not_lent.is_some() && resources.covers(user))
-    }
-
     /// The message with an attempt's needs, user and guest status, if the worker requires one in addition to the
     /// assignment.
     pub(super) fn needs_message(&self, attempt: &Attempt) -> Option<Message> {
@@ -71,12 +63,5 @@ impl Farm {
         for (attempt, _) in worker.running.iter().filter(|(_, running)| !running.is_guest) {
             self.out.notice(FarmNotice::UserNeeded { worker: key, attempt: attempt.clone() });
         }
-    }
-
-    /// The workers that could run these jobs if their lending policy allowed it, as names with reasons.
-    pub fn excluded_by_policy(&self, demand: &JobRequirements<'_>) -> impl Iterator<Item = (&str, &str)> {
-        let closed = self.workers.values().filter(|worker| worker.policy_excludes(demand));
-        let able = closed.filter(|worker| worker.could_take(&JobRequirements { user: None, ..*demand }));
-        able.filter_map(|worker| Some((worker.name.as_str(), worker.why_not_lendable()?)))
     }
 }

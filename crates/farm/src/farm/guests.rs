@@ -27,7 +27,7 @@ fn lending_marker() -> (ServiceName, ServiceName) {
 
 impl FarmWorker {
     /// Why the machine's lending policy currently allows no guests.
-    pub(super) fn why_not_lendable(&self) -> Option<&str> {
+    pub fn why_not_lendable(&self) -> Option<&str> {
         self.resources()?.not_lent.as_deref()
     }
 
@@ -66,11 +66,12 @@ impl FarmWorker {
 }
 
 impl Farm {
-    /// The local workers with lendable free slots, least busy first. Call [`Farm::reindex_dirty`] first.
-    pub fn spare_workers(&self) -> Vec<SpareWorker<'_>> {
+    /// The local workers with free slots and their `lendable` resources, least busy first. Call
+    /// [`Farm::reindex_dirty`] first.
+    pub fn spare_workers(&self, lendable: impl Fn(&FarmWorker) -> FreeResources<'_>) -> Vec<SpareWorker<'_>> {
         let (service, method) = lending_marker();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
-        workers.filter_map(|worker| worker.as_spare(self.lendable_resources(worker))).collect()
+        workers.filter_map(|worker| worker.as_spare(lendable(worker))).collect()
     }
 
     /// A lendable worker's free resources, including those reserved for large jobs.

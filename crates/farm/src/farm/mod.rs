@@ -10,7 +10,7 @@
 //!               └──────────────────────────────────┘          asking ──> QUERY ──> working ──> STATUS ──> ACK
 //! ```
 //!
-//! The farm knows nothing of the queue. When [`Farm::take_changed`] is true, the node [`Farm::pick`]s a worker and
+//! The farm knows nothing of the queue. When [`Farm::take_changed`] is true, the scheduler chooses a worker and
 //! [`Farm::assign`]s an attempt to it. The farm reports each attempt exactly once, as [`FinishedAttempt`] or by
 //! [`FarmNotice::Lost`], unless the node has called [`Farm::stop_attempt`] first. After each input the node calls
 //! [`Farm::end_of_input`], which answers third-party workers that got no job.
@@ -23,12 +23,11 @@ mod drain;
 mod enrolled;
 mod guests;
 mod index;
-mod memory;
 mod native;
 mod needs;
 mod ownership;
 mod quarantine;
-mod software;
+mod scheduling;
 mod state_machine;
 mod tables;
 #[cfg(test)]
@@ -45,8 +44,8 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{AttemptLoss, WorkerProcessHistory};
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
-pub use needs::{EligibilityCounts, JobRequirements};
 pub use state_machine::{Farm, FinishedAttempt};
+pub use worker::FarmWorker;
 
 /// Maximum number of dormant third-party workers (with neither a connection nor a job) that are tracked per host.
 /// Without this limit, a host could invent any number of names.

@@ -62,8 +62,6 @@ pub struct Farm {
     pub(super) drained_everywhere: SortedSet<ServerId>,
     /// The names of drained or moved workers, so that an operator can still refer to them by name.
     pub(super) names: SortedMap<ServerId, String>,
-    /// The capacity reserved for large jobs, in order of reservation.
-    pub(super) reservations: Vec<super::needs::JobReservation>,
     pub(super) timers: SortedSet<(Time, WorkerKey)>,
     /// Third-party workers with neither a link nor a job, by host, ordered by their last message.
     pub(super) dormant: SortedMap<IpAddr, SortedSet<(Time, WorkerKey)>>,
@@ -125,7 +123,6 @@ impl Farm {
             drained: SortedSet::new(),
             drained_everywhere: SortedSet::new(),
             names: SortedMap::new(),
-            reservations: Vec::new(),
             timers: SortedSet::new(),
             dormant: SortedMap::new(),
             out: Outbox::default(),

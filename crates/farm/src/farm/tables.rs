@@ -21,7 +21,7 @@ impl Farm {
         self.by_id.get(id).copied()
     }
 
-    pub(super) fn get(&self, id: &ServerId) -> Option<&FarmWorker> {
+    pub fn get(&self, id: &ServerId) -> Option<&FarmWorker> {
         self.workers.get(self.by_id.get(id)?)
     }
 

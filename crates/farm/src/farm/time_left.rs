@@ -4,19 +4,10 @@ use std::time::Duration;
 
 use mutirao_wire::time::Time;
 
-use super::JobRequirements;
 use super::state_machine::Farm;
-use super::worker::FarmWorker;
 
 /// How stale the remaining lifetimes may get. Each update visits all workers.
 const COUNTDOWN_INTERVAL: Duration = Duration::from_millis(100);
-
-impl FarmWorker {
-    #[inline]
-    pub(super) fn has_time_for(&self, demand: &JobRequirements<'_>) -> bool {
-        demand.time.fits(self.resources().and_then(|resources| resources.time))
-    }
-}
 
 impl Farm {
     /// Updates the workers' remaining lifetimes. Call it before placing jobs or offering slots.
@@ -32,11 +23,5 @@ impl Farm {
                 self.next_countdown = now + COUNTDOWN_INTERVAL;
             }
         }
-    }
-
-    /// Whether some worker could start these jobs if it had more lifetime left.
-    pub fn lacks_time_for(&self, demand: &JobRequirements<'_>) -> bool {
-        let without_time = JobRequirements { time: Default::default(), ..*demand };
-        self.workers.values().any(|worker| !worker.has_time_for(demand) && worker.could_take(&without_time))
     }
 }

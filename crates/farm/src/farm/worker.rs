@@ -26,7 +26,7 @@ use super::{
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct FarmWorker {
+pub struct FarmWorker {
     pub(super) key: WorkerKey,
     pub(super) id: ServerId,
     pub(super) name: String,
@@ -325,7 +325,7 @@ impl FarmWorker {
     }
 
     /// Whether the worker is given new jobs when it has free slots.
-    pub(super) fn takes_jobs(&self) -> bool {
+    pub fn takes_jobs(&self) -> bool {
         !self.reserved && !self.is_draining() && self.failure_stats.quarantine().is_none()
     }
 

@@ -18,7 +18,7 @@ const MAX_PARAMS_BYTES: usize = MAX_JSON_BYTES - 4096;
 impl Job {
     /// Whether the job was submitted with `CHECKPOINT`.
     #[inline]
-    pub(super) fn has_checkpoint(&self) -> bool {
+    pub fn has_checkpoint(&self) -> bool {
         self.options().is_some_and(|options| options.checkpoint.is_some())
     }
 

@@ -75,6 +75,9 @@ impl Queue {
     ) -> JobClassId {
         let class = self.classes.acquire(service, method, options, needs, time);
         if self.classes.is_used_once(class) {
+            let has_batch = options.is_some_and(|options| options.batch.is_some());
+            let is_command = self.classes.is_command(class);
+            self.events.push(super::SchedulingEvent::Created { workload: class.workload(), has_batch, is_command });
             for scope in PlacementScope::ALL {
                 self.table.by_service.assign(class.workload().class(scope), self.classes.service(class));
             }

@@ -12,7 +12,7 @@ use mutirao_wire::{BatchName, JobId, JobStatus, ServiceName};
 use super::batches::VersionStamp;
 use super::job::{FinalState, Job, JobState};
 use super::signed_time::SignedTime;
-use super::{Queue, WaitReason};
+use super::{PastWait, Queue};
 
 impl Queue {
     /// Blocks a job that is about to enter its ready queue, unless its dependencies are done.
@@ -21,7 +21,7 @@ impl Queue {
             self.table.change(number, |job| {
                 job.state = JobState::Delayed;
                 job.since = SignedTime::at(Time::FAR);
-                job.wait_reason = WaitReason::After;
+                job.past_wait = PastWait::After;
             });
         }
     }

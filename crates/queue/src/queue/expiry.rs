@@ -26,7 +26,7 @@ impl Queue {
         if job.and_then(|job| job.status()).is_some_and(delivered) && !self.pin_if_awaited(number) {
             self.remove_from_index(number);
             if let Some(job) = self.drop_job(number) {
-                self.classes.release(job.class);
+                self.classes.release(job.class, &mut self.events);
             }
         }
     }
@@ -64,7 +64,7 @@ impl Queue {
                 let text = format!("buried job {id} ({task}) is forgotten: {reason}");
                 self.out.log(LogLevel::Warn, text);
             }
-            self.classes.release(job.class);
+            self.classes.release(job.class, &mut self.events);
             removed.push((number, job));
         }
         self.expire(&removed, now);

@@ -194,7 +194,7 @@ impl Queue {
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
         }
-        self.classes.placement_mut(class).prepare_for_job(now);
+        self.events.on_job_added(&self.classes, class, now);
         self.count_open_job(class);
         let accepted = SignedTime::at(now);
         let since = accepted.after(delay);

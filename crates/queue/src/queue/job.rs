@@ -14,13 +14,13 @@ use mutirao_wire::{
     After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, abridge,
 };
 
-use super::failure_attribution::RetryHistory;
 use super::job_classes::JobClassId;
+use super::past_waits::PastWait;
 use super::replicas::AttemptParity;
 use super::retention::RetentionClass;
+use super::retry_history::RetryHistory;
 use super::signed_time::SignedTime;
 use super::starts::StartRecord;
-use super::wait_reasons::WaitReason;
 
 /// How long the master waits beyond a job's timeout. The worker enforces the timeout itself, and its report takes time
 /// to arrive.
@@ -141,13 +141,13 @@ impl JobExtras {
 /// A job. There may be a million in memory, so its size matters: rarely used fields are boxed together, and names are
 /// interned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Job {
+pub struct Job {
     pub(super) class: JobClassId,
     /// The job's parameters. `None` if they exceeded [`MAX_KEPT_PARAMS`] and were dropped when the job succeeded.
     pub(super) params: Option<Json>,
     pub(super) extras: Option<Box<JobExtras>>,
     /// Why the job had to wait before it started.
-    pub(super) wait_reason: WaitReason,
+    pub(super) past_wait: PastWait,
     pub(super) key: Option<Arc<str>>,
     pub(super) accepted: SignedTime,
     /// Depends on the state. DELAYED: when the delay ends. QUEUED and RUNNING: when the job started waiting. Finished:
@@ -218,7 +218,7 @@ impl Job {
             name_bytes,
             params: Some(params),
             extras: None,
-            wait_reason: if since > accepted { WaitReason::Delay } else { WaitReason::Unknown },
+            past_wait: if since > accepted { PastWait::Delay } else { PastWait::Unknown },
             key,
             accepted,
             since,
@@ -272,7 +272,7 @@ impl Job {
     }
 
     /// Whether the job holds a slot, but its assignment has not been sent to the worker yet.
-    pub(super) fn is_unsent(&self) -> bool {
+    pub fn is_unsent(&self) -> bool {
         !matches!(self.assignment, AssignmentState::Sent | AssignmentState::SentEarly)
     }
 
@@ -299,12 +299,12 @@ impl Job {
         cost_of(self.name_bytes, params, key) + (text(&self.failure_reason) + state + extras + row + after) as u64
     }
 
-    pub(super) fn params(&self) -> Json {
+    pub fn params(&self) -> Json {
         self.params.clone().unwrap_or_else(Json::null)
     }
 
     #[inline]
-    pub(super) fn options(&self) -> Option<&JobOptions> {
+    pub fn options(&self) -> Option<&JobOptions> {
         self.extras.as_ref().map(|extras| &extras.stored.options)
     }
 
@@ -360,7 +360,7 @@ impl Job {
     }
 
     /// The timeout of an attempt.
-    pub(super) fn timeout(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         Duration::from_micros(self.timeout)
     }
 
@@ -412,14 +412,14 @@ impl Job {
     /// single lost worker is not enough while attempts remain, because exclusive use leaves many slots idle. A job may
     /// also need all the memory after an OOM kill.
     #[inline]
-    pub(super) fn is_exclusive(&self) -> bool {
+    pub fn is_exclusive(&self) -> bool {
         self.worker_losses > 1
             || self.worker_losses == 1 && self.attempt >= self.attempt_limit()
             || self.oom_retry().is_some_and(|retry| retry.is_exclusive)
     }
 
     /// The running attempt, if any, and its worker.
-    pub(super) fn running(&self) -> Option<(u32, &ServerId)> {
+    pub fn running(&self) -> Option<(u32, &ServerId)> {
         match &self.state {
             JobState::Running(run) => Some((self.attempt, &run.worker)),
             _ => None,
@@ -427,7 +427,7 @@ impl Job {
     }
 
     /// Whether attempt `nth` is running on this worker.
-    pub(super) fn is_run_by(&self, nth: u32, worker: &ServerId) -> bool {
+    pub fn is_run_by(&self, nth: u32, worker: &ServerId) -> bool {
         matches!(&self.state, JobState::Running(run) if run.worker == *worker) && self.attempt == nth
     }
 
@@ -540,8 +540,8 @@ impl Job {
         if let Some(ms) = lines.next().and_then(|ms| ms.parse().ok()) {
             end.set_duration(ms);
         }
-        self.wait_reason =
-            lines.next().and_then(|code| WaitReason::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
+        self.past_wait =
+            lines.next().and_then(|code| PastWait::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
         if let Some(earlier) = lines.next().filter(|line| !line.is_empty()) {
             self.extras.get_or_insert_default().earlier_failure = Some(earlier.into());
         }
@@ -567,9 +567,7 @@ impl Job {
         let code = if is_implied { String::new() } else { format!("\n{}", cause.as_str()) };
         let earlier = self.earlier_failure().unwrap_or_default();
         match (self.took_ms(), worker.unwrap_or_default()) {
-            (Some(took), worker) => {
-                Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.wait_reason as u8).into())
-            }
+            (Some(took), worker) => Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.past_wait as u8).into()),
             (None, _) if is_implied => worker.map(Box::from),
             (None, worker) => Some(format!("{worker}\n\n\n{code}").into()),
         }

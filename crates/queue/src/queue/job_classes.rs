@@ -8,8 +8,8 @@ use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
-use super::placement_stats::PlacementStats;
-use super::wait_reasons::StallRecord;
+use super::past_waits::StallRecord;
+use super::scheduling::{SchedulingEvent, SchedulingEvents};
 
 /// The id of a job class: a workload and a placement scope. It is reused once the workload has no jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -17,7 +17,7 @@ pub struct JobClassId(u32);
 
 /// The id of a workload. It is reused once the workload has no jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct WorkloadId(u32);
+pub struct WorkloadId(u32);
 
 const SCOPE_COUNT: u32 = PlacementScope::ALL.len() as u32;
 
@@ -33,7 +33,7 @@ impl JobClassId {
     }
 
     #[inline]
-    pub(super) const fn workload(self) -> WorkloadId {
+    pub const fn workload(self) -> WorkloadId {
         WorkloadId(self.0 / SCOPE_COUNT)
     }
 
@@ -45,8 +45,13 @@ impl JobClassId {
 }
 
 impl WorkloadId {
+    /// The index of this workload in per-workload tables.
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
     #[inline]
-    pub(super) const fn class(self, scope: PlacementScope) -> JobClassId {
+    pub const fn class(self, scope: PlacementScope) -> JobClassId {
         JobClassId(self.0 * SCOPE_COUNT + scope as u32)
     }
 }
@@ -79,7 +84,7 @@ impl WorkloadKey {
 
 /// The reference-counted table of workloads and their job classes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct JobClasses {
+pub struct JobClasses {
     /// The entries, indexed by workload id. An entry with a reference count of zero is free.
     entries: Vec<WorkloadEntry>,
     free: Vec<WorkloadId>,
@@ -89,8 +94,6 @@ pub(super) struct JobClasses {
     last_used: WorkloadId,
     /// The number of workloads with large needs: several slots, declared memory or named resources.
     large_workloads: usize,
-    /// Whether any workload has ever had a memory estimate.
-    pub(super) has_estimates: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -98,7 +101,7 @@ struct WorkloadEntry {
     service: ServiceName,
     key: WorkloadKey,
     stall: StallRecord,
-    placement: PlacementStats,
+    unfinished: u64,
     /// The number of jobs in this workload.
     ref_count: u64,
 }
@@ -152,12 +155,11 @@ impl JobClasses {
         if let Some(workload) = self.workloads.get(&service).and_then(|keys| keys.get(&key)) {
             return *workload;
         }
-        let placement = PlacementStats::new(key.batch.is_some(), service.as_str() == "shell");
         let entry = WorkloadEntry {
             service: service.clone(),
             key: key.clone(),
             stall: StallRecord::default(),
-            placement,
+            unfinished: 0,
             ref_count: 0,
         };
         let workload = match self.free.pop() {
@@ -176,13 +178,12 @@ impl JobClasses {
     }
 
     /// Releases one job's reference to a class, and frees the workload with its last job.
-    pub(super) fn release(&mut self, class: JobClassId) {
+    pub(super) fn release(&mut self, class: JobClassId, events: &mut SchedulingEvents) {
         let entry = &mut self.entries[class.workload().0 as usize];
         entry.ref_count -= 1;
         if entry.ref_count > 0 {
             return;
         }
-        entry.placement = PlacementStats::default();
         self.large_workloads -= usize::from(entry.key.needs.is_large());
         if let Some(keys) = self.workloads.get_mut(&entry.service) {
             keys.remove(&entry.key);
@@ -191,6 +192,7 @@ impl JobClasses {
             }
         }
         self.free.push(class.workload());
+        events.push(SchedulingEvent::Removed { workload: class.workload(), is_last: self.workloads.is_empty() });
         if self.workloads.is_empty() {
             *self = JobClasses::default();
         }
@@ -208,46 +210,55 @@ impl JobClasses {
     }
 
     /// The service of a class that is in use.
-    pub(super) fn service(&self, class: JobClassId) -> &ServiceName {
+    #[inline]
+    pub fn service(&self, class: JobClassId) -> &ServiceName {
         &self.entry(class).service
     }
 
+    /// Whether the jobs of a class that is in use are commands.
+    pub fn is_command(&self, class: JobClassId) -> bool {
+        self.service(class).as_str() == "shell"
+    }
+
     /// The method of a class that is in use.
-    pub(super) fn method(&self, class: JobClassId) -> &ServiceName {
+    #[inline]
+    pub fn method(&self, class: JobClassId) -> &ServiceName {
         &self.entry(class).key.method
     }
 
     /// The named queue of a class that is in use.
-    pub(super) fn queue(&self, class: JobClassId) -> Option<&ServiceName> {
+    #[inline]
+    pub fn queue(&self, class: JobClassId) -> Option<&ServiceName> {
         self.entry(class).key.queue.as_ref()
     }
 
-    /// The user who submitted the jobs of a class that is in use.
+    /// The user who submitted the jobs of a class that is in use. Empty if unknown.
     #[inline]
-    pub(super) fn owner(&self, class: JobClassId) -> Option<&str> {
-        self.entry(class).key.owner.as_deref()
+    pub fn owner(&self, class: JobClassId) -> &str {
+        self.entry(class).key.owner.as_deref().unwrap_or_default()
     }
 
     /// Whether the jobs of a class must run on this master's own workers.
-    pub(super) fn is_local(&self, class: JobClassId) -> bool {
+    #[inline]
+    pub fn is_local(&self, class: JobClassId) -> bool {
         self.entry(class).key.is_local || class.scope() == PlacementScope::LocalOnly
     }
 
     /// The resource requirements of a class that is in use.
     #[inline]
-    pub(super) fn needs(&self, class: JobClassId) -> &Needs {
+    pub fn needs(&self, class: JobClassId) -> &Needs {
         &self.entry(class).key.needs
     }
 
     /// How much time the jobs of a class need.
     #[inline]
-    pub(super) fn time(&self, class: JobClassId) -> TimeRequirement {
+    pub fn time(&self, class: JobClassId) -> TimeRequirement {
         self.entry(class).key.time
     }
 
     /// Whether any job needs several slots, declared memory or a named resource.
     #[inline]
-    pub(super) fn has_large_needs(&self) -> bool {
+    pub fn has_large_needs(&self) -> bool {
         self.large_workloads > 0
     }
 
@@ -256,26 +267,21 @@ impl JobClasses {
         &mut self.entry_mut(class).stall
     }
 
-    /// The per-worker success and failure statistics of this class's workload.
     #[inline]
-    pub(super) fn placement(&self, class: JobClassId) -> &PlacementStats {
-        &self.entry(class).placement
+    pub(super) fn unfinished_mut(&mut self, class: JobClassId) -> &mut u64 {
+        &mut self.entry_mut(class).unfinished
     }
 
+    /// The number of a workload's unfinished jobs. The id does not have to be in use.
     #[inline]
-    pub(super) fn placement_mut(&mut self, class: JobClassId) -> &mut PlacementStats {
-        &mut self.entry_mut(class).placement
+    pub fn unfinished(&self, workload: WorkloadId) -> u64 {
+        self.entries.get(workload.index()).map_or(0, |entry| entry.unfinished)
     }
 
-    /// Whether a workload has unfinished jobs. The id does not have to be in use.
-    pub(super) fn has_unfinished_jobs(&self, workload: WorkloadId) -> bool {
-        self.entries.get(workload.0 as usize).is_some_and(|entry| entry.placement.open > 0)
-    }
-
-    /// One job class of each workload that has failed on some worker.
-    pub(super) fn with_failures(&self) -> impl Iterator<Item = JobClassId> {
-        let failed = (0..).zip(&self.entries).filter(|(_, entry)| entry.placement.has_failures);
-        failed.map(|(workload, _)| WorkloadId(workload).class(PlacementScope::Anywhere))
+    /// One job class of each workload that is in use.
+    pub fn workloads(&self) -> impl Iterator<Item = JobClassId> {
+        let used = (0..).zip(&self.entries).filter(|(_, entry)| entry.ref_count > 0);
+        used.map(|(workload, _)| WorkloadId(workload).class(PlacementScope::Anywhere))
     }
 
     /// Formats a class's service and method as `service.method`.
@@ -284,7 +290,7 @@ impl JobClasses {
     }
 
     /// The display name of a class's workload: its batch, or else `service.method`.
-    pub(super) fn describe(&self, class: JobClassId) -> String {
+    pub fn describe(&self, class: JobClassId) -> String {
         self.entry(class).key.batch.as_ref().map_or_else(|| self.task_name(class), |batch| format!("batch {batch}"))
     }
 
@@ -302,7 +308,7 @@ impl JobClasses {
             for (key, workload) in keys {
                 let entry = &self.entries[workload.0 as usize];
                 assert!((&entry.service, &entry.key) == (service, key) && entry.ref_count > 0);
-                assert!(entry.placement.open <= entry.ref_count);
+                assert!(entry.unfinished <= entry.ref_count);
             }
         }
     }
@@ -324,20 +330,20 @@ mod tests {
         let other = take(&mut names, "b");
         assert!(one == two && one != other);
         assert_eq!((names.total_refs(), names.task_name(other)), (3, "query.b".to_owned()));
-        names.release(one);
+        names.release(one, &mut SchedulingEvents::default());
         assert_eq!(
             names.find(&name("query"), &name("a"), None, &Needs::default(), TimeRequirement::default()),
             Some(one)
         );
-        names.release(one);
+        names.release(one, &mut SchedulingEvents::default());
         assert_eq!(names.find(&name("query"), &name("a"), None, &Needs::default(), TimeRequirement::default()), None);
         assert!(names.has_service(&name("query")) && !names.has_service(&name("a")));
         names.check_invariants();
         assert_eq!(take(&mut names, "c"), one, "its number is used again");
         assert_eq!((names.service(one).as_str(), names.method(one).as_str()), ("query", "c"));
         names.check_invariants();
-        names.release(one);
-        names.release(other);
+        names.release(one, &mut SchedulingEvents::default());
+        names.release(other, &mut SchedulingEvents::default());
         assert_eq!(names, JobClasses::default());
     }
 }

@@ -98,7 +98,7 @@ impl Queue {
     pub(super) fn requeue(&mut self, number: JobNumber, now: Time) {
         let Some(job) = self.table.get(number) else { return };
         let class = job.class.workload().class(PlacementScope::Anywhere);
-        self.classes.placement_mut(class).prepare_for_job(now);
+        self.events.on_job_added(&self.classes, class, now);
         self.count_open_job(class);
         self.table.change(number, |job| {
             job.class = class;

@@ -1,6 +1,8 @@
 //! A master's job queue. It guarantees that no accepted job is lost, no result is recorded twice, attempts are bounded,
 //! and low-priority jobs do not starve.
 //!
+//! It decides nothing about placement: `scheduling` has what the scheduler sees of it.
+//!
 //! The queue is a pure state machine. After each input the node takes the effects with `poll_effect` until
 //! it returns `None`. `deadline` says when the next `tick` is due.
 //!
@@ -28,15 +30,12 @@ mod batches;
 mod checkpoints;
 mod completions;
 mod counts;
-mod datasets;
 mod dependents;
 mod disk;
 mod displaced;
 mod expiry;
-mod failure_attribution;
-mod fair_share;
 mod fetched;
-mod footprint;
+mod fetching;
 mod holds;
 mod ids;
 mod intake;
@@ -47,7 +46,7 @@ mod job_control;
 mod list;
 #[cfg(test)]
 mod model;
-mod placement_stats;
+mod past_waits;
 mod progress;
 mod ready_queues;
 mod replicas;
@@ -55,16 +54,15 @@ mod report;
 mod reschedule;
 mod retention;
 mod retry;
+mod retry_history;
+mod scheduling;
 mod shares;
 mod signed_time;
-mod slow_links;
-mod software;
 mod speculation;
 mod starts;
 mod state_machine;
 mod subtotals;
 mod table;
-mod takeovers;
 #[cfg(test)]
 mod tests;
 mod time_left;
@@ -72,25 +70,27 @@ mod timeline;
 mod transfer_reports;
 mod unreachable_attempts;
 mod views;
-mod wait_reasons;
 mod writes;
 
 pub use batches::{BatchEditor, BatchReader};
 pub use counts::ServiceCounts;
 pub use disk::WriteTracker;
-pub use failure_attribution::AlternativeWorkers;
-pub use fair_share::FairSharePick;
-pub use job_classes::JobClassId;
+pub use fetching::FetchState;
+pub use job::Job;
+pub use job_classes::{JobClassId, JobClasses, WorkloadId};
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
-pub use placement_stats::FailureSite;
-pub use ready_queues::SchedulingKey;
+pub use past_waits::PastWait;
+pub use ready_queues::{ReadyQueues, SchedulingKey};
 pub(super) use replicas::{AttemptParity, MergeResult};
 pub use report::{DependencyJob, QueueReport};
-pub use state_machine::Queue;
+pub use retry_history::{OomRetry, RetryHistory, UndecidedFailure};
+pub use scheduling::SchedulingEvent;
+pub use shares::QueueShares;
+pub use speculation::SpeculativeAttempts;
+pub use state_machine::{AttemptFailure, Queue};
 pub use table::JobTable;
 pub use time_left::OUTLASTED_REASON;
-pub use wait_reasons::WaitReason;
 
 /// The result of a submission that passed the initial checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -415,7 +415,7 @@ impl QueueModel {
         // A crash may lose the start of an attempt whose assignment was never sent.
         let forgotten = !self.sent.contains(attempt) && number.is_some_and(|number| number.boot() < self.boot);
         let open = view.is_some_and(|view| !view.status.is_ended());
-        let finish = self.queue.finish(attempt, by, outcome, self.now);
+        let finish = self.queue.deliver(attempt, by, outcome, self.now);
         match finish {
             FinishResult::Recorded(number) => {
                 assert!(open, "an ended job accepts no report");

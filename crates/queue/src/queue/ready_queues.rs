@@ -1,4 +1,4 @@
-//! Decides which job runs next. Each job class has a ready queue, ordered by waiting time and priority, so jobs that no
+//! The index of waiting jobs. Each job class has a ready queue, ordered by waiting time and priority, so jobs that no
 //! worker can run do not block other classes.
 //!
 //! A job's **key** is the time at which it started waiting, minus ten seconds per priority level. The smallest key is
@@ -56,7 +56,7 @@ impl ReadyQueue {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct ReadyQueues {
+pub struct ReadyQueues {
     /// The ready queues, indexed by job class. `None` if the class has no unfinished jobs.
     queues: Vec<Option<Box<ReadyQueue>>>,
     /// For each service, the job classes that have a ready queue, with their methods.
@@ -84,7 +84,7 @@ impl ReadyQueues {
     }
 
     /// The services with waiting jobs, and how many each has in the classes that `include` accepts.
-    pub(super) fn waiting_services(&self, include: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
+    pub fn waiting_services(&self, include: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
         let waiting = self.services.keys().map(|service| (service.clone(), self.ready_count(service, &include) as u64));
         waiting.filter(|(_, count)| *count > 0).collect()
     }
@@ -204,12 +204,12 @@ impl ReadyQueues {
     }
 
     /// The head of each ready queue, most urgent first.
-    pub(super) fn heads(&self) -> impl Iterator<Item = (JobClassId, JobNumber)> {
+    pub fn heads(&self) -> impl Iterator<Item = (JobClassId, JobNumber)> {
         self.heads.iter().map(|((_, number), class)| (*class, *number))
     }
 
     /// Up to `limit` waiting jobs of a class, most urgent first.
-    pub(super) fn most_urgent(&self, class: JobClassId, limit: usize) -> Vec<JobNumber> {
+    pub fn most_urgent(&self, class: JobClassId, limit: usize) -> Vec<JobNumber> {
         let mut most_urgent: Vec<SchedulingKey> = Vec::new();
         for (priority, jobs) in self.get(class).into_iter().flat_map(|queue| queue.waiting.iter().enumerate()) {
             most_urgent.extend(jobs.iter().take(limit).map(|(since, number)| (key(priority, *since), *number)));
@@ -219,17 +219,17 @@ impl ReadyQueues {
     }
 
     /// The number of non-empty ready queues.
-    pub(super) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.heads.len()
     }
 
     /// The most urgent job of each method of a service.
-    pub(super) fn heads_of(&self, service: &ServiceName) -> impl Iterator<Item = (&ServiceName, SchedulingKey)> {
+    pub fn heads_of(&self, service: &ServiceName) -> impl Iterator<Item = (&ServiceName, SchedulingKey)> {
         self.service_queues(service, |_| true).filter_map(|(method, queue)| Some((method, queue.head?)))
     }
 
     /// The number of waiting jobs in a class, and when the oldest started waiting.
-    pub(super) fn backlog(&self, class: JobClassId) -> Option<(u64, SignedTime)> {
+    pub fn backlog(&self, class: JobClassId) -> Option<(u64, SignedTime)> {
         let waiting = &self.get(class)?.waiting;
         let oldest = waiting.iter().filter_map(|jobs| jobs.first()).map(|(since, _)| *since).min()?;
         Some((waiting.iter().map(|jobs| jobs.len() as u64).sum(), oldest))

@@ -462,7 +462,7 @@ mod tests {
 
     fn fail(queue: &mut Queue, number: JobNumber, worker: &ServerId, detail: &str) -> JobStatus {
         let attempt = queue.start(number, worker, NOW).unwrap().attempt;
-        queue.finish(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
+        queue.deliver(&attempt, worker, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }, NOW);
         queue.report().view(number, NOW, false).unwrap().status
     }
 
@@ -522,7 +522,7 @@ mod tests {
         let attempt = Attempt { job_id, attempt };
         let worker = ServerId::new("w").unwrap();
         let is_kept = queue.clone().claim(&attempt, &worker, NOW);
-        (is_kept, queue.finish(&attempt, &worker, Outcome::Ok(Json::null()), NOW) != FinishResult::Late)
+        (is_kept, queue.deliver(&attempt, &worker, Outcome::Ok(Json::null()), NOW) != FinishResult::Late)
     }
 
     fn begun(attempt: u32, worker: &str) -> StoredState {

@@ -147,7 +147,7 @@ impl Queue {
             job.extras.get_or_insert_default().stored = stored;
         });
         self.count_closed_job(old);
-        self.classes.release(old);
+        self.classes.release(old, &mut self.events);
         if is_queued {
             self.add_to_index(number);
         }
@@ -170,7 +170,8 @@ impl Queue {
     pub fn raised_limits(&self, number: JobNumber) -> Option<(&ServerId, AttemptLimits)> {
         let job = self.table.get(number).filter(|job| job.original_limits().is_some())?;
         let (nth, worker) = job.running()?;
-        let attempt = Attempt { job_id: self.id(number), attempt: self.promoted_attempt(number).unwrap_or(nth) };
+        let attempt =
+            Attempt { job_id: self.id(number), attempt: self.speculation.promoted_attempt(number).unwrap_or(nth) };
         Some((worker, AttemptLimits { attempt, timeout: job.timeout(), memory: job.memory() }))
     }
 

@@ -121,7 +121,7 @@ impl Queue {
             extras.retry_history = None;
             extras.stored.cut_short = None;
         });
-        self.classes.release(before);
+        self.classes.release(before, &mut self.events);
         if was_final {
             // If the job's final state never became durable, its dependency gate still lists it.
             self.batches_mut().notify_gates(number, false);

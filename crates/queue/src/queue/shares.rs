@@ -1,107 +1,145 @@
-//! The weights and limits of named queues. A queue at its limit gets no slot, and `fair_share` chooses among the
-//! others.
+//! Accounting for fair share: the weights and limits of named queues, and how much each queue and user is running. The
+//! scheduler decides whose turn it is.
 //!
 //! A queue is identified by an optional name, where `None` means the default queue.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::time::Time;
 use mutirao_wire::{
-    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, SetName, Share,
-    literal,
+    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, Share, literal,
 };
 
-use super::fair_share::FairShareState;
+use super::job::{Job, JobState};
+use super::job_classes::{JobClassId, JobClasses};
+use super::ready_queues::ReadyQueues;
 use super::state_machine::Queue;
 use super::subtotals::{counts_by, matches_query};
+use super::table::JobTable;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct QueueShares {
-    by_queue: SortedMap<Option<SetName>, Share>,
-    pub(super) fair_share: FairShareState,
-}
+/// The queues with a configured weight or limit.
+pub(super) type ShareSettings = SortedMap<Option<QueueName>, Share>;
 
 fn named(name: &ServiceName) -> Option<&ServiceName> {
     Some(name).filter(|name| name.as_str() != DEFAULT_QUEUE)
 }
 
+/// Each user's current usage on local and borrowed workers: the slot count, and the running jobs per queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct UserUsage(SortedMap<String, (u64, SortedMap<String, u64>)>);
+
+impl UserUsage {
+    /// Adds a running job (`step` 1) or subtracts it (-1).
+    pub(super) fn count(&mut self, job: &Job, step: i64) {
+        let user = job.owner().unwrap_or_default();
+        let queue = job.options().and_then(|options| options.named_queue()).map_or("", QueueName::as_str);
+        let taken = job.options().map_or(1, |options| options.needs.slots());
+        let (slots, queues) = self.0.get_or_default(user);
+        *slots = slots.saturating_add_signed(step * i64::from(taken));
+        let jobs = queues.get_or_default(queue);
+        *jobs = jobs.saturating_add_signed(step);
+        if *slots == 0 {
+            self.0.remove(user);
+        } else if *jobs == 0 {
+            queues.remove(queue);
+        }
+    }
+}
+
 impl Queue {
     /// Replaces all weights and limits.
     pub fn set_shares(&mut self, shares: impl Iterator<Item = (ServiceName, Share)>) {
-        self.shares.by_queue = shares.map(|(name, share)| (named(&name).cloned(), share)).collect();
+        self.shares = shares.map(|(name, share)| (named(&name).cloned(), share)).collect();
     }
 
-    pub(super) fn share(&self, queue: Option<&QueueName>) -> Share {
-        self.shares.by_queue.get(&queue.cloned()).copied().unwrap_or_default()
+    /// Enables fair sharing between users, as on the master of a lab.
+    pub fn enable_user_shares(&mut self) {
+        let mut usage = UserUsage::default();
+        self.table.iter_after(None, Some(JobStatus::Running)).for_each(|(_, job)| usage.count(job, 1));
+        self.table.subtotals.user_usage = Some(usage);
     }
 
-    pub(super) fn count_in(&self, queue: Option<&QueueName>, status: JobStatus) -> u64 {
+    #[inline]
+    pub fn shares(&self) -> QueueShares<'_> {
+        QueueShares {
+            settings: &self.shares,
+            table: &self.table,
+            classes: &self.classes,
+            ready_queues: &self.ready_queues,
+        }
+    }
+}
+
+/// A read-only view of the shares of queues and users.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueShares<'a> {
+    settings: &'a ShareSettings,
+    table: &'a JobTable,
+    classes: &'a JobClasses,
+    ready_queues: &'a ReadyQueues,
+}
+
+impl<'a> QueueShares<'a> {
+    /// Whether usage is counted per user, as on the master of a lab.
+    #[inline]
+    pub fn counts_users(self) -> bool {
+        self.table.subtotals.user_usage.is_some()
+    }
+
+    /// The slots that all users have together.
+    pub fn slots_in_use(self) -> u64 {
+        self.table.subtotals.user_usage.iter().flat_map(|usage| usage.0.values()).map(|(slots, _)| slots).sum()
+    }
+
+    /// The number of named queues that have jobs.
+    pub fn queue_count(self) -> usize {
+        self.table.subtotals.queues.len()
+    }
+
+    pub fn has_jobs(self, queue: &QueueName) -> bool {
+        self.table.subtotals.queues.contains_key(queue)
+    }
+
+    pub fn share(self, queue: Option<&QueueName>) -> Share {
+        self.settings.get(&queue.cloned()).copied().unwrap_or_default()
+    }
+
+    pub fn count_in(self, queue: Option<&QueueName>, status: JobStatus) -> u64 {
         match queue {
             Some(name) => self.table.subtotals.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
             None => self.table.total(status).jobs - self.table.subtotals.named[status as usize],
         }
     }
 
-    pub(super) fn is_at_limit(&self, queue: Option<&QueueName>) -> bool {
+    pub fn is_at_limit(self, queue: Option<&QueueName>) -> bool {
         self.share(queue).limit.is_some_and(|limit| self.count_in(queue, JobStatus::Running) >= limit)
     }
 
     /// How many more jobs may start before a queue reaches its concurrency limit.
-    pub fn capacity_in(&self, queue: Option<&QueueName>) -> u64 {
+    pub fn capacity_in(self, queue: Option<&QueueName>) -> u64 {
         let running = || self.count_in(queue, JobStatus::Running);
         self.share(queue).limit.map_or(u64::MAX, |limit| limit.saturating_sub(running()))
     }
 
     /// The number of QUEUED jobs whose queue is at its limit, so that more workers would not help.
-    pub(super) fn blocked_by_limits(&self) -> u64 {
-        let full = self.shares.by_queue.keys().map(Option::as_ref).filter(|queue| self.is_at_limit(*queue));
+    pub fn blocked_by_limits(self) -> u64 {
+        let full = self.settings.keys().map(Option::as_ref).filter(|queue| self.is_at_limit(*queue));
         full.map(|queue| self.count_in(queue, JobStatus::Queued)).sum()
     }
 
     /// Whether any job is waiting in a named queue, or the default queue has a configured weight or limit.
     #[inline]
-    pub(super) fn uses_named_queues(&self) -> bool {
-        self.table.subtotals.named[JobStatus::Queued as usize] > 0 || self.shares.by_queue.contains_key(&None)
-    }
-
-    fn queue_of(&self, number: JobNumber) -> Option<&ServiceName> {
-        self.options_of(number)?.named_queue()
-    }
-
-    /// Extends the reason why a job is waiting with the effects of its user's and its queue's share.
-    pub fn explain_share(&self, number: JobNumber, codes: CauseCodes, mut reason: String) -> (CauseCodes, String) {
-        let queue = self.queue_of(number);
-        let name = queue.map_or(DEFAULT_QUEUE, ServiceName::as_str);
-        let Share { weight, limit } = self.share(queue);
-        let own = self.count_in(queue, JobStatus::Running);
-        let all = self.running();
-        if codes.cause() == Cause::Busy {
-            reason.extend(self.explain_user_share(number));
-        }
-        match limit {
-            Some(limit) if own >= limit => {
-                let cause = if limit == 0 { Cause::Other } else { Cause::Busy };
-                (cause.into(), format!("waits: its queue `{name}` is at its limit of {limit} running jobs"))
-            }
-            _ if self.uses_named_queues() => {
-                (codes, format!("{reason}; its queue `{name}` has weight {weight} and {own} of the {all} running jobs"))
-            }
-            _ => (codes, reason),
-        }
-    }
-
-    /// Lists one page of queues, with their shares and job counts.
-    pub fn queues(&self, query: &NamesQuery) -> QueuesAnswer {
-        self.queues_where(query, |_, _| true)
+    pub fn uses_named_queues(self) -> bool {
+        self.table.subtotals.named[JobStatus::Queued as usize] > 0 || self.settings.contains_key(&None)
     }
 
     /// A page of the queues that `wanted` accepts. It is given each queue's name, and whether the queue is the default
     /// or has a share.
-    pub fn queues_where(&self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
+    pub fn list(self, query: &NamesQuery, wanted: impl Fn(&ServiceName, bool) -> bool) -> QueuesAnswer {
         let is_configured =
-            |name: &ServiceName| named(name).is_none() || self.shares.by_queue.contains_key(&named(name).cloned());
+            |name: &ServiceName| named(name).is_none() || self.settings.contains_key(&named(name).cloned());
         let default = ServiceName::new(DEFAULT_QUEUE);
-        let names = self.table.subtotals.queues.keys().chain(self.shares.by_queue.keys().flatten()).chain(&default);
+        let names = self.table.subtotals.queues.keys().chain(self.settings.keys().flatten()).chain(&default);
         let names: SortedSet<_> =
             names.filter(|name| matches_query(query, name) && wanted(name, is_configured(name))).collect();
         let shown_in_default =
@@ -118,5 +156,45 @@ impl Queue {
             })
         });
         QueuesAnswer { queues: queues.collect(), more: names.len() > JOBS_PAGE }
+    }
+
+    /// The user and the queue to which the jobs of a class are charged.
+    pub fn key(self, class: JobClassId) -> (&'a str, Option<&'a QueueName>) {
+        (if self.counts_users() { self.classes.owner(class) } else { "" }, self.classes.queue(class))
+    }
+
+    /// The slots that a user has on local and borrowed workers.
+    pub fn slots_of(self, user: &str) -> u64 {
+        self.table.subtotals.user_usage.as_ref().and_then(|all| all.0.get(user)).map_or(0, |(slots, _)| *slots)
+    }
+
+    /// The number of a user's running jobs in a queue.
+    pub fn running_in(self, user: &str, queue: Option<&QueueName>) -> u64 {
+        let Some(usage) = &self.table.subtotals.user_usage else { return self.count_in(queue, JobStatus::Running) };
+        usage.0.get(user).and_then(|(_, queues)| queues.get(queue.map_or("", QueueName::as_str))).copied().unwrap_or(0)
+    }
+
+    /// The job classes whose jobs need only a free slot: how many could start, and when the oldest started waiting.
+    pub fn startable(self) -> impl Iterator<Item = (JobClassId, u64, Time)> {
+        self.ready_queues.heads().filter_map(move |(class, _)| {
+            let (count, since) = self.ready_queues.backlog(class)?;
+            let count = count.min(self.capacity_in(self.classes.queue(class)));
+            (count > 0).then_some((class, count, since.time()))
+        })
+    }
+
+    /// Whether a job could start as soon as a worker is available.
+    pub fn may_start(self, number: JobNumber) -> bool {
+        let job = self.table.get(number);
+        job.is_some_and(|job| job.state == JobState::Queued && !self.is_at_limit(self.classes.queue(job.class)))
+    }
+
+    /// The services whose waiting jobs may run on a borrowed worker, with their job counts. Jobs with needs count only
+    /// if `fits` accepts their class.
+    pub fn waiting_services(self, fits: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
+        self.ready_queues.waiting_services(|class| {
+            let may_run_remotely = !self.is_at_limit(self.classes.queue(class)) && !self.classes.is_local(class);
+            may_run_remotely && (self.classes.needs(class).is_plain() || fits(class))
+        })
     }
 }

@@ -19,7 +19,7 @@ impl SignedTime {
         SignedTime(self.0.saturating_sub(signed_micros(duration)))
     }
 
-    pub(super) fn after(self, duration: Duration) -> SignedTime {
+    pub fn after(self, duration: Duration) -> SignedTime {
         SignedTime(self.0.saturating_add(signed_micros(duration)))
     }
 

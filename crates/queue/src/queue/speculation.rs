@@ -13,26 +13,16 @@
 //! Speculative attempts are not persisted. Their numbers are far above the job's regular attempt numbers, so the rest
 //! of the queue ignores reports about them, even after a restart.
 
-use std::time::Duration;
-
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::PlacementScope;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::slots::{SPECULATIVE_STEP, isolated_method};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, ServerId, Watch, is_shell};
+use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};
 
-use super::QueueNotice;
-use super::job::JobState;
 use super::signed_time::SignedTime;
 use super::state_machine::{AttemptFailure, Queue};
-
-/// How long a guest must run before a speculative attempt may start. Also the margin by which it may exceed its
-/// expected duration.
-const SPECULATION_DELAY: Duration = Duration::from_secs(1);
-
-/// The interval between searches for guests to duplicate speculatively.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+use super::{QueueNotice, SchedulingEvent};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct SpeculativeAttempt {
@@ -44,56 +34,68 @@ struct SpeculativeAttempt {
 
 /// The running jobs that are eligible for speculative execution, and their speculative attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct SpeculationState {
+pub struct SpeculativeAttempts {
     /// The isolated guests, each with the last attempt number that was assigned.
     guests: SortedMap<JobNumber, u32>,
     running: SortedMap<JobNumber, SpeculativeAttempt>,
-    /// When to next search for candidates. `None` means as soon as there is a guest.
-    pub(super) due: Option<Time>,
+}
+
+impl SpeculativeAttempts {
+    /// The jobs that run as isolated guests, oldest first.
+    #[inline]
+    pub fn guests(&self) -> impl Iterator<Item = JobNumber> {
+        self.guests.keys().copied()
+    }
+
+    #[inline]
+    pub fn is_guest(&self, number: JobNumber) -> bool {
+        self.guests.contains_key(&number)
+    }
+
+    pub fn has_attempt(&self, number: JobNumber) -> bool {
+        self.running.contains_key(&number)
+    }
+
+    /// The speculative attempts whose guests are still running: the job, the worker, and the start time.
+    #[inline]
+    pub fn racing(&self) -> impl Iterator<Item = (JobNumber, &ServerId, SignedTime)> {
+        let racing = self.running.iter().filter(|(_, run)| !run.is_promoted);
+        racing.map(|(number, run)| (*number, &run.worker, run.started_at))
+    }
+
+    /// Records that a job's resumed attempt was originally speculative, so its worker refers to it by the number
+    /// `attempt`.
+    pub(super) fn resume_promoted(
+        &mut self,
+        number: JobNumber,
+        attempt: u32,
+        worker: &ServerId,
+        started_at: SignedTime,
+    ) {
+        self.guests.insert(number, attempt);
+        self.running
+            .insert(number, SpeculativeAttempt { attempt, worker: worker.clone(), started_at, is_promoted: true });
+    }
+
+    /// If a job's running attempt started as a speculative one, the attempt number that its worker uses for it.
+    pub(super) fn promoted_attempt(&self, number: JobNumber) -> Option<u32> {
+        self.running.get(&number).filter(|it| it.is_promoted).map(|it| it.attempt)
+    }
 }
 
 impl Queue {
-    /// Records that a job has started on a borrowed slot that isolates commands, which may make it eligible for
-    /// speculation.
-    pub fn on_isolated_guest_started(&mut self, number: JobNumber) {
-        let Some(job) = self.table.get(number) else { return };
-        let (service, method) = self.method_of(job.class);
-        if is_shell(service, method) && job.attempt < job.attempt_limit() && !job.is_exclusive() {
-            self.speculation.guests.insert(number, job.attempt);
+    pub fn speculation(&self) -> &SpeculativeAttempts {
+        &self.speculation
+    }
+
+    /// Marks a running job as an isolated guest, which may get a speculative attempt.
+    pub fn allow_speculation(&mut self, number: JobNumber) {
+        if let Some((attempt, _)) = self.running_attempt(number) {
+            self.speculation.guests.insert(number, attempt);
         }
     }
 
-    /// The isolated guests that have no speculative attempt yet, oldest first. Empty until the next search is due.
-    #[inline]
-    pub fn speculation_candidates(&mut self, now: Time) -> Vec<JobNumber> {
-        let SpeculationState { guests, running, due } = &mut self.speculation;
-        if guests.is_empty() || due.is_some() {
-            return Vec::new();
-        }
-        *due = Some(now + SEARCH_INTERVAL);
-        guests.keys().copied().filter(|number| !running.contains_key(number)).collect()
-    }
-
-    /// Whether the idle `worker` should run a speculative attempt of this guest. `local_slots` is the number of local
-    /// slots that suit the job.
-    pub fn should_speculate(&self, number: JobNumber, worker: &ServerId, local_slots: u64, now: Time) -> bool {
-        let Some(job) = self.table.get(number) else { return false };
-        let JobState::Running(run) = &job.state else { return false };
-        let age = SignedTime::at(now).since(run.started);
-        if age < SPECULATION_DELAY || job.is_unsent() || self.is_fetching(number) {
-            return false;
-        }
-        let placement = self.classes.placement(job.class);
-        let Some(expected) = placement.proven_duration(&run.worker) else { return true };
-        let will_be_first = age < expected + SPECULATION_DELAY
-            && placement.proven_duration(worker).is_none_or(|local| expected < age + local);
-        // Even a proven borrowed worker may be lost at the last moment, and the batch must then still finish in time.
-        let has_saved_a_round = placement.done_by_guests * u64::from(self.needs_of(job.class).slots()) >= local_slots;
-        let can_wait = has_saved_a_round || age < SPECULATION_DELAY + SignedTime::at(now).since(job.accepted) / 10;
-        !(will_be_first && can_wait)
-    }
-
-    /// Starts a speculative attempt for one of [`Queue::speculation_candidates`]. Its assignment can be sent
+    /// Starts a speculative attempt for an isolated guest. Its assignment can be sent
     /// immediately.
     pub fn speculate(&mut self, number: JobNumber, worker: &ServerId, now: Time) -> Option<JobOrder> {
         let job = self.table.get(number)?;
@@ -128,16 +130,8 @@ impl Queue {
         (speculative.attempt == attempt.attempt).then_some((number, &speculative.worker))
     }
 
-    /// Abandons the most recently started speculative attempt on a worker that `is_wanted` accepts. The caller must
-    /// stop the returned attempt.
-    #[inline]
-    pub fn preempt_speculative(
-        &mut self,
-        is_wanted: impl Fn(&Queue, &ServerId) -> bool,
-    ) -> Option<(Attempt, ServerId)> {
-        let running = self.speculation.running.iter();
-        let candidates = running.filter(|(_, run)| !run.is_promoted && is_wanted(self, &run.worker));
-        let (&number, _) = candidates.max_by_key(|(_, run)| run.started_at)?;
+    /// Abandons a job's speculative attempt. The caller must stop the returned attempt.
+    pub fn preempt_speculative(&mut self, number: JobNumber) -> Option<(Attempt, ServerId)> {
         let SpeculativeAttempt { attempt, worker, .. } = self.speculation.running.remove(&number)?;
         Some((Attempt { job_id: self.id(number), attempt }, worker))
     }
@@ -159,7 +153,7 @@ impl Queue {
         }
         let speculative = self.speculation.running.remove(&number)?;
         self.speculation.guests.remove(&number);
-        self.speculation.due = None;
+        self.events.push(SchedulingEvent::SpeculationEnded);
         if speculative.is_promoted && !is_ok {
             // The sandbox may have caused the failure.
             let why = "neither a lender nor a speculative attempt has finished it, which does not count";
@@ -171,15 +165,9 @@ impl Queue {
 
     /// Replaces a guest that will not finish in time with the job's speculative attempt. Returns false if there is
     /// none.
-    pub(super) fn replace_guest(&mut self, number: JobNumber, now: Time) -> bool {
+    pub fn replace_guest(&mut self, number: JobNumber, now: Time) -> bool {
         // Speculative attempts save no checkpoints, so a checkpointing job is safer with a regular retry.
         !self.has_checkpoint(number) && self.promote(number, now)
-    }
-
-    /// Replaces a failed or lost attempt with the job's speculative attempt, if it was the job's current attempt.
-    pub(super) fn replace_attempt(&mut self, attempt: &Attempt, now: Time) -> bool {
-        let Some(number) = self.number(&attempt.job_id) else { return false };
-        self.running_attempt(number).is_some_and(|(nth, _)| nth == attempt.attempt) && self.replace_guest(number, now)
     }
 
     /// Stops the guest, and makes the speculative attempt the job's current one. Returns whether it did.
@@ -202,102 +190,22 @@ impl Queue {
         true
     }
 
-    /// Records that a job's resumed attempt was originally speculative, so its worker refers to it by the number
-    /// `attempt`.
-    pub(super) fn resume_promoted(
-        &mut self,
-        number: JobNumber,
-        attempt: u32,
-        worker: &ServerId,
-        started_at: SignedTime,
-    ) {
-        self.speculation.guests.insert(number, attempt);
-        self.speculation
-            .running
-            .insert(number, SpeculativeAttempt { attempt, worker: worker.clone(), started_at, is_promoted: true });
-    }
-
-    /// If a job's running attempt started as a speculative one, the attempt number that its worker uses for it.
-    pub(super) fn promoted_attempt(&self, number: JobNumber) -> Option<u32> {
-        self.speculation.running.get(&number).filter(|it| it.is_promoted).map(|it| it.attempt)
-    }
-
-    pub(super) fn has_speculative_attempt(&self, number: JobNumber) -> bool {
-        self.speculation.running.contains_key(&number)
-    }
-
-    /// Ends speculation for a job; call it whenever a job stops running. Returns whether the job was an isolated guest.
+    /// Ends speculation for a job; call it whenever a job stops running.
     #[inline]
-    pub(super) fn end_speculation(&mut self, number: JobNumber) -> bool {
+    pub(super) fn end_speculation(&mut self, number: JobNumber) {
         if self.speculation.guests.remove(&number).is_none() {
-            return false;
+            return;
         }
         if let Some(SpeculativeAttempt { attempt, worker, .. }) = self.speculation.running.remove(&number) {
             self.out
                 .notice(QueueNotice::SpeculationLost { attempt: Attempt { job_id: self.id(number), attempt }, worker });
-            self.speculation.due = None;
+            self.events.push(SchedulingEvent::SpeculationEnded);
         }
-        true
     }
 
     pub(super) fn check_speculation(&self) {
-        let SpeculationState { guests, running, .. } = &self.speculation;
+        let SpeculativeAttempts { guests, running } = &self.speculation;
         assert!(guests.keys().all(|number| self.running_attempt(*number).is_some()), "{guests:?}");
         assert!(running.keys().all(|number| guests.contains_key(number)), "{running:?}");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use mutirao_state_machine::attempts::AttemptLoss;
-    use mutirao_state_machine::{Outcome, QueueConfig, StateMachine};
-    use mutirao_wire::{Durability, Json, ServiceName, Submit};
-
-    use super::*;
-    use crate::queue::{AlternativeWorkers, FinishResult};
-
-    const NOW: Time = Time::ZERO;
-
-    fn id(name: &str) -> ServerId {
-        ServerId::new(name).unwrap()
-    }
-
-    fn with_guest(attempts: u32) -> (Queue, JobNumber, Attempt) {
-        let config = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
-        let mut queue = Queue::new(config, &id("master"), 1);
-        let submit = Submit::new(ServiceName::new("shell").unwrap(), ServiceName::run(), Json::null());
-        queue.submit(Submit { attempts: Some(attempts), ..submit }, NOW).unwrap();
-        let (_, _, number) = queue.waiting().next().unwrap();
-        let guest = queue.start(number, &id("helper"), NOW).unwrap().attempt;
-        queue.on_isolated_guest_started(number);
-        (queue, number, guest)
-    }
-
-    #[test]
-    fn only_a_job_with_attempts_left_gets_a_speculative_attempt() {
-        assert_eq!([1, 2].map(|attempts| with_guest(attempts).0.speculation_candidates(NOW).len()), [0, 1]);
-    }
-
-    #[test]
-    fn a_speculative_failure_leaves_the_guest_running_and_is_not_repeated() {
-        let (mut queue, number, _) = with_guest(2);
-        let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
-        assert_eq!(queue.on_speculation_ended(&attempt, &id("own"), false, NOW), None);
-        let failure = Outcome::Failed { detail: "denied".to_owned(), result: None, retry: false };
-        assert_eq!(queue.finish(&attempt, &id("own"), failure, NOW), FinishResult::Late);
-        assert_eq!(queue.running_attempt(number), Some((1, &id("helper"))));
-        assert_eq!(queue.speculation_candidates(NOW), []);
-    }
-
-    #[test]
-    fn a_speculative_attempt_outlives_a_lost_guest_and_its_failure_does_not_count() {
-        let (mut queue, number, guest) = with_guest(2);
-        let attempt = queue.speculate(number, &id("own"), NOW).unwrap().attempt;
-        queue.on_guest_lost(&guest, AttemptLoss::LenderLost, "gone", &AlternativeWorkers::default(), NOW);
-        assert_eq!(queue.running_attempt(number), Some((1, &id("own"))));
-        assert_eq!(queue.preempt_speculative(|_, _| true), None);
-        queue.on_speculation_ended(&attempt, &id("own"), false, NOW);
-        assert!(queue.is_queued(number) && queue.report().uncounted_attempts().eq([(guest.job_id, 1)]));
-        queue.check_invariants();
     }
 }

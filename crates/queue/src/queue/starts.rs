@@ -27,9 +27,9 @@ use super::disk::WriteKind;
 use super::holds::PERSIST_AFTER;
 use super::job::{AssignmentState, Job, JobState};
 use super::job_classes::JobClassId;
+use super::past_waits::NEGLIGIBLE_WAIT;
 use super::signed_time::SignedTime;
 use super::state_machine::{AttemptFailure, Queue};
-use super::wait_reasons::NEGLIGIBLE_WAIT;
 
 /// The maximum number of waiting jobs per class whose first attempt is persisted in advance.
 const MAX_RESERVED: usize = 2048;
@@ -42,9 +42,6 @@ const MAX_GATE_WAIT: Duration = Duration::from_secs(24 * 3600);
 
 /// How long an attempt may continue after the last sign that its files are being transferred.
 const TRANSFER_EXTENSION: Duration = Duration::from_secs(40);
-
-/// A job can only be overtaken by jobs queued at most this much later, so that it cannot starve.
-const OVERTAKE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Whether the start of a job's running attempt, or of a waiting job's next attempt, is persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -126,9 +123,9 @@ impl Queue {
         let (due, class, attempt, params, timeout, record) = self.table.change(number, |job| {
             let cause = self.classes.stall(job.class).end(job.since, SignedTime::at(now));
             if SignedTime::at(now).since(job.since) >= NEGLIGIBLE_WAIT
-                || job.wait_reason == super::wait_reasons::WaitReason::Resumed
+                || job.past_wait == super::past_waits::PastWait::Resumed
             {
-                job.wait_reason = cause;
+                job.past_wait = cause;
             }
             if job.attempt < unused {
                 job.begin_round_after(unused);
@@ -244,31 +241,6 @@ impl Queue {
             });
             self.deadlines.insert((due, number));
         }
-    }
-
-    /// Up to `limit` waiting jobs of this job's class, most urgent first.
-    pub fn waiting_in_same_class(&self, number: JobNumber, limit: usize) -> Vec<JobNumber> {
-        self.table.get(number).map(|job| self.ready_queues.most_urgent(job.class, limit)).unwrap_or_default()
-    }
-
-    /// Up to `limit` jobs queued behind this one that may start instead of it. They have the same batch, priority and
-    /// memory estimate, and do not overtake any higher-priority job.
-    pub fn substitutes_for(&self, number: JobNumber, limit: usize) -> Vec<JobNumber> {
-        let Some(first) = self.table.get(number) else { return Vec::new() };
-        let urgency = |job: &Job| super::ready_queues::key(job.priority.into(), job.since);
-        let heads = self.ready_queues.heads().filter_map(|(_, head)| self.table.get(head));
-        let higher = heads.filter(|head| head.priority > first.priority).map(urgency).find(|it| *it >= urgency(first));
-        let is_equal = |other: &JobNumber| {
-            self.table.get(*other).is_some_and(|job| {
-                job.priority == first.priority
-                    && job.options().map(|it| &it.batch) == first.options().map(|it| &it.batch)
-                    && job.since <= first.since.after(OVERTAKE_WINDOW)
-                    && higher.is_none_or(|higher| urgency(job) < higher)
-                    && self.memory_estimate(*other) == self.memory_estimate(number)
-            })
-        };
-        let candidates = self.ready_queues.most_urgent(first.class, 2 * limit).into_iter();
-        candidates.skip_while(|other| *other != number).skip(1).take(limit).take_while(is_equal).collect()
     }
 
     /// Whether a job is waiting for a worker.

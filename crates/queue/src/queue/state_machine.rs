@@ -13,7 +13,7 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, MAX_QUOTE, ServerId,
-    ServiceName, quote,
+    quote,
 };
 
 use super::disk::WriteTracker;
@@ -26,7 +26,7 @@ use super::retention::RetentionIndex;
 use super::signed_time::SignedTime;
 use super::starts::{StartRecord, StartReservations};
 use super::table::JobTable;
-use super::{FinishResult, QueueNotice};
+use super::{FinishResult, QueueNotice, SchedulingEvent};
 
 /// The maximum number of due jobs handled per tick, so that other inputs are not delayed. If more remain, the next tick
 /// is due immediately.
@@ -38,7 +38,7 @@ pub(super) const MAX_HANDED_BACK: u8 = 100;
 
 /// How an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AttemptFailure<'a> {
+pub enum AttemptFailure<'a> {
     /// This worker reported the failure.
     Reported(&'a ServerId),
     /// The attempt timed out, or was handed back too often.
@@ -72,13 +72,13 @@ pub struct Queue {
     pub(super) batches: super::batches::Batches,
     pub(super) starts: StartReservations,
     pub(super) replicas: super::replicas::ReplicaTables,
-    pub(super) shares: super::shares::QueueShares,
+    pub(super) shares: super::shares::ShareSettings,
     pub(super) completions: super::completions::CompletionBuffer,
     pub(super) past_attempts: super::timeline::PastAttempts,
-    pub(super) reviews: super::failure_attribution::ReviewSchedule,
-    pub(super) fetching: super::takeovers::FetchingJobs,
+    pub(super) events: super::scheduling::SchedulingEvents,
+    pub(super) fetching: super::fetching::FetchingJobs,
     pub(super) traffic: super::transfer_reports::TransferReports,
-    pub(super) speculation: super::speculation::SpeculationState,
+    pub(super) speculation: super::speculation::SpeculativeAttempts,
     pub(super) out: Outbox<QueueNotice>,
     /// The numbers of successful and failed (NOK or BURIED) jobs removed since startup.
     pub(super) removed_counts: (u64, u64),
@@ -109,7 +109,7 @@ impl Queue {
             shares: Default::default(),
             completions: Default::default(),
             past_attempts: Default::default(),
-            reviews: Default::default(),
+            events: Default::default(),
             fetching: Default::default(),
             traffic: Default::default(),
             speculation: Default::default(),
@@ -147,13 +147,6 @@ impl Queue {
         !self.is_durable() || self.table.get(number).is_none_or(Job::is_settled)
     }
 
-    /// The service, method and number of the job at the head of each ready queue, most urgent first.
-    pub fn waiting(&self) -> impl Iterator<Item = (&ServiceName, &ServiceName, JobNumber)> {
-        self.ready_queues
-            .heads()
-            .map(|(class, number)| (self.classes.service(class), self.classes.method(class), number))
-    }
-
     /// Handles a worker's claim to be running this attempt, after a disconnection or a restart of this node. Returns
     /// whether the attempt may continue.
     pub fn claim(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) -> bool {
@@ -187,7 +180,7 @@ impl Queue {
         self.remove_from_index(number);
         let due = self.table.change(number, |job| {
             job.start_record = StartRecord::Stored;
-            job.wait_reason = super::wait_reasons::WaitReason::Resumed;
+            job.past_wait = super::past_waits::PastWait::Resumed;
             let is_stored = job.is_unconfirmed;
             let due = job.start_attempt(nth, worker, SignedTime::at(now));
             if let Some((_, started)) =
@@ -204,17 +197,30 @@ impl Queue {
         self.holds.schedule_check(now);
     }
 
-    /// Handles an attempt's result. The first result for a job wins, even if it comes from an attempt that was
-    /// abandoned.
+    /// Checks a reported result, and returns its job if [`Queue::finish`] may be called with it. The first result for a
+    /// job wins, even if it comes from an attempt that was abandoned.
     #[inline]
-    pub fn finish(&mut self, attempt: &Attempt, worker: &ServerId, outcome: Outcome, now: Time) -> FinishResult {
-        self.finish_with_cause(attempt, worker, outcome, Cause::Other, now)
+    pub fn admit_result(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) -> Option<JobNumber> {
+        let nth = attempt.attempt;
+        let number = self.ids.number_of(&attempt.job_id)?;
+        let job = self.table.get(number)?;
+        if matches!(job.state, JobState::Accepting | JobState::Ended(_)) || !job.may_have_started(nth) {
+            return None;
+        }
+        if !job.is_run_by(nth, worker) && self.may_lack_outputs(number, job, nth) {
+            return None;
+        }
+        if job.is_unconfirmed && nth == job.attempt {
+            self.resume(number, nth, worker, now);
+        }
+        Some(number)
     }
 
-    /// Like `finish`, but with the cause code of a failure.
+    /// Records the result of an attempt that [`Queue::admit_result`] has admitted. `cause` is the code of a failure.
     #[inline]
-    pub fn finish_with_cause(
+    pub fn finish(
         &mut self,
+        number: JobNumber,
         attempt: &Attempt,
         worker: &ServerId,
         outcome: Outcome,
@@ -222,21 +228,6 @@ impl Queue {
         now: Time,
     ) -> FinishResult {
         let nth = attempt.attempt;
-        let Some(number) = self.ids.number_of(&attempt.job_id) else { return FinishResult::Late };
-        let Some(job) = self.table.get(number) else { return FinishResult::Late };
-        if matches!(job.state, JobState::Accepting | JobState::Ended(_)) || !job.may_have_started(nth) {
-            return FinishResult::Late;
-        }
-        if !job.is_run_by(nth, worker) && self.may_lack_outputs(number, job, nth) {
-            return FinishResult::Late;
-        }
-        if job.is_unconfirmed && nth == job.attempt {
-            self.resume(number, nth, worker, now);
-            return self.finish_with_cause(attempt, worker, outcome, cause, now);
-        }
-        if job.is_run_by(nth, worker) {
-            self.record_memory_usage(number, worker, &outcome, cause);
-        }
         let Some(job) = self.table.get(number) else { return FinishResult::Late };
         // The final attempt is not treated as retryable, so the job ends as NOK and keeps its output.
         let will_retry = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.attempt_limit();
@@ -247,7 +238,7 @@ impl Queue {
                 let is_kept = matches!(
                     cause,
                     Cause::SetupFailed | Cause::Raised | Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment
-                ) && self.classes.service(job.class).as_str() == "shell";
+                ) && self.classes.is_command(job.class);
                 (JobStatus::Nok, result, Some((if is_kept { cause } else { Cause::Other }, truncate_reason(detail))))
             }
             Outcome::Failed { detail, result, .. } => {
@@ -267,23 +258,12 @@ impl Queue {
         let end = FinalState::new(status, Some(worker.clone()), result);
         let unwanted = (!job.is_run_by(nth, worker)).then_some("another attempt has finished the job");
         let latest_attempt = job.attempt.max(nth);
-        let class = job.class;
-        let took = job.last_run(SignedTime::at(now)).map(|(_, took)| took).unwrap_or_default();
-        let is_full_run = !job.has_checkpoint();
-        let blames_jobs =
-            status == JobStatus::Ok && self.classes.placement_mut(class).record_success(worker, took, is_full_run, now);
-        if status == JobStatus::Ok && self.end_speculation(number) {
-            self.classes.placement_mut(class).done_by_guests += 1;
-        }
         if nth < latest_attempt {
             // An earlier attempt may have received different outputs from its dependencies than the latest one.
             self.set_after_seen(number, None, now);
         }
         self.ids.cache(number, attempt.job_id.clone());
         self.end(number, end, latest_attempt, reason, unwanted, now);
-        if blames_jobs {
-            self.blame_jobs(class.workload(), std::slice::from_ref(worker), now);
-        }
         FinishResult::Recorded(number)
     }
 
@@ -329,7 +309,7 @@ impl Queue {
         if let Some(job) = self.table.get(number) {
             index_job(&mut self.ready_queues, &mut self.deadlines, &mut self.retention, number, job);
             if job.class.scope() != PlacementScope::Anywhere {
-                self.reviews.request(job.class.workload());
+                self.events.push(SchedulingEvent::Restricted(job.class.workload()));
             }
         }
     }
@@ -358,17 +338,16 @@ impl Queue {
     #[inline]
     pub(super) fn count_open_job(&mut self, class: JobClassId) {
         self.ready_queues.open(class, self.classes.service(class), self.classes.method(class));
-        let placement = self.classes.placement_mut(class);
-        placement.open += 1;
-        // Worker pauses expire only during a review, and a workload without jobs is not reviewed.
-        if placement.has_failures && placement.open == 1 {
-            self.reviews.request(class.workload());
+        let unfinished = self.classes.unfinished_mut(class);
+        *unfinished += 1;
+        if *unfinished == 1 {
+            self.events.push(SchedulingEvent::Reopened(class.workload()));
         }
     }
 
     #[inline]
     pub(super) fn count_closed_job(&mut self, class: JobClassId) {
-        self.classes.placement_mut(class).open -= 1;
+        *self.classes.unfinished_mut(class) -= 1;
         self.ready_queues.close(class, self.classes.service(class));
     }
 
@@ -412,7 +391,7 @@ impl Queue {
     }
 
     /// Handles the failure of attempt `nth` by retrying the job, immediately or after a backoff, or by burying it.
-    pub(super) fn fail(&mut self, number: JobNumber, nth: u32, failure: AttemptFailure<'_>, why: String, now: Time) {
+    pub fn fail(&mut self, number: JobNumber, nth: u32, failure: AttemptFailure<'_>, why: String, now: Time) {
         let state = match failure {
             AttemptFailure::Reported(_) | AttemptFailure::TimedOut | AttemptFailure::WorkerSuspected => {
                 AttemptState::Failed
@@ -508,7 +487,7 @@ impl Queue {
         if !matches!(job.state, JobState::Ended(_)) {
             self.count_closed_job(job.class);
         }
-        self.classes.release(job.class);
+        self.classes.release(job.class, &mut self.events);
         self.out.notice(QueueNotice::Settled(number));
         Some(job)
     }
@@ -583,7 +562,7 @@ impl StateMachine for Queue {
         let deadlines = self.deadlines.first().map(|(due, _)| due.time());
         let retention = self.retention.deadline(&self.config, self.table.retained_bytes());
         let disk = earlier(self.disk.deadline(), self.persist_running_due());
-        earlier(earlier(deadlines, retention), earlier(disk, earlier(self.reviews.due, self.speculation.due)))
+        earlier(earlier(deadlines, retention), disk)
     }
 
     fn tick(&mut self, now: Time) {
@@ -599,7 +578,9 @@ impl StateMachine for Queue {
             let nth = job.attempt;
             let timeout = job.timeout();
             match &job.state {
-                JobState::Running(_) if self.is_fetching_as_guest(number) => self.revoke_attempt(number, now),
+                JobState::Running(_) if self.fetch_of(number).is_some_and(|fetch| fetch.is_borrowed) => {
+                    self.revoke_attempt(number, now)
+                }
                 JobState::Running(run) => {
                     let reason = format!("no answer within {} s (--job-timeout)", Seconds(timeout));
                     let attempt = Attempt { job_id: self.id(number), attempt: nth };
@@ -617,8 +598,6 @@ impl StateMachine for Queue {
                 }
             }
         }
-        self.reviews.is_requested |= self.reviews.due.take_if(|due| *due <= now).is_some();
-        self.speculation.due.take_if(|due| *due <= now);
         self.expire_finished(now);
         self.flush(now);
         self.persist_running(now);

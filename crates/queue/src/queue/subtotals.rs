@@ -7,9 +7,9 @@ use mutirao_state_machine::time_requirement::TimeRequirement;
 use mutirao_wire::{BatchName, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName, ServiceName, Submit};
 
 use super::batches::VersionCounts;
-use super::fair_share::UserUsage;
 use super::job::Job;
 use super::ready_queues::MAX_READY_QUEUES;
+use super::shares::UserUsage;
 use super::signed_time::SignedTime;
 use super::state_machine::Queue;
 use super::table::{JobTable, STATUSES, column};

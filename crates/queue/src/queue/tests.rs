@@ -20,7 +20,6 @@ mod acceptance;
 mod attempts;
 mod batches;
 mod changes;
-mod datasets;
 mod dependencies;
 mod disk;
 mod listing;
@@ -63,6 +62,25 @@ fn failed(detail: &str) -> Outcome {
 
 fn failed_permanently(detail: &str) -> Outcome {
     Outcome::Failed { detail: detail.to_owned(), result: Some(Json::new("\"why\"").unwrap()), retry: false }
+}
+
+impl Queue {
+    /// Delivers a worker's result, as the scheduler does.
+    pub(crate) fn deliver(
+        &mut self,
+        attempt: &Attempt,
+        worker: &ServerId,
+        outcome: Outcome,
+        now: Time,
+    ) -> FinishResult {
+        let Some(number) = self.admit_result(attempt, worker, now) else { return FinishResult::Late };
+        self.finish(number, attempt, worker, outcome, Cause::Other, now)
+    }
+
+    /// The service, method and number of the job at the head of each ready queue, most urgent first.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = (&ServiceName, &ServiceName, JobNumber)> {
+        self.ready().heads().map(|(class, number)| (self.classes.service(class), self.classes.method(class), number))
+    }
 }
 
 type QueueEffect = mutirao_state_machine::Effect<QueueNotice>;
@@ -141,7 +159,7 @@ impl QueueHarness {
     }
 
     fn finish(&mut self, attempt: &Attempt, by: &str, outcome: Outcome) -> FinishResult {
-        let finish = self.queue.finish(attempt, &worker(by), outcome, self.now);
+        let finish = self.queue.deliver(attempt, &worker(by), outcome, self.now);
         self.collect();
         finish
     }

@@ -11,42 +11,12 @@ use mutirao_wire::time::{Time, human_duration};
 use mutirao_wire::time_left::TimeLimitLosses;
 use mutirao_wire::{Attempt, JobStatus, Json, StoredOptions};
 
-use super::failure_attribution::AlternativeWorkers;
 use super::job::{FinalState, Job, JobState};
-use super::job_classes::JobClassId;
 use super::state_machine::{AttemptFailure, Queue};
 
 /// The reason shown to the user when no time-limited worker will start a job again.
 pub const OUTLASTED_REASON: &str = "it has outlasted two allocations, and is not started in a third. Let it save its \
     progress in a --checkpoint, split it, or submit it again when workers have more time";
-
-/// The number of recent successful jobs from which the typical duration is estimated.
-const DURATION_SAMPLES: usize = 5;
-
-/// The durations of a workload's most recent successful jobs, in whole seconds. Not persisted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct RecentDurations {
-    recent: Vec<u64>,
-    /// The typical duration. The median is used so that a single outlier cannot leave workers idle.
-    median: Duration,
-}
-
-impl RecentDurations {
-    #[inline]
-    pub(super) fn add(&mut self, took: Duration) {
-        if took.as_secs() == 0 && self.recent.is_empty() {
-            return;
-        }
-        self.recent.insert(0, took.as_secs());
-        self.recent.truncate(DURATION_SAMPLES);
-        let mut sorted = self.recent.clone();
-        sorted.sort_unstable();
-        let median = sorted[sorted.len() / 2];
-        // Add a second to compensate for rounding down. Sub-second jobs lose so little when interrupted that they are
-        // never held back.
-        self.median = Duration::from_secs(if median == 0 { 0 } else { median + 1 });
-    }
-}
 
 impl Job {
     fn time_limit_losses(&self) -> Option<TimeLimitLosses> {
@@ -55,22 +25,6 @@ impl Job {
 }
 
 impl Queue {
-    /// How much time the jobs of a class need.
-    #[inline]
-    pub fn required_time(&self, class: JobClassId) -> TimeRequirement {
-        let placement = self.classes.placement(class);
-        let usual = if placement.is_batch { placement.durations.median } else { Duration::ZERO };
-        TimeRequirement { usual, ..self.classes.time(class) }
-    }
-
-    /// How much time one job of a class needs. A job with a checkpoint can make use of any remaining time.
-    #[inline]
-    pub fn job_required_time(&self, class: JobClassId, number: JobNumber) -> TimeRequirement {
-        let need = self.required_time(class);
-        let is_resumable = !need.usual.is_zero() && self.table.get(number).is_some_and(Job::has_checkpoint);
-        if is_resumable { self.classes.time(class) } else { need }
-    }
-
     #[inline]
     pub(super) fn time_requirement(
         &self,
@@ -113,14 +67,14 @@ impl Queue {
         }
     }
 
-    /// Buries this attempt's job if it needs a worker without a time limit, and there is none to wait for.
-    pub fn bury_if_too_long(&mut self, attempt: &Attempt, others: &AlternativeWorkers, now: Time) {
+    /// Buries this attempt's job if it needs a worker without a time limit. Call it if there is none to wait for.
+    pub fn bury_if_too_long(&mut self, attempt: &Attempt, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         // A checkpointing job is not buried, because its final checkpoint may still be in transit.
         let is_too_long = |job: &Job| {
-            !job.has_checkpoint() && job.state == JobState::Queued && self.required_time(job.class).needs_unlimited
+            !job.has_checkpoint() && job.state == JobState::Queued && self.classes.time(job.class).needs_unlimited
         };
-        if self.table.get(number).is_some_and(is_too_long) && others.local.is_empty() && !others.may_borrow {
+        if self.table.get(number).is_some_and(is_too_long) {
             // Reset the record, because the user may have longer allocations by the time of a retry.
             self.set_time_limit_losses(number, None, now);
             let why = Some((Cause::Outlasted, OUTLASTED_REASON.into()));
@@ -136,18 +90,16 @@ impl Queue {
         let Some(job) = self.table.get(number).filter(|job| job.state == JobState::Queued) else { return };
         let old = job.class;
         let options = job.options().cloned();
-        let (service, method) = self.method_of(old);
-        let needs = self.needs_of(old).clone();
+        let service = self.classes.service(old).clone();
+        let method = self.classes.method(old).clone();
+        let needs = self.classes.needs(old).clone();
         let time = self.classes.time(old).after_losses(losses);
-        let new = self
-            .acquire_class(service.clone(), method.clone(), options.as_ref(), needs, time)
-            .workload()
-            .class(old.scope());
+        let new = self.acquire_class(service, method, options.as_ref(), needs, time).workload().class(old.scope());
         self.remove_from_index(number);
         self.count_open_job(new);
         self.table.change(number, |job| job.class = new);
         self.count_closed_job(old);
-        self.classes.release(old);
+        self.classes.release(old, &mut self.events);
         self.add_to_index(number);
     }
 }

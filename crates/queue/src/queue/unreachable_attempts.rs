@@ -106,8 +106,8 @@ impl Queue {
     }
 
     /// Records a job's running attempt as unreachable. Returns its age, or zero if it is not tracked.
-    pub(super) fn record_unreachable(&mut self, number: JobNumber, now: Time) -> Duration {
-        if self.grace_policy == GracePolicy::Strict || self.is_fetching(number) {
+    pub fn record_unreachable(&mut self, number: JobNumber, now: Time) -> Duration {
+        if self.grace_policy == GracePolicy::Strict || self.fetch_of(number).is_some() {
             return Duration::ZERO;
         }
         let note = |job: &mut Job| {
@@ -143,7 +143,7 @@ impl Queue {
     }
 
     /// Counts a lost attempt of a job. Returns whether the loss is attributed to an outage.
-    pub(super) fn attribute_loss_to_outage(&mut self, number: JobNumber) -> bool {
+    pub fn attribute_loss_to_outage(&mut self, number: JobNumber) -> bool {
         let count = |job: &mut Job| {
             let outage_losses = &mut job.retry_history_mut().outages.outage_losses;
             *outage_losses = outage_losses.saturating_add(1);
@@ -205,7 +205,7 @@ impl Queue {
             }
         });
         if claimed != unreachable.attempt {
-            self.resume_promoted(number, claimed, worker, unreachable.started_at);
+            self.speculation.resume_promoted(number, claimed, worker, unreachable.started_at);
         }
         self.set_after_seen(number, unreachable.after_seen, now);
         self.mark_for_replication(number);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
-use mutirao_wire::{JobCounts, JobId, JobOptions, JobStatus, Json, Needs, ServiceName};
+use mutirao_wire::{JobCounts, JobId, JobOptions, JobStatus, Json, ServiceName};
 
 use super::job::{Job, JobState};
 use super::job_classes::JobClassId;
@@ -22,7 +22,7 @@ impl Queue {
     /// worker.
     pub fn jobs_ahead_of(&self, number: JobNumber) -> Option<usize> {
         let job = self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?;
-        let same_queue = |class| self.share_key(class) == self.share_key(job.class);
+        let same_queue = |class| self.shares().key(class) == self.shares().key(job.class);
         Some(self.ready_queues.count_ahead(
             self.classes.service(job.class),
             same_queue,
@@ -32,84 +32,15 @@ impl Queue {
         ))
     }
 
-    /// The job classes whose jobs need only a free slot: how many could start, and when the oldest started waiting.
-    pub fn startable(&self) -> impl Iterator<Item = (JobClassId, u64, Time)> {
-        self.ready_queues.heads().filter_map(|(class, _)| {
-            let (count, since) = self.ready_queues.backlog(class)?;
-            let count = count.min(self.capacity_in(self.classes.queue(class)));
-            (count > 0).then_some((class, count, since.time()))
-        })
-    }
-
-    /// The service and method of a job class that is in use.
-    pub fn method_of(&self, class: JobClassId) -> (&ServiceName, &ServiceName) {
-        (self.classes.service(class), self.classes.method(class))
-    }
-
-    /// The named queue of a job class, and whether its jobs must stay on this master's own workers.
-    pub fn queue_and_locality(&self, class: JobClassId) -> (Option<&ServiceName>, bool) {
-        (self.classes.queue(class), self.classes.is_local(class))
-    }
-
-    /// The resource requirements of a job class that is in use.
-    #[inline]
-    pub fn needs_of(&self, class: JobClassId) -> &Needs {
-        self.classes.needs(class)
-    }
-
-    /// The startable head of each ready queue that has large needs or a memory estimate, most urgent first.
-    pub fn large_heads(&self) -> Vec<JobNumber> {
-        if !self.classes.has_large_needs() && !self.classes.has_estimates {
-            return Vec::new();
-        }
-        let is_large = |class, number| self.needs_of(class).is_large() || self.memory_estimate(number) > 0;
-        let heads =
-            self.ready_queues.heads().filter(|(class, number)| is_large(*class, *number) && self.may_start(*number));
-        heads.map(|(_, number)| number).collect()
-    }
-
-    /// Whether a job could start as soon as a worker is available.
-    pub fn may_start(&self, number: JobNumber) -> bool {
-        let job = self.table.get(number);
-        job.is_some_and(|job| job.state == JobState::Queued && !self.is_at_limit(self.classes.queue(job.class)))
-    }
-
     /// Why a requeued job's previous attempt failed.
     pub fn last_failure(&self, number: JobNumber) -> Option<&str> {
         self.table.get(number).filter(|job| matches!(job.state, JobState::Queued))?.failure_reason.as_deref()
-    }
-
-    /// The services whose waiting jobs may run on a borrowed worker, with their job counts. Jobs with needs count only
-    /// if `fits` accepts their class.
-    pub fn waiting_services(&self, fits: impl Fn(JobClassId) -> bool) -> Vec<(ServiceName, u64)> {
-        self.ready_queues.waiting_services(|class| {
-            let may_run_remotely = !self.is_at_limit(self.classes.queue(class)) && !self.classes.is_local(class);
-            may_run_remotely && (self.needs_of(class).is_plain() || fits(class))
-        })
-    }
-
-    /// The most urgent waiting job and its class.
-    pub fn most_urgent(&self) -> Option<(JobClassId, JobNumber)> {
-        self.ready_queues.heads().next()
     }
 
     /// The class, service and method of a job.
     pub fn class_of(&self, number: JobNumber) -> Option<(JobClassId, &ServiceName, &ServiceName)> {
         let class = self.table.get(number)?.class;
         Some((class, self.classes.service(class), self.classes.method(class)))
-    }
-
-    /// The number of job classes that have waiting jobs.
-    pub fn waiting_class_count(&self) -> usize {
-        self.ready_queues.waiting()
-    }
-
-    /// The most urgent waiting job of each method of a service, with its urgency. A smaller value is more urgent.
-    pub fn heads_of(
-        &self,
-        service: &ServiceName,
-    ) -> impl Iterator<Item = (&ServiceName, super::SchedulingKey, JobNumber)> {
-        self.ready_queues.heads_of(service).map(|(method, urgency)| (method, urgency, urgency.1))
     }
 
     /// A value for detecting ticks that make no progress: the job with the earliest deadline, and the total number of
@@ -142,7 +73,7 @@ impl Queue {
     /// The number of jobs that wait for a worker. Delayed jobs and those of a queue at its limit do not count, because
     /// no worker could start them.
     pub fn pending(&self) -> u64 {
-        self.table.total(JobStatus::Queued).jobs - self.blocked_by_limits()
+        self.table.total(JobStatus::Queued).jobs - self.shares().blocked_by_limits()
     }
 
     /// The number of jobs that hold a slot, including those whose assignment has not been sent yet.

@@ -59,7 +59,7 @@ impl Queue {
                     let error = refusal(JobTask::Submit, ErrorCode::StoreFailed, store_failed_text(reason));
                     if let Some(job) = self.drop_job(write.number) {
                         self.count_closed_job(job.class);
-                        self.classes.release(job.class);
+                        self.classes.release(job.class, &mut self.events);
                     }
                     self.out.notice(QueueNotice::Refused { number: write.number, error });
                 }

@@ -1,12 +1,6 @@
-//! Tests of when jobs with resource requirements start. Each job is identified by its `KEY`, which is also its
-//! `PARAMS`.
-
-mod fair_share;
-mod locality;
-mod memory;
+//! Tests that the node passes events to the scheduler. Each job is identified by its `KEY`, which is also its `PARAMS`.
 
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
-use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};
 use serde_json::{Value, json};
@@ -50,11 +44,7 @@ impl DispatchBench {
 
     /// Delivers a line to the master, and returns the jobs that start as a result.
     fn receive(&mut self, link: LinkId, line: &Value) -> Vec<String> {
-        let mut message = decode(line.to_string().as_bytes()).unwrap();
-        // Attach the cause code, as the session layer does on a real link.
-        if line["CAUSE"] == "OUT_OF_MEMORY" {
-            message.body = message.body.with_cause(Cause::OutOfMemory);
-        }
+        let message = decode(line.to_string().as_bytes()).unwrap();
         self.node.handle(Input::Message { link, message }, Time::ZERO);
         let before = self.running.len();
         while let Some(output) = self.node.poll_output() {
@@ -87,42 +77,6 @@ impl DispatchBench {
 }
 
 #[test]
-fn a_large_job_gathers_slots_and_only_a_more_urgent_job_overtakes_it() {
-    let mut bench = DispatchBench::with_gpu(3);
-    assert_eq!(bench.submit("first", json!({})), ["first"]);
-    assert!(bench.submit("large", json!({"SLOTS": 3})).is_empty());
-    assert!(bench.submit("small", json!({})).is_empty());
-    assert_eq!(bench.why("large"), "waits: it needs 3 slots, and room is kept for it on worker w");
-    assert!(bench.why("small").contains("kept for a larger job"));
-    assert_eq!(bench.submit("urgent", json!({"PRIORITY": 9})), ["urgent"]);
-    assert!(bench.end("first").is_empty());
-    assert_eq!(bench.end("urgent"), ["large"]);
-    assert_eq!(bench.end("large"), ["small"]);
-}
-
-#[test]
-fn cancelling_a_job_frees_its_resources_and_its_reservation() {
-    let mut bench = DispatchBench::with_gpu(3);
-    bench.submit("first", json!({"MEMORY": 60}));
-    bench.submit("large", json!({"SLOTS": 3}));
-    bench.submit("small", json!({}));
-    bench.submit("second", json!({"MEMORY": 60}));
-    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "large"})), ["small"]);
-    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CANCEL", "KEY": "first"})), ["second"]);
-}
-
-#[test]
-fn jobs_that_wait_for_a_gpu_or_fit_nowhere_keep_no_slot_idle() {
-    let mut bench = DispatchBench::with_gpu(2);
-    assert_eq!(bench.submit("one", json!({"NEEDS": ["gpu"]})), ["one"]);
-    assert!(bench.submit("two", json!({"NEEDS": ["gpu"]})).is_empty());
-    assert!(bench.submit("huge", json!({"SLOTS": 3})).is_empty());
-    assert_eq!(bench.submit("plain", json!({})), ["plain"]);
-    assert!(bench.why("huge").starts_with("waits: no worker can run it"));
-    assert_eq!(bench.end("one"), ["two"]);
-}
-
-#[test]
 fn a_job_that_is_only_uploading_frees_its_resources_once() {
     let mut bench = DispatchBench::with_gpu(1);
     for name in ["one", "two", "three"] {
@@ -137,26 +91,25 @@ fn a_job_that_is_only_uploading_frees_its_resources_once() {
 }
 
 #[test]
-fn an_older_worker_gets_no_job_with_needs() {
-    let mut bench = DispatchBench::new(4, &Value::Null);
-    assert!(bench.submit("large", json!({"SLOTS": 2})).is_empty());
-    assert!(bench.why("large").contains("too old"));
-    assert_eq!(bench.submit("plain", json!({})), ["plain"]);
+fn a_worker_with_a_full_disk_is_avoided_until_it_is_resumed() {
+    let mut bench = DispatchBench::with_gpu(1);
+    bench.submit("one", json!({"BATCH": "b"}));
+    let id = bench.running[0].1.job_id.to_string();
+    let detail = format!("{}: x", mutirao_state_machine::refusals::DISK_IS_FULL);
+    let full = json!({"STATUS": "NOK", "TASK": "JOB", "RETRY": true, "DETAIL": detail, "JOB_ID": id, "ATTEMPT": 1});
+    assert!(bench.receive(WORKER, &full).is_empty());
+    assert!(bench.why("one").contains(&detail));
+    assert_eq!(bench.receive(CLIENT, &json!({"TASK": "CONTROL", "ACTION": "RESUME", "WORKER_UUID": "w"})), ["one"]);
 }
 
 #[test]
-fn queues_of_large_and_of_small_jobs_share_the_slots() {
-    for [older, newer] in [[("large", 4), ("small", 1)], [("small", 1), ("large", 4)]] {
-        let mut bench = DispatchBench::with_gpu(4);
-        for (queue, slots) in [older, newer] {
-            (0..100)
-                .for_each(|nth| _ = bench.submit(&format!("{queue}{nth}"), json!({"QUEUE": queue, "SLOTS": slots})));
-        }
-        let mut started = Vec::new();
-        while started.len() < 50 {
-            started.extend(bench.end(&bench.running[0].0.clone()));
-        }
-        let large = started.iter().filter(|name| name.starts_with("large")).count();
-        assert!((8..=13).contains(&large), "{started:?}");
-    }
+fn the_node_wakes_up_when_a_slot_stops_waiting_for_a_lookup() {
+    let mut bench = DispatchBench::with_gpu(1);
+    bench.receive(CLIENT, &json!({"WORKER": "ALIVE", "WORKER_UUID": "v", "SLOTS": 1, "SERVICES": ["x"], "HAS": {}}));
+    let cached = [crate::node::InputContent { id: 1, bytes: 1 << 20 }];
+    bench.node.scheduler.locality.record_cached(&ServerId::new("w").unwrap(), &cached);
+    assert!(bench.submit("one", json!({"FILES": "set"})).is_empty());
+    assert_eq!(bench.node.deadline(), Some(Time::from_micros(500_000)));
+    bench.node.handle(Input::Tick, Time::from_micros(500_000));
+    assert_eq!(bench.node.queue.running(), 1);
 }

@@ -170,6 +170,14 @@ fn the_next_page_of_jobs_begins_after_a_job_of_this_master() {
     }
 }
 
+/// Why a further job of this service would have to wait.
+fn why_next_waits(node: &Node, service: &str) -> String {
+    let mut queue = node.queue.clone();
+    queue.submit_with(job(service, "run"), None, Time::ZERO).unwrap();
+    let (_, number) = queue.ready().heads().next().unwrap();
+    crate::node::subjects::WaitExplainer { queue: &queue, ..node.waits() }.why_queued(number).unwrap().1
+}
+
 #[test]
 fn the_wait_reason_mentions_draining_workers() {
     let mut node = node(Durability::Memory);
@@ -183,7 +191,7 @@ fn the_wait_reason_mentions_draining_workers() {
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
         exchange(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
     };
-    let why = |node: &Node| node.waits().why_no_free_worker(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0).1;
+    let why = |node: &Node| why_next_waits(node, "x");
     assert_eq!(why(&node), "waits: no worker offers the service `x`");
     comes(&mut node, 0, 0);
     assert_eq!(why(&node), "waits: the only worker that offers `x` is draining");
@@ -221,47 +229,6 @@ fn a_client_waiting_for_a_failed_write_gets_an_error() {
     failed(exchange(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));
     node.handle(Input::Tick, Time::from_micros(5000));
     failed(sent_on(&mut node, 4));
-}
-
-proptest! {
-    #[test]
-    fn searching_by_job_or_by_worker_finds_the_same_next_job(
-        steps in prop::collection::vec((0..4usize, 0..3usize, any::<bool>(), 0..10u8), 1..60),
-    ) {
-        let mut node = node(Durability::Memory);
-        for (step, (service, method, worker, priority)) in steps.into_iter().enumerate() {
-            let name = ["a", "b", "c", "d"][service];
-            let method = ["x", "y", "run"][method];
-            let now = Time::from_micros(step as u64);
-            // Disable automatic dispatch, so that there are jobs to choose from at each step.
-            node.own.stopped = true;
-            if worker {
-                let offer = ServiceOffer {
-                    name: ServiceName::new(name).unwrap(),
-                    methods: vec![ServiceName::new(method).unwrap()],
-                    idempotent: Vec::new(),
-                };
-                let native = NativeWorker {
-                    name: "w".to_owned(),
-                    slots: u32::from(priority % 3),
-                    services: vec![offer],
-                    jobs: Vec::new(), epoch: None, loan_id: None };
-                let id = ServerId::new(format!("w{service}")).unwrap();
-                let alive = WorkerAlive { worker: id, owner: None, listens: None, native: Some(Box::new(native)) };
-                exchange(&mut node, 2 + 2 * service as u64, Body::WorkerAlive(Box::new(alive)), now);
-            } else {
-                let _ = node.queue.submit_with(Submit { priority, ..job(name, method) }, None, now);
-                node.handle(Input::Tick, now);
-            }
-            prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_free_worker());
-            if let Some((number, worker)) = node.jobs().next_assignment().filter(|_| step % 3 == 0) {
-                let id = node.farm.id_of(worker).unwrap().clone();
-                let order = node.queue.start(number, &id, now).unwrap();
-                node.farm.assign(worker, &order.into(), now);
-                prop_assert_eq!(node.jobs().next_by_waiting(), node.jobs().next_by_free_worker());
-            }
-        }
-    }
 }
 
 proptest! {
@@ -438,8 +405,7 @@ fn clients_are_redirected_only_after_five_seconds_without_a_borrowed_worker() {
 #[test]
 fn reserved_workers_are_not_reported_as_busy() {
     let mut node = node(Durability::Memory);
-    let why =
-        |node: &Node| node.waits().why_no_free_worker(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0).1;
+    let why = |node: &Node| why_next_waits(node, "sleep");
     let comes = |node: &mut Node, link: u64, worker: &str| {
         let offer =
             ServiceOffer { name: ServiceName::new("sleep").unwrap(), methods: Vec::new(), idempotent: Vec::new() };

@@ -219,9 +219,9 @@ fn many_jobs_after_a_large_batch_share_one_gate() {
     let queue = &mut harness.queue;
     for _ in 0..10_000 {
         assert_eq!(queue.counts().delayed, 10_000);
-        let (_, number) = queue.most_urgent().unwrap();
+        let (_, number) = queue.ready().heads().next().unwrap();
         let assignment = queue.start(number, &worker("W1"), harness.now).unwrap();
-        queue.finish(&assignment.attempt, &worker("W1"), done(), harness.now);
+        queue.deliver(&assignment.attempt, &worker("W1"), done(), harness.now);
         queue.open_gates(harness.now);
     }
     assert_eq!(queue.counts().queued, 10_000);

@@ -26,7 +26,7 @@ fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
 fn run_time_is_not_reported_as_waiting_and_a_long_error_keeps_its_cause() {
     let mut harness = QueueHarness::memory();
     let number = harness.submit(job("shell"));
-    harness.queue.record_stalls(|_, _| crate::queue::wait_reasons::WaitReason::Busy, harness.now);
+    harness.queue.record_stalls(|_, _| crate::queue::past_waits::PastWait::Busy, harness.now);
     harness.advance(SECOND);
     let first = harness.start(number, "W1").attempt;
     let past = |harness: &QueueHarness| harness.queue.report().describe_wait(number, harness.now).unwrap();

@@ -32,7 +32,7 @@ fn assert_shown(harness: &QueueHarness, number: JobNumber, status: JobStatus) {
     assert_eq!(queue.jobs().listed_counts(), expected);
     assert_eq!(queue.jobs().user_counts("ana").0, expected);
     assert_eq!(queue.clone().list_batches(&NamesQuery::default(), *now).batches[0].counts, expected);
-    let queues = queue.queues(&NamesQuery::default()).queues;
+    let queues = queue.shares().list(&NamesQuery::default(), |_, _| true).queues;
     let in_queues: Vec<_> = queues.iter().map(|view| view.counts).filter(|it| *it != JobCounts::default()).collect();
     assert_eq!(in_queues, [expected]);
     assert_eq!(queue.jobs().shown_running(), expected.running);

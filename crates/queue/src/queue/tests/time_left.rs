@@ -5,11 +5,10 @@ use mutirao_wire::time_left::TimeLeft;
 use mutirao_wire::{JobOptions, MAX_JOB_TIME, Needs};
 
 use super::*;
-use crate::queue::AlternativeWorkers;
 
 impl QueueHarness {
     fn need(&self, number: JobNumber) -> TimeRequirement {
-        self.queue.required_time(self.queue.class_of(number).unwrap().0)
+        self.queue.classes.time(self.queue.class_of(number).unwrap().0)
     }
 
     /// Runs a job for 20 s, until its worker's lifetime expires.
@@ -64,13 +63,8 @@ fn a_job_outlasts_at_most_two_workers_even_across_a_restart() {
     let state = StoredState::Open { attempt: 1, spared: 1 };
     harness.queue.restore(stored(number, spec.clone(), state, SECOND * 99, SECOND * 99), harness.now);
     let attempt = harness.run_until_worker_expires(number, true);
-    harness.queue.bury_if_too_long(
-        &attempt,
-        &AlternativeWorkers { local: vec![worker("W2")], may_borrow: false },
-        harness.now,
-    );
     assert!(harness.need(number).needs_unlimited && harness.status(number) == JobStatus::Queued);
-    harness.queue.bury_if_too_long(&attempt, &AlternativeWorkers::default(), harness.now);
+    harness.queue.bury_if_too_long(&attempt, harness.now);
     assert!(harness.reason(number).contains("--checkpoint"));
     harness.queue.kick(number, harness.now).unwrap();
     assert!(!harness.need(number).needs_unlimited);
@@ -86,24 +80,4 @@ fn only_new_checkpoints_let_a_job_continue() {
         harness.queue.checkpoint_saved(&attempt.job_id, digest, harness.now);
     }
     assert!(harness.need(number).needs_unlimited);
-}
-
-#[test]
-fn the_usual_duration_of_a_batch_holds_jobs_back_unless_they_resume_or_the_worker_is_new() {
-    let mut harness = QueueHarness::memory();
-    let jobs = [(); 8].map(|()| harness.submit(job("shell")));
-    for (number, seconds) in jobs.into_iter().zip([20, 500, 20]) {
-        let attempt = harness.start_and_persist(number, "W1").attempt;
-        harness.advance(SECOND * seconds);
-        harness.queue.finish(&attempt, &worker("W1"), Outcome::Ok(Json::null()), harness.now);
-    }
-    let last = jobs[7];
-    let fits = |(left, whole)| harness.need(last).fits(Some(TimeLeft { left: SECOND * left, whole: SECOND * whole }));
-    assert_eq!([(19, 100), (25, 100), (19, 20)].map(fits), [false, true, true]);
-    let checkpoint = Some("state".to_owned());
-    harness.queue.table.change(last, |job| job.extras.get_or_insert_default().stored.options.checkpoint = checkpoint);
-    assert_eq!(
-        harness.queue.job_required_time(harness.queue.class_of(last).unwrap().0, last),
-        TimeRequirement::default()
-    );
 }

@@ -114,7 +114,7 @@ fn pages_fit_in_one_message_and_list_each_job_of_a_batch_once() {
 
     // Finishing in reverse makes most insertions into the retention index out of order.
     for (assignment, by) in assignments.iter().rev() {
-        harness.queue.finish(&assignment.attempt, &worker(by), done(), harness.now);
+        harness.queue.deliver(&assignment.attempt, &worker(by), done(), harness.now);
     }
     harness.advance(SECOND);
     assert_eq!(distinct(fetch(&harness, &mut TimelineQuery::default())), 3000);

@@ -1,0 +1,132 @@
+//! Explains why a job is waiting. The reason is the scheduler's. This module adds what only the node knows: why other
+//! masters and Slurm are not helping.
+
+use mutirao_loans::slots::{LendingRule, ReadyQueueInfo};
+use mutirao_loans::whole::THIRD_PARTY_SERVICE;
+use mutirao_queue::queue::JobClassId;
+use mutirao_scheduler::{Matcher, WaitReason, queue_info_of};
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_wire::cause::{Cause, CauseCodes};
+use mutirao_wire::course::SUM_RANGE;
+use mutirao_wire::time::Seconds;
+use mutirao_wire::{BEFORE_FAILING, ServiceName, message_text};
+
+use super::slots::masters_offering;
+use super::subjects::WaitExplainer;
+
+/// The maximum number of workers named in the explanation of one job.
+const MAX_NAMED: usize = 3;
+
+impl<'a> WaitExplainer<'a> {
+    pub(super) fn matcher(&self) -> Matcher<'a> {
+        self.scheduler.matcher(self.queue, self.farm)
+    }
+
+    /// Explains in one sentence why a job is waiting for a worker. `None` if it is not.
+    pub(super) fn why_queued(&self, number: JobNumber) -> Option<(CauseCodes, String)> {
+        let matcher = self.matcher();
+        let slots = self.slots.as_deref();
+        let reason = matcher.wait_reason(number, slots)?;
+        let (class, service, _) = self.queue.class_of(number)?;
+        let here = matcher.describe(number, reason, self.may_borrow(reason.cause(), service))?;
+        let (cause, mut text) = match reason {
+            // More workers would not help.
+            WaitReason::QueueLimit(_) => return Some((here.0.into(), here.1 + &self.describe_failing_workers(number))),
+            WaitReason::NotOffered => self.with_pending_workers(class, self.why_workers_lent(service).unwrap_or(here)),
+            _ => self.with_pending_workers(class, here),
+        };
+        let mut codes = CauseCodes::from(cause);
+        if self.may_borrow(cause, service) {
+            codes.help.push(Cause::MayBorrow);
+        }
+        for (cause, clause) in self.why_not_borrowing(&queue_info_of(self.queue, class)) {
+            text = format!("{text}; {clause}");
+            codes.help.push(cause);
+        }
+        codes.help.retain(|cause| *cause != Cause::Other);
+        text.extend(matcher.why_python_mismatch(slots, number, self.own.now).map(|clause| format!("; {clause}")));
+        text += &matcher.describe_shares(class, codes.cause());
+        debug_assert!(
+            matches!(cause, Cause::NoTime | Cause::Outlasted)
+                || [codes.cause(), Cause::NoPython].contains(&message_text::queued_causes(&text).cause()),
+            "earlier releases look for other words than: {text}"
+        );
+        Some((codes, text + &self.describe_failing_workers(number)))
+    }
+
+    /// Whether another master might have a worker for a job that cannot be placed here because of `cause`.
+    fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
+        let has_lender = match cause {
+            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_have_service(service)),
+            _ if cause.is_unplaceable() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
+            _ => return cause == Cause::FailsHere,
+        };
+        has_lender || !masters_offering(self.registry, service).is_empty()
+    }
+
+    /// Explains, as a list of clauses, why other masters' workers are not running the jobs of a ready queue.
+    pub(super) fn why_not_borrowing(&self, ready_queue: &ReadyQueueInfo) -> Vec<(Cause, String)> {
+        let service = &ready_queue.method.service;
+        let mut others = masters_offering(self.registry, service);
+        let mut clauses = Vec::from_iter(self.why_slots_lent(ready_queue).map(|clause| (Cause::Other, clause)));
+        if JobClassId::new(ready_queue.number).scope() == PlacementScope::LocalOnly {
+            let clause = "it stays on workers of this master, because its attempts elsewhere gave no usable result";
+            clauses.push((Cause::Other, clause.to_owned()));
+            return clauses;
+        }
+        if ready_queue.is_local {
+            if !others.is_empty() {
+                clauses.push((Cause::StaysHere, "it is local, so no other master is asked".to_owned()));
+            }
+            return clauses;
+        }
+        clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(ready_queue)));
+        let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == LendingRule::Slots);
+        others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
+        let is_stranded = self.farm.worker_counts(service, &ready_queue.method.method).offering == 0;
+        if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
+            let capacity = self.load.config().capacity;
+            let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
+            clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));
+        }
+        if self.loans.is_some() && [THIRD_PARTY_SERVICE, SUM_RANGE].contains(&service.as_str()) {
+            clauses.extend(super::loans::why_no_third_party(self.registry, self.load).map(|why| (Cause::Other, why)));
+        }
+        clauses
+    }
+
+    /// A clause for `why` that says how many slots could run these jobs but are lent.
+    fn why_slots_lent(&self, ready_queue: &ReadyQueueInfo) -> Option<String> {
+        let slots = self.slots.as_deref()?;
+        let required = self.matcher().requirements(JobClassId::new(ready_queue.number));
+        let lent = match slots.guests_on(&|worker| self.matcher().could_take(Some(worker), &required)) {
+            0 => return None,
+            1 => "1 slot is lent".to_owned(),
+            more => format!("{more} slots are lent"),
+        };
+        let grace = Seconds(slots.policy().grace);
+        Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
+    }
+
+    /// Explains that no worker here offers a service because they are all lent, if so.
+    fn why_workers_lent(&self, service: &ServiceName) -> Option<(Cause, String)> {
+        let borrowers: Vec<&str> = self.loans.iter().flat_map(|loans| loans.borrowers_of(service)).collect();
+        let reason = match borrowers.as_slice() {
+            [] => return None,
+            [only] => format!("waits: the only worker that offers `{service}` is lent to {only}"),
+            [first, rest @ ..] => {
+                let others = if rest.iter().all(|it| it == first) { "" } else { " and others" };
+                format!("waits: all {} workers that offer `{service}` are lent to {first}{others}", borrowers.len())
+            }
+        };
+        Some((Cause::Other, reason))
+    }
+
+    /// A message suffix that lists the workers on which similar jobs are failing. Empty if there are none.
+    pub(super) fn describe_failing_workers(&self, number: JobNumber) -> String {
+        let Some((class, ..)) = self.queue.class_of(number) else { return String::new() };
+        let failing = self.scheduler.failing_workers_for(self.queue, class, self.own.now).take(MAX_NAMED);
+        failing.map(|it| BEFORE_FAILING.to_owned() + &it.reason).collect()
+    }
+}

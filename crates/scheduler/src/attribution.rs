@@ -1,0 +1,309 @@
+//! Decides whether a failure was caused by the job or by its worker, and where the job may run next.
+//!
+//! Only failures caused by the job use up attempts. After any other failure, the job moves to a ready queue with a
+//! different [`PlacementScope`], so that it does not block the jobs behind it. `worker_health` decides which workers
+//! each scope may use.
+//!
+//! A job whose failure is *undecided* keeps the outcome of its attempt. If no other worker does better, it finishes
+//! with that outcome without running again. After a restart of this master it is simply rerun.
+
+use std::time::Duration;
+
+use mutirao_queue::queue::{AttemptFailure, FinishResult, Job, JobClassId, Queue, UndecidedFailure};
+use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_state_machine::refusals::last_error;
+use mutirao_state_machine::{JobNumber, LogLevel, Outcome, StateMachine};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, ServerId};
+
+use crate::Scheduler;
+use crate::matching::Matcher;
+use crate::worker_health::{FailureKind, FailureSite};
+use crate::workloads::WorkloadStats;
+
+/// The other workers that could run the jobs of a class, busy or not.
+#[derive(Clone, Debug, Default)]
+pub struct AlternativeWorkers {
+    /// The workers that belong to this master.
+    pub local: Vec<ServerId>,
+    /// Whether workers might be borrowed from other masters.
+    pub may_borrow: bool,
+}
+
+impl Matcher<'_> {
+    /// The workers that could run the jobs of a class. `has_lender` says whether another master might lend one.
+    pub fn alternatives(&self, class: JobClassId, has_lender: impl FnOnce() -> bool) -> AlternativeWorkers {
+        let required = self.requirements(class);
+        let (borrowed, own): (Vec<_>, Vec<_>) = self.suitable(&required).partition(|worker| worker.is_borrowed());
+        let may_borrow = !required.is_local && (!borrowed.is_empty() || has_lender());
+        AlternativeWorkers { local: own.into_iter().map(|worker| worker.id().clone()).collect(), may_borrow }
+    }
+}
+
+/// Replaces a failed attempt with the job's speculative attempt. Returns false if there is none, or if the failed
+/// attempt is not the job's current one.
+fn replace_attempt(queue: &mut Queue, attempt: &Attempt, now: Time) -> bool {
+    let number = queue.job_running(attempt).map(|(number, ..)| number);
+    number.is_some_and(|number| queue.replace_guest(number, now))
+}
+
+/// Requeues a running job for the workers in `scope`, because its own worker may be at fault. The attempt does not
+/// count.
+fn retry_in(queue: &mut Queue, number: JobNumber, scope: PlacementScope, why: String, now: Time) -> FinishResult {
+    let Some((nth, _)) = queue.running_attempt(number) else { return FinishResult::Late };
+    queue.fail(number, nth, AttemptFailure::WorkerSuspected, why, now);
+    queue.set_scope(number, scope);
+    FinishResult::Recorded(number)
+}
+
+impl Scheduler {
+    /// Records that a job of this class has just been assigned to `worker`.
+    #[inline]
+    pub(crate) fn on_placed(&mut self, class: JobClassId, worker: &ServerId, is_borrowed: bool) {
+        if class.scope() == PlacementScope::AfterFailure {
+            self.constraints.workloads[class].health.record_trial(worker, is_borrowed);
+        }
+    }
+
+    /// Learns from an attempt's outcome, and records it in the queue. A failure counts against the job.
+    #[inline]
+    pub fn finish(
+        &mut self,
+        queue: &mut Queue,
+        attempt: &Attempt,
+        worker: &ServerId,
+        (outcome, cause): (Outcome, Cause),
+        now: Time,
+    ) -> FinishResult {
+        self.sync(queue);
+        let Some(number) = queue.admit_result(attempt, worker, now) else { return FinishResult::Late };
+        let Some(job) = queue.job(number) else { return FinishResult::Late };
+        let class = job.class();
+        let stats = &mut self.constraints.workloads[class];
+        let mut blames_jobs = false;
+        if matches!(outcome, Outcome::Ok(_)) && stats.health.is_tracked() {
+            blames_jobs = stats.health.record_success(worker, job.run_time(now), now);
+            stats.uploads.record_success();
+            stats.done_by_guests += u64::from(queue.speculation().is_guest(number));
+            // A job with a checkpoint may have done only the rest of its work.
+            if stats.health.is_batch && !job.has_checkpoint() {
+                stats.durations.add(job.run_time(now));
+            }
+        }
+        if job.is_run_by(attempt.attempt, worker) {
+            self.constraints.workloads.record_memory_usage(queue, number, &outcome, cause);
+        }
+        let finish = queue.finish(number, attempt, worker, outcome, cause, now);
+        if blames_jobs {
+            self.blame_jobs(queue, class.workload(), std::slice::from_ref(worker), now);
+        }
+        finish
+    }
+
+    /// Like [`Scheduler::finish`], but for a failed attempt: first decides whether the worker may be at fault.
+    pub fn on_attempt_failed(
+        &mut self,
+        queue: &mut Queue,
+        attempt: &Attempt,
+        site: &FailureSite<'_>,
+        report: (Outcome, Cause),
+        others: &AlternativeWorkers,
+        now: Time,
+    ) -> FinishResult {
+        self.sync(queue);
+        if replace_attempt(queue, attempt, now) {
+            return FinishResult::Late;
+        }
+        let nth = attempt.attempt;
+        let found = queue.number(&attempt.job_id).and_then(|number| Some((number, queue.job(number)?)));
+        let (Some((number, job)), &(Outcome::Failed { ref detail, ref result, retry }, cause)) = (found, &report)
+        else {
+            return self.finish(queue, attempt, site.worker, report, now);
+        };
+        let earlier = job.retry_history().and_then(|history| history.undecided.as_ref());
+        if !job.is_run_by(nth, site.worker) {
+            // A worker resends its result if the acknowledgement is lost.
+            let is_repeated = earlier.is_some_and(|undecided| nth <= undecided.attempt);
+            return if is_repeated {
+                FinishResult::Late
+            } else {
+                self.finish(queue, attempt, site.worker, report, now)
+            };
+        }
+        let class = job.class();
+        let is_command = queue.classes().is_command(class);
+        let error = last_error(detail, result.as_ref());
+        if is_command
+            && let Some(may_move) =
+                self.constraints.workloads[class].may_start_elsewhere(queue, job, cause, others, now)
+        {
+            if !may_move {
+                return self.finish(queue, attempt, site.worker, report, now);
+            }
+            let detail = if cause == Cause::SetupFailed { &error } else { detail };
+            self.on_worker_unfit(queue, attempt, site, cause, detail, now);
+            return FinishResult::Recorded(number);
+        }
+        let is_borrowed = site.lender.is_some();
+        let health = &self.constraints.workloads[class].health;
+        let is_compared = health.is_batch || health.is_unbatched && is_borrowed && !retry && !others.local.is_empty();
+        let took = job.run_time(now);
+        let may_be_worker_fault = match (is_command, retry) {
+            // Running out of memory does not mean that the worker is broken.
+            _ if cause == Cause::OutOfMemory => false,
+            _ if is_compared && is_borrowed => true,
+            // The job timed out.
+            (_, true) if took >= job.timeout() => false,
+            (true, false) => is_compared,
+            (_, retry) => retry,
+        };
+        let has_others = others.may_borrow || others.local.iter().any(|other| other != site.worker);
+        let undecided_count = job.retry_history().map_or(0, |it| it.undecided_count);
+        let may_retry = job.max_attempts() > 1 && (is_borrowed || undecided_count + 1 < job.max_attempts());
+        let failed_before_on = earlier.filter(|it| it.attempt + 1 == nth).map(|it| it.worker.clone());
+        if may_be_worker_fault && has_others {
+            self.record_failure(queue, class, site, (FailureKind::Ambiguous, &error), took, now);
+            let health = &mut self.constraints.workloads[class].health;
+            if health.proven_duration(site.worker).is_some() {
+                failed_before_on.iter().for_each(|worker| health.retract_failure(worker));
+            } else if is_compared && may_retry {
+                health.mark_undecided(site.worker);
+                let worker = site.worker.clone();
+                let undecided = UndecidedFailure { attempt: nth, worker, took, cause, detail: detail.clone(), retry };
+                queue.keep_undecided(number, undecided, result.clone());
+                queue.update_history(number, |history| history.undecided_count += u32::from(!is_borrowed));
+                return retry_in(queue, number, PlacementScope::AfterFailure, site.describe(&error), now);
+            }
+        }
+        // Only a run on a local worker can show whether the sandbox caused the failure.
+        if is_borrowed && may_retry && is_command && cause == Cause::Sandboxed && self.can_run_locally(class, others) {
+            return retry_in(queue, number, PlacementScope::LocalOnly, site.describe(&error), now);
+        }
+        let finish = self.finish(queue, attempt, site.worker, report, now);
+        if is_borrowed {
+            self.keep_last_attempt_local(queue, number, others);
+        }
+        finish
+    }
+
+    /// Discards a successful guest result that the sandbox may have affected, and requeues the job for local workers.
+    /// The attempt does not count. Returns `None`, changing nothing, if the job cannot be rerun.
+    pub fn rerun_locally(
+        &mut self,
+        queue: &mut Queue,
+        attempt: &Attempt,
+        site: &FailureSite<'_>,
+        why: &str,
+        others: &AlternativeWorkers,
+        now: Time,
+    ) -> Option<FinishResult> {
+        self.sync(queue);
+        let number = queue.number(&attempt.job_id)?;
+        let job = queue.job(number)?;
+        let class = job.class();
+        let took = job.run_time(now);
+        if job.max_attempts() <= 1 || !queue.classes().is_command(class) || !self.can_run_locally(class, others) {
+            return None;
+        }
+        if !job.is_run_by(attempt.attempt, site.worker) || replace_attempt(queue, attempt, now) {
+            return Some(FinishResult::Late);
+        }
+        let error = last_error(why, None);
+        self.record_failure(queue, class, site, (FailureKind::Ambiguous, &error), took, now);
+        Some(retry_in(queue, number, PlacementScope::LocalOnly, site.describe(&error), now))
+    }
+
+    /// Records that a worker could not start an attempt because it lacks something. The attempt does not count.
+    pub fn on_worker_unfit(
+        &mut self,
+        queue: &mut Queue,
+        attempt: &Attempt,
+        site: &FailureSite<'_>,
+        cause: Cause,
+        detail: &str,
+        now: Time,
+    ) {
+        self.sync(queue);
+        if replace_attempt(queue, attempt, now) {
+            return;
+        }
+        let Some((number, job, _)) = queue.job_running(attempt).filter(|(.., worker)| *worker == site.worker) else {
+            return;
+        };
+        let fault = match cause {
+            Cause::DiskFull => FailureKind::DiskFull,
+            Cause::SetupFailed => FailureKind::Setup,
+            Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment => FailureKind::Dataset,
+            _ => FailureKind::Unfit,
+        };
+        let error = last_error(detail, None);
+        let class = job.class();
+        self.record_failure(queue, class, site, (fault, &error), Duration::ZERO, now);
+        let why = format!("{} handed it back, which does not count: {error}", site.label());
+        queue.fail(number, attempt.attempt, AttemptFailure::Preempted, why, now);
+        queue.set_scope(number, PlacementScope::AfterStartFailure);
+    }
+
+    fn record_failure(
+        &mut self,
+        queue: &mut Queue,
+        class: JobClassId,
+        site: &FailureSite<'_>,
+        failure: (FailureKind, &str),
+        took: Duration,
+        now: Time,
+    ) {
+        self.reviews.request(class.workload());
+        if self.constraints.workloads[class].health.record_failure(site, failure, class.scope(), took, now) {
+            let workload = queue.classes().describe(class);
+            let text = format!("{} gets no more jobs of {workload} for now: {}", site.label(), failure.1);
+            // Use the queue's outbox, so that the log has this line and the job's transitions in order.
+            let Some(out) = queue.outbox() else { return };
+            out.log_limited(LogLevel::Info, "workers that are avoided", format!("worker {text}"));
+            out.decision(site.worker, text);
+        }
+    }
+
+    pub(crate) fn can_run_locally(&self, class: JobClassId, others: &AlternativeWorkers) -> bool {
+        self.constraints.workloads[class].health.accepts_any(&others.local)
+    }
+}
+
+impl WorkloadStats {
+    /// For a running command that has failed with a known cause, whether it should wait for another worker instead of
+    /// failing. `None` if the cause does not say who is at fault.
+    fn may_start_elsewhere(
+        &mut self,
+        queue: &Queue,
+        job: &Job,
+        cause: Cause,
+        others: &AlternativeWorkers,
+        now: Time,
+    ) -> Option<bool> {
+        let (_, failed_on) = job.running()?;
+        let health = &self.health;
+        let (fault, lacking) = match cause {
+            Cause::Raised => return Some(false),
+            Cause::SetupFailed => (FailureKind::Setup, None),
+            // A batch with spare attempts finds the workers that have its working directory by retrying on others.
+            Cause::NoDirectory if !health.is_unbatched && job.max_attempts() > 1 => return None,
+            Cause::NoDirectory | Cause::NoDataset | Cause::NoEnvironment => {
+                (FailureKind::Dataset, Some(self.missing_datasets.record(&job.params(), failed_on, now)))
+            }
+            _ => return None,
+        };
+        let is_candidate = |worker: &ServerId| match &lacking {
+            Some(lacking) => !lacking.contains(worker),
+            None => worker != failed_on && health.failure_on(worker).is_none_or(|it| it.kind != fault),
+        };
+        let runs_elsewhere = || {
+            let mut same = queue.running_jobs().filter(|(_, other)| other.class().workload() == job.class().workload());
+            same.any(|(_, other)| other.running().is_some_and(|(_, worker)| is_candidate(worker)))
+        };
+        // Wait through the worker's first backoff, which gives lenders time to offer other workers.
+        let is_early = health.failure_on(failed_on).is_none_or(|it| it.kind != fault || it.paused_until.is_some());
+        let lender_may_help = || is_early || health.proven_workers().any(is_candidate) || runs_elsewhere();
+        Some(others.local.iter().any(is_candidate) || others.may_borrow && lender_may_help())
+    }
+}

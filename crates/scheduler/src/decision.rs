@@ -1,0 +1,178 @@
+//! Decides what to do next with a master's free slots. [`Scheduler::decide`] shows the order in which the policies
+//! apply. Nothing here changes the queue or the farm: `dispatch` carries the decisions out.
+
+use mutirao_farm::farm::{Farm, WorkerKey};
+use mutirao_loans::slots::SlotLoans;
+use mutirao_queue::queue::{Queue, SchedulingKey};
+use mutirao_state_machine::JobNumber;
+use mutirao_wire::time::Time;
+
+use crate::Scheduler;
+use crate::fair_share::{FairShare, FairSharePick, user_share_of};
+use crate::matching::{Constraints, Matcher};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PlacementDecision {
+    /// Start a waiting job. The same worker is also the best choice for the next `repeats` jobs of its class.
+    Start { job: JobNumber, worker: WorkerKey, repeats: usize },
+    /// Take back a job that is still fetching its files, and start `job`, which is usually the same one.
+    TakeOver { revoked: JobNumber, job: JobNumber, worker: WorkerKey },
+    /// Keep capacity on this worker for the guest to which it has just been offered.
+    Lend(WorkerKey),
+    /// Stop this job's speculative attempt, because a waiting job can use its slot.
+    Preempt(JobNumber),
+    /// Keep the free slot until this time, for a job whose inputs its worker has cached.
+    WaitUntil(Time),
+    /// No job can start. [`Matcher::wait_reason`] says why.
+    Idle,
+}
+
+/// The other masters that compete for this master's slots, or offer their own.
+#[derive(Debug, Default)]
+pub struct OtherMasters<'a> {
+    pub slots: Option<&'a mut SlotLoans>,
+    /// Whether this master is drained or stopping, and so lends nothing.
+    pub is_retiring: bool,
+}
+
+impl OtherMasters<'_> {
+    /// Offers the capacity that a job is about to get to a user at another master who has fewer slots, if there is one.
+    /// Returns whether it did.
+    #[inline]
+    fn take_turn(&mut self, queue: &Queue, farm: &Farm, turn: &FairSharePick<WorkerKey>, now: Time) -> bool {
+        let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_competing_masters()) else { return false };
+        let next = queue.job(turn.job).and_then(|job| user_share_of(queue, job.class()));
+        let Some((next, spare)) = next.zip(farm.spare_worker(turn.worker)) else { return false };
+        let healthy = if slots.policy().keep > 0 { farm.healthy_count() } else { 0 };
+        !self.is_retiring && slots.offer_for_fair_share(&spare, &next, healthy, now)
+    }
+
+    fn are_trading(&self) -> bool {
+        self.slots.iter().any(|slots| slots.next_offer().is_some() || slots.wanted_methods().next().is_some())
+    }
+}
+
+impl Scheduler {
+    /// Applies the policies in order. Call [`Farm::reindex_dirty`] first.
+    pub(crate) fn decide(
+        &mut self,
+        queue: &Queue,
+        farm: &Farm,
+        others: &mut OtherMasters<'_>,
+        now: Time,
+    ) -> PlacementDecision {
+        // 1. Fair share and priority choose among the jobs that fit. Large jobs that are passed over get reservations.
+        let Some(turn) = self.constraints.next_turn(queue, farm) else {
+            return self.matcher(queue, farm).use_spare_slots(now);
+        };
+        // 2. A user at another master of the lab may have a better claim to the slot.
+        if others.take_turn(queue, farm, &turn, now) {
+            return PlacementDecision::Lend(turn.worker);
+        }
+        // 3. Data locality may choose another worker or job of the batch, or wait if nobody else wants the slot.
+        let matcher = self.constraints.matcher(queue, farm);
+        let nearby = self.locality.place(matcher, &mut self.prefetches, turn.job, turn.worker, now);
+        if let Some(until) = nearby.and_then(|choice| choice.wait_until)
+            && !(others.are_trading() || self.needs_review() || matcher.startable_heads().nth(1).is_some())
+        {
+            return PlacementDecision::WaitUntil(until);
+        }
+        let (job, worker) = nearby.map_or((turn.job, turn.worker), |choice| (choice.job, choice.worker));
+        // 4. The first job of a program prefers a worker that has its software.
+        let worker = self.installations.worker_for(matcher, job).unwrap_or(worker);
+        let repeats = if nearby.is_none() { matcher.repeats(job, worker) } else { 0 };
+        self.constraints.fair_share.charge(queue, &turn);
+        // 5. The worker may get another job of the batch instead: an overdue one, or one that it has prefetched.
+        self.substitute(queue, farm, (job, worker), repeats, now)
+    }
+
+    /// Decides which job of `next`'s batch starts on the worker that was chosen for `next`.
+    #[inline]
+    pub(crate) fn substitute(
+        &mut self,
+        queue: &Queue,
+        farm: &Farm,
+        (next, worker): (JobNumber, WorkerKey),
+        repeats: usize,
+        now: Time,
+    ) -> PlacementDecision {
+        let Some(chosen) = farm.worker(worker) else { return PlacementDecision::Idle };
+        let matcher = self.constraints.matcher(queue, farm);
+        // The worker was picked for the memory estimate of `next`.
+        let fits = |job| matcher.memory_estimate(job) == matcher.memory_estimate(next);
+        if let Some(overdue) = matcher.overdue_before(next, chosen, now) {
+            return PlacementDecision::TakeOver {
+                revoked: overdue,
+                job: if fits(overdue) { overdue } else { next },
+                worker,
+            };
+        }
+        let prefetched = self.prefetches.choose(queue, next, chosen.id(), now);
+        PlacementDecision::Start { job: if fits(prefetched) { prefetched } else { next }, worker, repeats }
+    }
+}
+
+impl Constraints {
+    /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
+    /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
+    fn next_turn(&mut self, queue: &Queue, farm: &Farm) -> Option<FairSharePick<WorkerKey>> {
+        self.prune_reservations(queue, farm);
+        let mut large =
+            if farm.available_variants() > 0 { self.matcher(queue, farm).large_heads() } else { Vec::new() };
+        loop {
+            let next = self.matcher(queue, farm).next_startable();
+            let mut has_reserved = false;
+            large.retain(|job| {
+                let is_ahead =
+                    next.is_none_or(|next| *job != next.job && self.fair_share.precedes(queue, *job, next.job));
+                has_reserved |= is_ahead && self.reserve(queue, farm, *job);
+                !is_ahead
+            });
+            if !has_reserved {
+                return next;
+            }
+        }
+    }
+}
+
+impl Matcher<'_> {
+    /// The job whose turn it is among those that fit on a worker. Without fair share, it searches either the classes
+    /// with waiting jobs or the services with idle workers, whichever are fewer, because thousands of jobs may be
+    /// waiting for workers that never come.
+    fn next_startable(&self) -> Option<FairSharePick<WorkerKey>> {
+        if FairShare::applies(self.queue) || self.queue.ready().waiting() > self.farm.available_variants() {
+            return self.fair_share.pick(self.queue, self.startable_heads());
+        }
+        self.most_urgent_startable().map(FairSharePick::by_urgency)
+    }
+
+    pub(crate) fn most_urgent_startable(&self) -> Option<(JobNumber, WorkerKey)> {
+        self.queue.ready().heads().find_map(|(_, job)| Some((job, self.find_worker(job)?)))
+    }
+
+    /// The head of each ready queue that fits on a worker, with its urgency and that worker.
+    pub(crate) fn startable_heads(&self) -> impl Iterator<Item = (SchedulingKey, (JobNumber, WorkerKey))> {
+        let heads = self.farm.available_services().flat_map(|service| self.queue.ready().heads_of(service));
+        heads.filter_map(|(_, urgency @ (_, job))| Some((urgency, (job, self.find_worker(job)?))))
+    }
+
+    /// Decides what to do when no waiting job fits anywhere.
+    #[inline]
+    fn use_spare_slots(&self, now: Time) -> PlacementDecision {
+        if let Some(job) = self.speculation_to_preempt() {
+            return PlacementDecision::Preempt(job);
+        }
+        let take_over = |(job, worker)| PlacementDecision::TakeOver { revoked: job, job, worker };
+        self.find_takeover(now).map_or(PlacementDecision::Idle, take_over)
+    }
+
+    /// How many further jobs of this job's class would certainly go to the same worker.
+    fn repeats(&self, job: JobNumber, worker: WorkerKey) -> usize {
+        // The free slot count predicts how many jobs fit only if each job takes one slot.
+        if FairShare::applies(self.queue) || !self.reservations.is_empty() || !self.large_heads().is_empty() {
+            return 0;
+        }
+        let unfiltered = self.requirements_of_job(job).filter(|required| required.filter.is_none());
+        unfiltered.map_or(0, |required| self.farm.consecutive_picks(worker, required.service, required.method) - 1)
+    }
+}

@@ -1,0 +1,102 @@
+//! Carries out the decisions of `decision` on the queue and the farm, until no further job can start.
+
+use std::sync::Arc;
+
+use mutirao_farm::farm::{Farm, WorkerKey};
+use mutirao_queue::queue::{JobClassId, Queue};
+use mutirao_state_machine::attempts::DispatchGate;
+use mutirao_state_machine::{JobNumber, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{JobOrder, Watch};
+
+use crate::Scheduler;
+use crate::decision::{OtherMasters, PlacementDecision};
+
+impl Scheduler {
+    /// Brings the workers' lifetimes and the reservations up to date. Returns whether capacity may have become free
+    /// since the last call.
+    #[inline]
+    pub fn refresh(&mut self, queue: &mut Queue, farm: &mut Farm, now: Time) -> bool {
+        self.sync(queue);
+        farm.update_lifetimes(now);
+        self.constraints.prune_reservations(queue, farm);
+        std::mem::take(&mut self.constraints.reservations.has_released) | farm.take_changed()
+    }
+
+    /// Assigns waiting jobs to the farm's free slots. Call [`Scheduler::refresh`] first. `watch` says whether a job's
+    /// output is wanted while it runs, and `send` gets the assignments that need not pass through the farm's outbox.
+    ///
+    /// If a slot is deliberately left free, returns when to dispatch again.
+    pub fn dispatch(
+        &mut self,
+        (queue, farm): (&mut Queue, &mut Farm),
+        mut others: OtherMasters<'_>,
+        watch: &dyn Fn(JobNumber) -> Watch,
+        send: &mut dyn FnMut(LinkId, Arc<JobOrder>),
+        now: Time,
+    ) -> Option<Time> {
+        queue.prune_fetches();
+        self.exclude_slow_links(queue, farm, now);
+        // The class and worker of the last start, and how often it can be repeated without a search.
+        let mut streak: Option<(JobClassId, WorkerKey, usize)> = None;
+        loop {
+            self.sync(queue);
+            let decision = if let Some((class, worker, repeats @ 1..)) = streak.take()
+                && let Some((_, job)) = queue.ready().heads().next().filter(|(next, _)| *next == class)
+                && self.matcher(queue, farm).memory_estimate(job) == 0
+            {
+                self.substitute(queue, farm, (job, worker), repeats - 1, now)
+            } else {
+                farm.reindex_dirty();
+                self.decide(queue, farm, &mut others, now)
+            };
+            match decision {
+                PlacementDecision::Start { job, worker, repeats } => {
+                    let (class, gate) = self.start_on((queue, farm), (job, worker), watch(job), send, now)?;
+                    streak = (!gate.must_run_alone).then_some((class, worker, repeats));
+                }
+                PlacementDecision::TakeOver { revoked, job, worker } => {
+                    queue.revoke_attempt(revoked, now);
+                    self.start_on((queue, farm), (job, worker), watch(job), send, now);
+                }
+                PlacementDecision::Lend(worker) => {
+                    let worker = farm.id_of(worker)?.clone();
+                    let (jobs, needs) = others.slots.as_deref()?.reserved_on(&worker);
+                    farm.reserve_slots(&worker, jobs, needs, now);
+                }
+                PlacementDecision::Preempt(job) => {
+                    let (attempt, worker) = queue.preempt_speculative(job)?;
+                    farm.stop_guest(&worker, &attempt, "it is speculative, and another job waits".to_owned(), now);
+                }
+                PlacementDecision::WaitUntil(until) => return Some(until),
+                PlacementDecision::Idle => return None,
+            }
+        }
+    }
+
+    /// Starts a waiting job on a worker that has capacity for it. Returns the job's class, and the conditions that its
+    /// assignment waits for.
+    #[inline]
+    fn start_on(
+        &mut self,
+        (queue, farm): (&mut Queue, &mut Farm),
+        (job, key): (JobNumber, WorkerKey),
+        output: Watch,
+        send: &mut dyn FnMut(LinkId, Arc<JobOrder>),
+        now: Time,
+    ) -> Option<(JobClassId, DispatchGate)> {
+        let worker = farm.worker(key)?;
+        let order = Arc::new(JobOrder { output, ..queue.start(job, worker.id(), now)? });
+        let class = queue.job(job)?.class();
+        self.locality.record_start(queue, job, worker.id());
+        self.on_placed(class, worker.id(), worker.is_borrowed());
+        let gate = queue.start_gate(job);
+        let needs = queue.classes().needs(class);
+        if !gate.is_open() || needs.is_large() || farm.is_desktop(key) {
+            farm.assign_for_user(queue.classes().owner(class), key, &order, needs, gate, now);
+        } else if let Some(link) = farm.assign(key, &order, now) {
+            send(link, order);
+        }
+        Some((class, gate))
+    }
+}

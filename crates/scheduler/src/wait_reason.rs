@@ -1,0 +1,186 @@
+//! Says why a job is waiting, by finding the first [`Constraint`] that keeps it off a worker.
+//!
+//! The reason is derived on request instead of being stored, because a million jobs may be waiting.
+
+use mutirao_farm::farm::{Farm, FarmWorker, ServiceWorkerCounts};
+use mutirao_loans::slots::SlotLoans;
+use mutirao_queue::queue::{JobClassId, PastWait, Queue};
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_wire::time::Time;
+use mutirao_wire::{JobStatus, ServiceName};
+
+use crate::Scheduler;
+use crate::matching::{Constraint, JobRequirements, Matcher};
+use crate::software::nominal_resources;
+
+/// Why a job is waiting for a worker. `is_busy` means that other workers could run the job, but are busy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitReason<'a> {
+    /// The job's named queue may run only this many jobs.
+    QueueLimit(u64),
+    /// The job has outlasted time-limited workers too often to get another one.
+    Outlasted,
+    /// Some workers end too soon for the job.
+    TooLittleTime { is_busy: bool },
+    /// The desktop `name`, and `more` others, currently take only their owners' jobs.
+    DesktopInUse { name: &'a str, why: &'a str, more: usize, is_busy: bool },
+    /// The job has failed like this, and needs a worker that can show who was at fault.
+    AwaitsComparison(&'a str),
+    /// Workers with slow links would delay the batch.
+    SlowLinks,
+    /// Some workers are avoided, because such jobs fail there.
+    FailingWorkers { is_busy: bool },
+    /// The free slots lack memory. `estimate` is in bytes, and 0 if the job declares its memory.
+    TooLittleMemory { estimate: u64 },
+    /// The free slots are reserved for a larger job.
+    ReservedForOthers,
+    /// Workers are too old for the job's options.
+    TooOld { is_busy: bool },
+    /// No worker has what the job needs.
+    NeedsUnmet,
+    /// The workers that have what the job needs take no jobs now.
+    NeedsUnavailable,
+    /// What the job needs is in use. It may be reserved for the job on the worker with this name.
+    NeedsInUse { reserved_on: Option<&'a str> },
+    /// The job is local, and only borrowed workers are free.
+    OnlyBorrowedFree { is_busy: bool },
+    /// No worker offers the job's service.
+    NotOffered,
+    /// All workers that offer the service are down, quarantined, draining or promised to other masters.
+    Unavailable(ServiceWorkerCounts),
+    /// The workers that offer the service have no free slot.
+    Busy(ServiceWorkerCounts),
+    /// Nothing keeps the job from starting.
+    Starting,
+}
+
+impl WaitReason<'_> {
+    /// Why a job class waits whatever its workers do.
+    fn of_queue(queue: &Queue, class: JobClassId) -> Option<Self> {
+        let name = queue.classes().queue(class);
+        queue
+            .shares()
+            .share(name)
+            .limit
+            .filter(|limit| queue.shares().count_in(name, JobStatus::Running) >= *limit)
+            .map(Self::QueueLimit)
+    }
+
+    /// Why a job class waits if any worker with its service would do.
+    fn of_service(queue: &Queue, farm: &Farm, class: JobClassId) -> Self {
+        match farm.worker_counts(queue.classes().service(class), queue.classes().method(class)) {
+            counts if counts.offering == 0 => Self::NotOffered,
+            counts if counts.idle > 0 => Self::Starting,
+            counts if counts.quarantined + counts.draining + counts.reserved >= counts.alive => {
+                Self::Unavailable(counts)
+            }
+            counts => Self::Busy(counts),
+        }
+    }
+}
+
+impl Scheduler {
+    /// Records in the queue why jobs are still waiting after a dispatch, in the coarse terms that a finished job keeps.
+    /// `is_elsewhere` says whether workers at other masters offer a service.
+    #[inline]
+    pub fn record_waits(queue: &mut Queue, farm: &Farm, is_elsewhere: impl Fn(&ServiceName) -> bool, now: Time) {
+        let past_wait = |queue: &Queue, class| match WaitReason::of_service(queue, farm, class) {
+            _ if WaitReason::of_queue(queue, class).is_some() => PastWait::Limit,
+            WaitReason::NotOffered if is_elsewhere(queue.classes().service(class)) => PastWait::Elsewhere,
+            WaitReason::NotOffered => PastWait::NoWorker,
+            WaitReason::Unavailable(_) => PastWait::Unavailable,
+            _ => PastWait::Busy,
+        };
+        queue.record_stalls(past_wait, now);
+    }
+}
+
+impl<'a> Matcher<'a> {
+    /// Why a job is waiting for a worker. `None` if it is not. `slots` has the offers of other masters.
+    pub fn wait_reason(&self, number: JobNumber, slots: Option<&SlotLoans>) -> Option<WaitReason<'a>> {
+        if !self.queue.is_queued(number) {
+            return None;
+        }
+        let class = self.queue.job(number)?.class();
+        let by_constraint = || Constraint::ALL.into_iter().find_map(|it| self.reason_for(it, number, class, slots));
+        WaitReason::of_queue(self.queue, class).or_else(by_constraint)
+    }
+
+    /// The reason to give if this constraint is what keeps a job waiting.
+    fn reason_for(
+        &self,
+        constraint: Constraint,
+        job: JobNumber,
+        class: JobClassId,
+        slots: Option<&SlotLoans>,
+    ) -> Option<WaitReason<'a>> {
+        let required = &self.requirements_of_job(job)?;
+        let mut excluded = self.excluded_by(constraint, required);
+        let is_busy = || self.could_take(None, required);
+        let has_free_slot = || self.farm.worker_counts(required.service, required.method).idle > 0;
+        match constraint {
+            Constraint::Lifetime if required.time.needs_unlimited => Some(WaitReason::Outlasted),
+            Constraint::Lifetime => {
+                let is_short_elsewhere =
+                    slots.is_some_and(|it| it.workers_without_time(required.time).next().is_some());
+                let applies = excluded.next().is_some() || is_short_elsewhere && !required.is_local;
+                applies.then(|| WaitReason::TooLittleTime { is_busy: is_busy() })
+            }
+            Constraint::OwnerPolicy => {
+                let desktop = excluded.next()?;
+                let why = desktop.why_not_lendable()?;
+                Some(WaitReason::DesktopInUse { name: desktop.name(), why, more: excluded.count(), is_busy: is_busy() })
+            }
+            Constraint::Health if class.scope() == PlacementScope::AfterFailure => {
+                self.queue.last_failure(job).map(WaitReason::AwaitsComparison)
+            }
+            Constraint::Health => {
+                required.filter?;
+                let slow = &self.workloads[class].uploads.excluded_workers;
+                if self.suitable(required).any(|worker| slow.contains(worker.id())) {
+                    return Some(WaitReason::SlowLinks);
+                }
+                let applies = self.suitable(required).any(|it| !required.admits(it.id(), it.is_borrowed()))
+                    || slots.is_some_and(|slots| slots.offered_workers().any(|it| !required.admits(it, true)));
+                applies.then(|| WaitReason::FailingWorkers { is_busy: is_busy() })
+            }
+            Constraint::Memory => {
+                required.estimated?;
+                excluded.next().map(|_| WaitReason::TooLittleMemory { estimate: self.memory_estimate(job) })
+            }
+            Constraint::Capacity => {
+                let applies =
+                    !required.needs.is_large() && !self.reservations.is_empty() && has_free_slot() && is_busy();
+                applies.then_some(WaitReason::ReservedForOthers)
+            }
+            Constraint::Size => self.reason_for_needs(job, required),
+            Constraint::Ownership => {
+                let applies = required.is_local && has_free_slot() && self.find_worker(job).is_none();
+                (applies && excluded.next().is_some()).then(|| WaitReason::OnlyBorrowedFree { is_busy: is_busy() })
+            }
+            Constraint::Service | Constraint::Connection => Some(WaitReason::of_service(self.queue, self.farm, class)),
+        }
+    }
+
+    fn reason_for_needs(&self, job: JobNumber, required: &JobRequirements<'_>) -> Option<WaitReason<'a>> {
+        let counts = self.farm.worker_counts(required.service, required.method);
+        if required.needs.is_plain() || counts.offering == 0 {
+            return None;
+        }
+        let allowed = || self.farm.workers().filter(|worker| !(required.is_local && worker.is_borrowed()));
+        let offering = || allowed().filter(|worker| worker.offer(required.service.as_str()).is_some());
+        let reserved_on = self.reservations.worker_of(job).and_then(|key| self.farm.worker(key)).map(FarmWorker::name);
+        if offering().all(|worker| worker.resources().is_none()) {
+            Some(WaitReason::TooOld { is_busy: false })
+        } else if !offering().any(|worker| nominal_resources(worker).fits(required.needs)) {
+            Some(WaitReason::NeedsUnmet)
+        } else if !self.could_take(None, required) {
+            Some(WaitReason::NeedsUnavailable)
+        } else if reserved_on.is_some() || required.needs.is_large() {
+            Some(WaitReason::NeedsInUse { reserved_on })
+        } else {
+            (counts.idle > 0).then_some(WaitReason::TooOld { is_busy: true })
+        }
+    }
+}

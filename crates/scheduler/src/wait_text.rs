@@ -1,0 +1,165 @@
+//! Words each [`WaitReason`] for `why`, the progress line and the dashboard, and gives it its cause code.
+//!
+//! Earlier releases recognise the cause by the first words of these sentences: see `wire/message_text`.
+
+use mutirao_farm::farm::ServiceWorkerCounts;
+use mutirao_queue::queue::{JobClassId, OUTLASTED_REASON};
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::time_requirement::TimeRequirement;
+use mutirao_wire::cause::Cause;
+use mutirao_wire::text::bytes_text;
+use mutirao_wire::time::{exact_duration_text, human_duration};
+use mutirao_wire::{DEFAULT_QUEUE, JobStatus, QueueName, ServiceName};
+
+use crate::matching::{JobRequirements, Matcher};
+use crate::software::why_unmet;
+use crate::wait_reason::WaitReason;
+
+impl WaitReason<'_> {
+    /// The protocol's code for this reason. [`Matcher::describe`] may find a more specific one.
+    pub fn cause(&self) -> Cause {
+        let busy_or = |is_busy, cause| if is_busy { Cause::Busy } else { cause };
+        match *self {
+            Self::QueueLimit(limit) => busy_or(limit > 0, Cause::Other),
+            Self::Outlasted => Cause::Outlasted,
+            Self::TooLittleTime { is_busy } => busy_or(is_busy, Cause::NoTime),
+            Self::DesktopInUse { is_busy, .. } | Self::OnlyBorrowedFree { is_busy } => busy_or(is_busy, Cause::Other),
+            Self::FailingWorkers { is_busy } => busy_or(is_busy, Cause::FailsHere),
+            Self::TooOld { is_busy } => busy_or(is_busy, Cause::TooOld),
+            Self::NeedsUnmet => Cause::NeedsUnmet,
+            Self::NotOffered => Cause::NotOffered,
+            Self::NeedsUnavailable | Self::Unavailable(_) => Cause::Other,
+            Self::AwaitsComparison(_) | Self::SlowLinks | Self::TooLittleMemory { .. } => Cause::Busy,
+            Self::ReservedForOthers | Self::NeedsInUse { .. } | Self::Busy(_) => Cause::Busy,
+            Self::Starting => Cause::Starting,
+        }
+    }
+}
+
+impl Matcher<'_> {
+    /// The cause code and the sentence for a waiting job. `may_borrow`: another master might have a worker for it.
+    pub fn describe(&self, job: JobNumber, reason: WaitReason<'_>, may_borrow: bool) -> Option<(Cause, String)> {
+        use WaitReason::*;
+        let JobRequirements { service, needs, time, .. } = self.requirements_of_job(job)?;
+        let no_worker = if may_borrow { "no worker of this master" } else { "no worker" };
+        let mut cause = reason.cause();
+        let text: &str = match reason {
+            QueueLimit(limit) => {
+                let name = self.queue.classes().queue(self.queue.job(job)?.class());
+                &format!("its queue `{}` is at its limit of {limit} running jobs", queue_name(name))
+            }
+            Outlasted => return Some((cause, format!("waits for a worker without an end: {OUTLASTED_REASON}"))),
+            TooLittleTime { is_busy: true } => "the workers on which it would have enough time are busy",
+            TooLittleTime { is_busy: false } => &format!("no worker has enough time left for {}", time_text(time)),
+            DesktopInUse { name, why, more, is_busy } => {
+                let start = if is_busy { "the workers on which it may run are busy, and" } else { "the desktop" };
+                let others = if more > 0 { format!(", like {more} more") } else { String::new() };
+                &format!("{start} {name} takes only its owner's jobs now ({why}){others}")
+            }
+            AwaitsComparison(failure) => &format!("another worker is to try it, because it has failed {failure}"),
+            SlowLinks => "the workers on which it would end soonest are busy, and the others have slow links",
+            FailingWorkers { is_busy: true } => "the workers on which such jobs do not fail are busy",
+            FailingWorkers { is_busy: false } => "no worker of this master can run it for now",
+            TooLittleMemory { estimate: 0 } => {
+                "the free slots have too little memory, because the jobs there are expected to use it"
+            }
+            TooLittleMemory { estimate } => &format!(
+                "the free slots have too little memory, because earlier runs suggest that it needs {} (--memory overrides that)",
+                bytes_text(estimate)
+            ),
+            ReservedForOthers => "the free slots are kept for a larger job that has its turn first",
+            TooOld { is_busy: true } => "the free workers are too old for its options, and the others are busy",
+            TooOld { is_busy: false } => {
+                &format!("{no_worker} can run it, because those that offer `{service}` are too old for its options")
+            }
+            NeedsUnmet => {
+                let (exact, pythons) = why_unmet(self.farm, needs);
+                cause = exact;
+                &format!(
+                    "{no_worker} can run it, because none that offers `{service}` has what it needs: {needs}{pythons}"
+                )
+            }
+            NeedsUnavailable => {
+                "the workers that could run it are away, draining, quarantined or promised to other masters"
+            }
+            NeedsInUse { reserved_on: Some(name) } => {
+                &format!("it needs {needs}, and room is kept for it on worker {name}")
+            }
+            NeedsInUse { reserved_on: None } => &format!("it needs {needs}, and the workers that have that are busy"),
+            OnlyBorrowedFree { is_busy: true } => "the free workers are borrowed, and this master's own are busy",
+            OnlyBorrowedFree { is_busy: false } => "it may not use borrowed workers, and no other is available",
+            NotOffered => &format!("{no_worker} offers the service `{service}`"),
+            Unavailable(counts) => &unavailable_text(service, counts),
+            Busy(counts) => &busy_text(service, counts, self.queue.jobs_ahead_of(job)?),
+            Starting => "a worker is about to get it",
+        };
+        Some((cause, format!("waits: {text}")))
+    }
+
+    /// A message suffix about the shares of a waiting class's user and queue. Empty if they have no effect.
+    pub fn describe_shares(&self, class: JobClassId, cause: Cause) -> String {
+        let shares = self.queue.shares();
+        let (user, queue) = shares.key(class);
+        let mut text = String::new();
+        let slots = shares.slots_of(user);
+        if cause == Cause::Busy && !user.is_empty() && slots < shares.slots_in_use() {
+            text = format!("; free slots go to the person who has the fewest, and {user} has {slots}");
+        }
+        if shares.uses_named_queues() {
+            let weight = shares.share(queue).weight;
+            let own = shares.count_in(queue, JobStatus::Running);
+            let all = self.queue.running();
+            let name = queue_name(queue);
+            text += &format!("; its queue `{name}` has weight {weight} and {own} of the {all} running jobs");
+        }
+        text
+    }
+}
+
+fn queue_name(queue: Option<&QueueName>) -> &str {
+    queue.map_or(DEFAULT_QUEUE, QueueName::as_str)
+}
+
+fn time_text(need: TimeRequirement) -> String {
+    if need.usual > need.limit.max(need.lost) {
+        format!("the {} that the jobs of its batch usually take (give it a --checkpoint)", human_duration(need.usual))
+    } else if need.limit.is_zero() {
+        format!("a job that the end of a worker has already stopped after {}", human_duration(need.lost))
+    } else {
+        let limit = exact_duration_text(need.limit.as_secs() * 1000);
+        format!("its time limit of {limit} (state a shorter one, or give it a --checkpoint)")
+    }
+}
+
+fn unavailable_text(service: &ServiceName, counts: ServiceWorkerCounts) -> String {
+    let ServiceWorkerCounts { offering, alive, quarantined, draining, reserved, .. } = counts;
+    let only = |state| format!("the only worker that offers `{service}` is {state}");
+    let all = |state| format!("all {alive} workers that offer `{service}` are {state}");
+    match alive {
+        0 if offering == 1 => only("not ALIVE"),
+        0 => format!("{offering} workers offer `{service}`, none of them is ALIVE"),
+        1 if draining == 1 => only("draining"),
+        1 if reserved == 1 => only("promised to another master"),
+        _ if draining == alive => all("draining"),
+        _ if reserved == alive => all("promised to other masters"),
+        _ if quarantined >= alive => all("quarantined"),
+        _ if quarantined + draining >= alive => all("quarantined or draining"),
+        _ => all("quarantined, draining or promised to other masters"),
+    }
+}
+
+fn busy_text(service: &ServiceName, counts: ServiceWorkerCounts, ahead: usize) -> String {
+    let ahead = match ahead {
+        0 => "it is next".to_owned(),
+        1 => "1 job ahead of it".to_owned(),
+        more => format!("{more} jobs ahead of it"),
+    };
+    let which = match counts.alive {
+        1 => return format!("the only worker that offers `{service}` is busy; {ahead}"),
+        _ if counts.reserved > 0 => "; those that are not quarantined, draining or promised to other masters are",
+        _ if counts.quarantined + counts.draining > 0 => "; those that are not quarantined or draining are",
+        2 => ", both",
+        _ => ", all",
+    };
+    format!("{} workers offer `{service}`{which} busy; {ahead}", counts.alive)
+}

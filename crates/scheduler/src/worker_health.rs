@@ -1,0 +1,483 @@
+//! Tracks a workload's successes and failures on each local or borrowed worker, and decides which workers get more of
+//! its jobs. A failure is *undecided* until a comparison with other workers shows whether the job or the worker caused
+//! it.
+//!
+//! A workload is the jobs with the same method, user and batch. Workloads do not affect each other, and nothing is
+//! persisted. Commands without a batch are treated as one once many are unfinished at the same time, as after
+//! `submit --file`.
+//!
+//! ```text
+//!   untested ── a job succeeds ──> proven: later failures are blamed on the job
+//!      │ a job fails
+//!      v
+//!   suspect ── three in a row ──> avoided, with increasing backoff
+//!      └────────────────────────────┴── no other worker does better ──> cleared: the jobs were at fault
+//! ```
+//!
+//! A worker that cannot start a job at all is *unfit*. It is avoided without any comparison, and is never cleared.
+
+use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::attempts::PlacementScope;
+use mutirao_wire::ServerId;
+use mutirao_wire::time::{Backoff, Time};
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// The number of consecutive failures after which a worker is avoided.
+const AVOID_THRESHOLD: u32 = 3;
+
+/// The number of consecutive failures after which a previously successful worker is suspected again, unless jobs have
+/// also failed on another such worker.
+const RELAPSE_THRESHOLD: u32 = 5;
+
+/// How many untested workers may retry a failed job: `[local, borrowed]`.
+const MAX_TRIALS: [usize; 2] = [2, 1];
+
+/// How long a failed job waits for a borrowed slot on which to be retried. A lender with a free slot offers it within
+/// one round trip.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a failed job waits to be retried if this master has no suitable worker yet. One may be reconnecting after a
+/// restart.
+const FIRST_WORKER_TIMEOUT: Duration = seconds(2);
+
+/// How long a failed job waits to be retried on an untested worker that is busy with other work.
+const BUSY_WORKER_TIMEOUT: Duration = seconds(10);
+
+/// How long jobs that failed on a clearly broken worker wait for a previously successful worker to return.
+const PROVEN_WORKER_TIMEOUT: Duration = seconds(60);
+
+/// A batch that gets new jobs after being idle for this long starts a new run, whose command may have been edited.
+const NEW_RUN_AFTER: Duration = seconds(2);
+
+/// This many unfinished commands without a batch are treated as a batch, until the next run.
+const IMPLICIT_BATCH_SIZE: u64 = 8;
+
+/// How long a worker is reported as broken after its last failure.
+const REPORT_WINDOW: Duration = seconds(900);
+
+/// Once this many workers are tracked, the records of those that are not avoided are dropped.
+const MAX_TRACKED_WORKERS: usize = 16_384;
+
+/// How an attempt has failed on a worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum FailureKind {
+    /// Either the job or the worker may be at fault.
+    #[default]
+    Ambiguous,
+    /// The worker does not meet the job's requirements, or cannot access its files.
+    Unfit,
+    /// The worker's disk is full.
+    DiskFull,
+    /// The job's setup failed on the worker.
+    Setup,
+    /// The worker cannot access an in-place dataset.
+    Dataset,
+}
+
+impl FailureKind {
+    const fn backoff(self) -> Backoff {
+        match self {
+            FailureKind::Ambiguous => Backoff::new(seconds(10), seconds(600)),
+            FailureKind::Unfit => Backoff::new(seconds(30), seconds(600)),
+            FailureKind::Setup => Backoff::new(seconds(2), seconds(600)),
+            FailureKind::DiskFull | FailureKind::Dataset => Backoff::new(seconds(2), seconds(15)),
+        }
+    }
+}
+
+/// Identifies the worker on which an attempt failed.
+#[derive(Clone, Debug)]
+pub struct FailureSite<'a> {
+    pub worker: &'a ServerId,
+    pub name: String,
+    /// The name of the lender, if the worker is borrowed.
+    pub lender: Option<String>,
+}
+
+impl FailureSite<'_> {
+    /// An error together with the worker on which it occurred.
+    pub(crate) fn describe(&self, error: &str) -> String {
+        format!("on worker {}: {error}", self.label())
+    }
+
+    /// The worker's display name: `w1`, or `w1 of beta` if it is borrowed from `beta`.
+    pub(crate) fn label(&self) -> String {
+        self.lender.as_ref().map_or_else(|| self.name.clone(), |lender| format!("{} of {lender}", self.name))
+    }
+}
+
+/// The failures of one workload on one worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct FailureRecord {
+    pub(crate) name: String,
+    pub(crate) label: String,
+    pub(crate) error: String,
+    pub(crate) kind: FailureKind,
+    /// The number of failures since the last success, excluding those attributed to the jobs themselves.
+    pub(crate) streak: u32,
+    failed_at: Time,
+    is_borrowed: bool,
+    /// Whether any failure on this worker had an unclear cause.
+    is_suspect: bool,
+    /// Whether jobs that failed on this worker may still be waiting for their failures to be attributed.
+    has_undecided_jobs: bool,
+    is_cleared: bool,
+    /// Until this time, the worker gets no job that some worker has failed to start.
+    pub(crate) paused_until: Option<Time>,
+    /// Whether the pause applies to all jobs of the workload.
+    pub(crate) is_avoided: bool,
+    pauses: u32,
+    /// When the wait began for another worker to run a job for comparison.
+    waiting_since: Option<Time>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct WorkerRecord {
+    is_proven: bool,
+    /// The duration of the worker's last attempt.
+    last_duration: Duration,
+    failure: Option<Box<FailureRecord>>,
+}
+
+impl WorkerRecord {
+    fn streak(&self) -> u32 {
+        self.failure.as_ref().map_or(0, |failure| failure.streak)
+    }
+}
+
+/// The state of the rest of the node that a review of failures takes into account.
+pub(crate) struct ReviewContext<'a> {
+    /// The workers that are running jobs of this workload, each with the age of its oldest attempt.
+    pub(crate) running: &'a SortedMap<ServerId, Duration>,
+    /// The local workers that could run the workload.
+    pub(crate) local_workers: &'a [ServerId],
+    pub(crate) may_borrow: bool,
+    pub(crate) has_undecided: bool,
+}
+
+/// How each worker has fared with the jobs of one workload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct WorkerHealth {
+    /// Whether the jobs form a batch, so that one job's outcome predicts the next.
+    pub(crate) is_batch: bool,
+    /// Whether the jobs are commands that were submitted without a batch.
+    pub(crate) is_unbatched: bool,
+    workers: SortedMap<ServerId, WorkerRecord>,
+    pub(crate) has_failures: bool,
+    /// Whether a job has succeeded, or has been running much longer than any failed attempt did.
+    appears_runnable: bool,
+    /// The first previously successful worker on which a job failed, and whether the same has happened on a second one.
+    proven_failure: Option<(ServerId, bool)>,
+    /// The untested workers that are retrying a failed job, and how many such trials have failed. Indexed like
+    /// [`MAX_TRIALS`].
+    trials: [Vec<ServerId>; 2],
+    failed_trials: [usize; 2],
+    /// When the workload's last attempt finished.
+    active_at: Time,
+}
+
+impl WorkerHealth {
+    pub(crate) fn new(is_batch: bool, is_command: bool) -> WorkerHealth {
+        WorkerHealth { is_batch, is_unbatched: is_command && !is_batch, ..WorkerHealth::default() }
+    }
+
+    /// Handles a new or manually retried job, which is one of `unfinished`. Returns whether it starts a new run of a
+    /// batch, for which nothing learned so far holds.
+    pub(crate) fn on_job_added(&mut self, unfinished: u64, now: Time) -> bool {
+        if unfinished == 1 && now.since(self.active_at) >= NEW_RUN_AFTER {
+            if self.is_batch {
+                *self = WorkerHealth::new(!self.is_unbatched, self.is_unbatched);
+                return true;
+            } else if self.is_unbatched {
+                self.appears_runnable = false;
+                self.workers.values_mut().for_each(|record| record.is_proven = false);
+            }
+        }
+        self.is_batch |= self.is_unbatched && unfinished >= IMPLICIT_BATCH_SIZE;
+        false
+    }
+
+    /// Whether a job with this placement scope may start on the worker.
+    pub(crate) fn admits(&self, scope: PlacementScope, worker: &ServerId, is_borrowed: bool) -> bool {
+        let failure = self.failure_on(worker);
+        match scope {
+            _ if failure.is_some_and(|it| it.is_avoided) => false,
+            PlacementScope::Anywhere | PlacementScope::LocalOnly => true,
+            PlacementScope::AfterStartFailure => failure.is_none_or(|it| it.paused_until.is_none()),
+            PlacementScope::AfterFailure => self.can_diagnose(worker, is_borrowed),
+        }
+    }
+
+    /// Whether any of these workers is not being avoided.
+    pub(crate) fn accepts_any(&self, workers: &[ServerId]) -> bool {
+        workers.iter().any(|worker| self.failure_on(worker).is_none_or(|it| !it.is_avoided))
+    }
+
+    /// Whether successes are worth recording. Those of independent jobs predict nothing until one has failed.
+    #[inline]
+    pub(crate) fn is_tracked(&self) -> bool {
+        self.is_batch || self.is_unbatched || self.has_failures
+    }
+
+    pub(crate) fn failure_on(&self, worker: &ServerId) -> Option<&FailureRecord> {
+        self.workers.get(worker)?.failure.as_deref()
+    }
+
+    fn failures(&self) -> impl Iterator<Item = (&ServerId, &WorkerRecord, &FailureRecord)> {
+        self.workers.iter().filter_map(|(worker, record)| Some((worker, record, record.failure.as_deref()?)))
+    }
+
+    fn failures_mut(&mut self) -> impl Iterator<Item = (&ServerId, &mut FailureRecord)> {
+        self.workers.iter_mut().filter_map(|(worker, record)| Some((worker, record.failure.as_deref_mut()?)))
+    }
+
+    /// The duration of a worker's last attempt, if the worker is proven (has succeeded at this workload).
+    pub(crate) fn proven_duration(&self, worker: &ServerId) -> Option<Duration> {
+        self.workers.get(worker).filter(|record| record.is_proven).map(|record| record.last_duration)
+    }
+
+    /// The latest failure on these workers, if the workload has failed on at least two of them and succeeded on none.
+    pub(crate) fn common_failure(&self, workers: &[ServerId]) -> Option<&FailureRecord> {
+        let failures = workers.iter().filter_map(|worker| self.failure_on(worker));
+        let failing = failures.filter(|it| it.streak > 0 && !(it.kind == FailureKind::Ambiguous && it.is_cleared));
+        let is_common =
+            failing.clone().count() >= 2 && workers.iter().all(|worker| self.proven_duration(worker).is_none());
+        if is_common { failing.max_by_key(|it| it.failed_at) } else { None }
+    }
+
+    pub(crate) fn proven_workers(&self) -> impl Iterator<Item = &ServerId> {
+        self.workers.iter().filter(|(_, record)| record.is_proven).map(|(worker, _)| worker)
+    }
+
+    fn has_proven_worker(&self) -> bool {
+        self.proven_workers().next().is_some()
+    }
+
+    fn is_failing(&self, worker: &ServerId) -> bool {
+        self.failure_on(worker).is_some_and(|it| it.streak >= AVOID_THRESHOLD && it.kind == FailureKind::Ambiguous)
+    }
+
+    /// Whether retrying on this worker would show if a failure elsewhere was caused by the job or by its worker.
+    fn can_diagnose(&self, worker: &ServerId, is_borrowed: bool) -> bool {
+        if !self.is_batch {
+            // An unbatched command that failed on a borrowed worker is retried on a local one, where it would have run
+            // without lending.
+            return !(self.is_failing(worker) || self.is_unbatched && is_borrowed);
+        }
+        let kind = usize::from(is_borrowed);
+        let left = MAX_TRIALS[kind].saturating_sub(self.failed_trials[kind]);
+        let has_capacity =
+            self.appears_runnable || self.trials[kind].len() < left && !self.trials[kind].contains(worker);
+        self.proven_duration(worker).is_some()
+            || left > 0 && has_capacity && !self.failure_on(worker).is_some_and(|it| it.is_suspect)
+    }
+
+    /// Records that a failed job is being retried on this worker for comparison.
+    pub(crate) fn record_trial(&mut self, worker: &ServerId, is_borrowed: bool) {
+        let kind = usize::from(is_borrowed);
+        if self.proven_duration(worker).is_none() && !self.trials[kind].contains(worker) {
+            self.trials[kind].push(worker.clone());
+        }
+    }
+
+    fn record_mut(&mut self, worker: &ServerId) -> &mut WorkerRecord {
+        if self.workers.len() >= MAX_TRACKED_WORKERS {
+            self.workers
+                .retain(|_, record| record.failure.as_ref().is_some_and(|it| it.is_avoided || it.has_undecided_jobs));
+        }
+        self.workers.entry(worker.clone()).or_default()
+    }
+
+    /// Records a success. Returns whether it shows that the undecided failures on this worker were caused by the jobs.
+    pub(crate) fn record_success(&mut self, worker: &ServerId, took: Duration, now: Time) -> bool {
+        self.active_at = now;
+        self.appears_runnable = true;
+        let record = self.record_mut(worker);
+        let was_proven = std::mem::replace(&mut record.is_proven, true);
+        record.last_duration = took;
+        let mut blames_jobs = false;
+        if let Some(failure) = &mut record.failure {
+            // A success after a backoff proves nothing, because the worker may have been repaired in the meantime.
+            blames_jobs =
+                std::mem::take(&mut failure.has_undecided_jobs) && (failure.is_avoided || failure.pauses == 0);
+            failure.streak = 0;
+            failure.is_avoided = false;
+        }
+        // The worker may still be unfit for some jobs.
+        record.failure.take_if(|it| it.kind == FailureKind::Ambiguous || it.paused_until.is_none());
+        if !was_proven && self.has_failures {
+            self.failures_mut().for_each(|(_, failure)| failure.is_cleared = false);
+        }
+        blames_jobs
+    }
+
+    /// Records the failure of a job with this placement scope. Returns whether the worker has just become avoided.
+    pub(crate) fn record_failure(
+        &mut self,
+        site: &FailureSite<'_>,
+        (fault, error): (FailureKind, &str),
+        scope: PlacementScope,
+        took: Duration,
+        now: Time,
+    ) -> bool {
+        self.active_at = now;
+        self.has_failures = true;
+        let is_ambiguous = fault == FailureKind::Ambiguous;
+        for (trials, failed) in self.trials.iter_mut().zip(&mut self.failed_trials) {
+            let ended = trials.extract_if(.., |it| it == site.worker).count();
+            *failed += if is_ambiguous { ended } else { 0 };
+        }
+        let mut may_relapse = false;
+        if is_ambiguous && self.proven_duration(site.worker).is_some() {
+            let (first, has_second) = self.proven_failure.get_or_insert_with(|| (site.worker.clone(), false));
+            *has_second |= first != site.worker;
+            may_relapse = !*has_second;
+        }
+        let is_batch = self.is_batch;
+        let record = self.record_mut(site.worker);
+        record.last_duration = took;
+        let failure = record.failure.get_or_insert_default();
+        failure.name.clone_from(&site.name);
+        failure.label = site.label();
+        failure.is_borrowed = site.lender.is_some();
+        error.clone_into(&mut failure.error);
+        failure.kind = fault;
+        failure.failed_at = now;
+        failure.is_suspect |= is_ambiguous;
+        // A job that cannot start anywhere must not get workers avoided each time it is retried.
+        let extends_streak = is_ambiguous || scope != PlacementScope::AfterStartFailure;
+        failure.streak = failure.streak.saturating_add(extends_streak.into());
+        let is_failing = failure.streak >= AVOID_THRESHOLD;
+        if is_ambiguous && if is_batch { may_relapse && failure.streak >= RELAPSE_THRESHOLD } else { is_failing } {
+            record.is_proven = false;
+        }
+        let should_avoid = match is_ambiguous {
+            true => is_failing && !record.is_proven && !failure.is_cleared,
+            false => extends_streak && (is_failing || is_batch && !record.is_proven),
+        };
+        if (should_avoid || !is_ambiguous) && failure.paused_until.is_none() {
+            failure.paused_until = Some(now + fault.backoff().delay(failure.pauses));
+            failure.pauses = failure.pauses.saturating_add(1);
+        }
+        should_avoid && !std::mem::replace(&mut failure.is_avoided, true)
+    }
+
+    /// Records that a job has failed on this worker, and that it is not yet known which of the two is at fault.
+    pub(crate) fn mark_undecided(&mut self, worker: &ServerId) {
+        self.record_mut(worker).failure.get_or_insert_default().has_undecided_jobs = true;
+    }
+
+    /// Retracts one failure of this worker, because the same job has now failed on a proven worker too.
+    pub(crate) fn retract_failure(&mut self, worker: &ServerId) {
+        let failure = self.workers.get_mut(worker).and_then(|record| record.failure.as_deref_mut());
+        if let Some(failure) = failure.filter(|it| it.kind == FailureKind::Ambiguous) {
+            failure.streak = failure.streak.saturating_sub(1);
+            failure.is_avoided &= failure.streak >= AVOID_THRESHOLD;
+        }
+    }
+
+    /// Clears a worker's failure record. Returns whether it had one.
+    pub(crate) fn reset_worker(&mut self, worker: &ServerId) -> bool {
+        let had_any = self.workers.get_mut(worker).and_then(|record| record.failure.take()).is_some();
+        if had_any {
+            self.failed_trials = [0; 2];
+        }
+        had_any
+    }
+
+    /// Ends the pauses that have expired. Returns whether another review is needed.
+    pub(crate) fn expire_pauses(&mut self, now: Time) -> bool {
+        let mut is_pending = false;
+        for (_, failure) in self.failures_mut() {
+            failure.paused_until.take_if(|until| *until <= now);
+            failure.is_avoided &= failure.paused_until.is_some();
+            is_pending |= failure.paused_until.is_some() || failure.has_undecided_jobs;
+        }
+        is_pending
+    }
+
+    /// Stops suspecting the workers whose failures cannot be checked against any other worker, and returns them.
+    pub(crate) fn review(&mut self, context: &ReviewContext<'_>, now: Time) -> Vec<ServerId> {
+        self.trials.iter_mut().for_each(|trials| trials.retain(|worker| context.running.contains_key(worker)));
+        self.failures_mut().for_each(|(_, failure)| failure.has_undecided_jobs &= context.has_undecided);
+        let longest = self.failures().map(|(_, record, _)| record.last_duration).max().unwrap_or_default();
+        self.appears_runnable |= context.running.values().any(|age| *age > 2 * longest + seconds(1));
+        let suspects = self
+            .failures()
+            .filter(|(.., it)| it.has_undecided_jobs || it.is_avoided && it.kind == FailureKind::Ambiguous);
+        let suspects =
+            suspects.map(|(worker, _, it)| (worker.clone(), self.decision_timeout(worker, it, longest, context)));
+        let suspects = Vec::from_iter(suspects);
+        let mut cleared = Vec::new();
+        for (worker, timeout) in &suspects {
+            let failure = self.record_mut(worker).failure.get_or_insert_default();
+            failure.waiting_since = timeout.and(failure.waiting_since.or(Some(now)));
+            if timeout.zip(failure.waiting_since).is_some_and(|(timeout, since)| since + timeout <= now) {
+                failure.is_cleared = true;
+                failure.has_undecided_jobs = false;
+                failure.is_avoided &= failure.kind != FailureKind::Ambiguous;
+                failure.waiting_since = None;
+                cleared.push(worker.clone());
+            }
+        }
+        // Reset the failure streaks: later jobs may be valid, so the comparison between workers starts again.
+        if cleared.len() == suspects.len() && !cleared.is_empty() {
+            self.failures_mut().filter(|(_, it)| it.is_cleared).for_each(|(_, failure)| failure.streak = 0);
+        }
+        cleared
+    }
+
+    /// How long to wait for a comparison before blaming a worker's failures on the jobs. `None` means waiting until
+    /// another worker has a result.
+    fn decision_timeout(
+        &self,
+        worker: &ServerId,
+        failure: &FailureRecord,
+        longest: Duration,
+        ReviewContext { running, local_workers, may_borrow, .. }: &ReviewContext<'_>,
+    ) -> Option<Duration> {
+        // In a batch of long jobs, report a bad input without waiting for the first success.
+        if !failure.is_borrowed && running.get(worker).is_some_and(|age| *age > 2 * longest + BUSY_WORKER_TIMEOUT) {
+            return Some(Duration::ZERO);
+        }
+        let is_proven = |other: &ServerId| self.proven_duration(other).is_some();
+        if running.keys().any(|other| other != worker && (is_proven(other) || !self.is_failing(other))) {
+            return None;
+        }
+        let candidates = || local_workers.iter().filter(|other| *other != worker && self.can_diagnose(other, false));
+        if candidates().any(|other| failure.is_borrowed || is_proven(other)) {
+            return None;
+        }
+        Some(if failure.is_cleared {
+            Duration::ZERO
+        } else if self.is_batch && self.has_proven_worker() && self.is_failing(worker) {
+            PROVEN_WORKER_TIMEOUT
+        } else if candidates().next().is_some() {
+            BUSY_WORKER_TIMEOUT
+        } else if local_workers.is_empty() {
+            FIRST_WORKER_TIMEOUT
+        } else if *may_borrow {
+            OFFER_TIMEOUT
+        } else {
+            Duration::ZERO
+        })
+    }
+
+    /// The workers on which this workload fails although it does, or might, succeed elsewhere.
+    pub(crate) fn broken_workers(&self, now: Time) -> impl Iterator<Item = (&ServerId, &FailureRecord)> {
+        let has_proven_worker = self.is_batch && self.has_failures && self.has_proven_worker();
+        let is_broken = move |record: &WorkerRecord, it: &FailureRecord| match it.kind {
+            FailureKind::Ambiguous => {
+                !record.is_proven && !it.is_cleared && (has_proven_worker || record.streak() >= AVOID_THRESHOLD)
+            }
+            FailureKind::Unfit | FailureKind::DiskFull | FailureKind::Setup | FailureKind::Dataset => true,
+        };
+        let recent = self.failures().filter(move |(.., it)| it.streak > 0 && now.since(it.failed_at) < REPORT_WINDOW);
+        recent.filter(move |(_, record, it)| is_broken(record, it)).map(|(worker, _, failure)| (worker, failure))
+    }
+}
