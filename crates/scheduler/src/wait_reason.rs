@@ -11,7 +11,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, ServiceName};
 
 use crate::Scheduler;
-use crate::matching::{Constraint, JobRequirements, Matcher};
+use crate::matching::{Constraint, JobRequirements, Matcher, Stage};
 use crate::software::nominal_resources;
 
 /// Why a job is waiting for a worker. `is_busy` means that other workers could run the job, but are busy.
@@ -118,7 +118,7 @@ impl<'a> Matcher<'a> {
         let required = &self.requirements_of_job(job)?;
         let mut excluded = self.excluded_by(constraint, required);
         let is_busy = || self.could_take(None, required);
-        let has_free_slot = || self.farm.worker_counts(required.service, required.method).idle > 0;
+        let idle = || self.farm.idle_workers(required.service, required.method);
         match constraint {
             Constraint::Lifetime if required.time.needs_unlimited => Some(WaitReason::Outlasted),
             Constraint::Lifetime => {
@@ -150,26 +150,26 @@ impl<'a> Matcher<'a> {
                 excluded.next().map(|_| WaitReason::TooLittleMemory { estimate: self.memory_estimate(job) })
             }
             Constraint::Capacity => {
-                let applies =
-                    !required.needs.is_large() && !self.reservations.is_empty() && has_free_slot() && is_busy();
+                let applies = !required.needs.is_large()
+                    && !self.reservations.is_empty()
+                    && idle().any(|worker| self.reaches(Stage::Free, worker, required));
                 applies.then_some(WaitReason::ReservedForOthers)
             }
             Constraint::Size => self.reason_for_needs(job, required),
             Constraint::Ownership => {
-                let applies = required.is_local && has_free_slot() && self.find_worker(job).is_none();
-                (applies && excluded.next().is_some()).then(|| WaitReason::OnlyBorrowedFree { is_busy: is_busy() })
+                let applies = required.is_local && idle().next().is_some() && idle().all(FarmWorker::is_borrowed);
+                applies.then(|| WaitReason::OnlyBorrowedFree { is_busy: is_busy() })
             }
             Constraint::Service | Constraint::Connection => Some(WaitReason::of_service(self.queue, self.farm, class)),
         }
     }
 
     fn reason_for_needs(&self, job: JobNumber, required: &JobRequirements<'_>) -> Option<WaitReason<'a>> {
-        let counts = self.farm.worker_counts(required.service, required.method);
-        if required.needs.is_plain() || counts.offering == 0 {
-            return None;
-        }
         let allowed = || self.farm.workers().filter(|worker| !(required.is_local && worker.is_borrowed()));
         let offering = || allowed().filter(|worker| worker.offer(required.service.as_str()).is_some());
+        if required.needs.is_plain() || offering().next().is_none() {
+            return None;
+        }
         let reserved_on = self.reservations.worker_of(job).and_then(|key| self.farm.worker(key)).map(FarmWorker::name);
         if offering().all(|worker| worker.resources().is_none()) {
             Some(WaitReason::TooOld { is_busy: false })
@@ -180,7 +180,8 @@ impl<'a> Matcher<'a> {
         } else if reserved_on.is_some() || required.needs.is_large() {
             Some(WaitReason::NeedsInUse { reserved_on })
         } else {
-            (counts.idle > 0).then_some(WaitReason::TooOld { is_busy: true })
+            let mut idle = self.farm.idle_workers(required.service, required.method);
+            idle.any(|worker| worker.resources().is_none()).then_some(WaitReason::TooOld { is_busy: true })
         }
     }
 }
