@@ -150,7 +150,7 @@ impl Scheduler {
         let turn = matcher.fair_share.pick(queue, fitting)?;
         let prefetched = self.prefetches.choose(queue, turn.job, offer.worker(), now);
         let may_substitute = prefetched != turn.job && matcher.pythons(slots).admits(prefetched, offer.worker(), now);
-        self.constraints.fair_share.charge(queue, &turn);
+        self.constraints.charge(queue, &turn);
         Some(if may_substitute { prefetched } else { turn.job })
     }
 

@@ -61,8 +61,11 @@ impl Scheduler {
         others: &mut OtherMasters<'_>,
         now: Time,
     ) -> PlacementDecision {
-        // 1. Fair share and priority choose among the jobs that fit. Large jobs that are passed over get reservations.
-        let Some(turn) = self.constraints.next_turn(queue, farm) else {
+        self.constraints.prune_reservations(queue, farm);
+        // 1. A starved job goes first. Otherwise fair share and priority choose among the jobs that fit, and large jobs
+        // that are passed over get reservations.
+        let starved = self.constraints.starved_turn(queue, farm);
+        let Some(turn) = starved.or_else(|| self.constraints.next_turn(queue, farm)) else {
             return self.matcher(queue, farm).use_spare_slots(now);
         };
         // 2. A user at another master of the lab may have a better claim to the slot.
@@ -81,7 +84,7 @@ impl Scheduler {
         // 4. The first job of a program prefers a worker that has its software.
         let worker = self.installations.worker_for(matcher, job).unwrap_or(worker);
         let repeats = if nearby.is_none() { matcher.repeats(job, worker) } else { 0 };
-        self.constraints.fair_share.charge(queue, &turn);
+        self.constraints.charge(queue, &turn);
         // 5. The worker may get another job of the batch instead: an overdue one, or one that it has prefetched.
         self.substitute(queue, farm, (job, worker), repeats, now)
     }
@@ -116,7 +119,6 @@ impl Constraints {
     /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
     /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
     fn next_turn(&mut self, queue: &Queue, farm: &Farm) -> Option<FairSharePick<WorkerKey>> {
-        self.prune_reservations(queue, farm);
         let mut large =
             if farm.available_variants() > 0 { self.matcher(queue, farm).large_heads() } else { Vec::new() };
         loop {

@@ -117,7 +117,7 @@ impl FairShare {
     pub(crate) fn overtakes(&self, jobs: &Queue, one: JobNumber, other: JobNumber) -> bool {
         let [(user, queue), (other_user, other_queue)] = [one, other].map(|number| share_key(jobs, number));
         if user != other_user {
-            // Each start advances its user's virtual time, so the other job cannot starve.
+            // Each start advances its user's virtual time, so this ends. For the exception, see `starvation`.
             return self.users.get(user) < self.users.get(other_user);
         }
         let urgency = |number| jobs.job(number).map(|job| (job.urgency(), number));
@@ -187,11 +187,7 @@ impl FairShare {
     }
 
     /// Charges the start of a job to its user and its queue, once per slot that it takes.
-    #[inline]
     pub(crate) fn charge<W>(&mut self, jobs: &Queue, pick: &FairSharePick<W>) {
-        if !FairShare::applies(jobs) {
-            return;
-        }
         let shares = jobs.shares();
         let slots = jobs.options_of(pick.job).map_or(1, |options| options.needs.slots());
         let (user, queue) = share_key(jobs, pick.job);

@@ -6,7 +6,7 @@
 //!
 //! | question | module | policies |
 //! |---|---|---|
-//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `takeovers`, `speculation` |
+//! | What happens next? | `decision`, carried out by `dispatch` and `borrowed_slots` | `starvation`, `fair_share`, `reservations`, `locality`, `prefetch`, `installations`, `takeovers`, `speculation` |
 //! | Where may a job run? | `matching` | `memory`, `time_left`, `worker_health`, `slow_links`, `software` |
 //! | Why does a job wait? | `wait_reason`, worded by `wait_text` | those of `matching` |
 //! | Is a failure the job's fault? | `attribution`, `lost_guests`, `reviews` | `worker_health`, `datasets` |
@@ -28,6 +28,7 @@ mod reviews;
 mod slow_links;
 mod software;
 mod speculation;
+mod starvation;
 mod takeovers;
 #[cfg(test)]
 mod tests;

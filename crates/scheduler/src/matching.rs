@@ -13,6 +13,7 @@ use mutirao_wire::{Needs, ServerId, ServiceName};
 
 use crate::fair_share::FairShare;
 use crate::reservations::{Reservation, Reservations};
+use crate::starvation::Starvation;
 use crate::workloads::{WorkloadStats, Workloads};
 
 /// A condition that a worker must meet to start a job.
@@ -124,12 +125,13 @@ pub(crate) struct Constraints {
     pub(crate) workloads: Workloads,
     pub(crate) reservations: Reservations,
     pub(crate) fair_share: FairShare,
+    pub(crate) starvation: Starvation,
 }
 
 impl Constraints {
     #[inline]
     pub(crate) fn matcher<'a>(&'a self, queue: &'a Queue, farm: &'a Farm) -> Matcher<'a> {
-        let Constraints { workloads, reservations, fair_share } = self;
+        let Constraints { workloads, reservations, fair_share, .. } = self;
         Matcher { queue, farm, workloads, reservations, fair_share }
     }
 }
@@ -287,7 +289,9 @@ impl<'a> Matcher<'a> {
         // The farm's index has checked the service and the connection, and free capacity implies a sufficient size.
         let is_implied = |it| matches!(it, Constraint::Service | Constraint::Connection | Constraint::Size);
         let fits = |worker: &&FarmWorker| {
-            let reserved = Vec::from_iter(self.reservations.before(job, worker.key()).filter(|it| !overtakes(it.job)));
+            let reserved = Vec::from_iter(
+                self.reservations.before(job, worker.key()).filter(|it| it.is_firm || !overtakes(it.job)),
+            );
             Constraint::ALL.into_iter().all(|it| is_implied(it) || self.meets(it, worker, required, &reserved))
         };
         let others = || self.farm.idle_workers(required.service, required.method).find(fits);

@@ -23,13 +23,15 @@ pub(crate) struct Reservation {
     pub(crate) job: JobNumber,
     worker: WorkerKey,
     pub(crate) needs: Needs,
+    /// The job is starved, so no other may use the capacity, even while the job's queue is at its limit.
+    pub(crate) is_firm: bool,
 }
 
 impl Reservation {
     /// What this reservation leaves of `free`. A job that is only waiting for estimated memory reserves no slot, so
     /// that small jobs can overtake it.
     pub(crate) fn subtract<'w>(&self, mut free: FreeResources<'w>) -> FreeResources<'w> {
-        if self.needs.is_large() {
+        if self.needs.is_large() || self.is_firm {
             free.reserve(&self.needs);
         }
         free
@@ -62,12 +64,12 @@ impl Reservations {
         self.all.iter().find(|it| it.job == job).map(|it| it.worker)
     }
 
-    /// Moves a job's reservation to the worker on which guests are being preempted for it, ahead of all other
-    /// reservations.
-    pub(crate) fn move_to(&mut self, job: JobNumber, needs: &Needs, worker: WorkerKey) {
+    /// Gives a job a reservation on this worker instead of any that it has, ahead of all others.
+    pub(crate) fn move_to(&mut self, job: JobNumber, needs: &Needs, worker: WorkerKey) -> &mut Reservation {
         self.all.retain(|reservation| reservation.job != job);
         self.all.truncate(MAX_RESERVATIONS - 1);
-        self.all.insert(0, Reservation { job, worker, needs: needs.clone() });
+        self.all.insert(0, Reservation { job, worker, needs: needs.clone(), is_firm: false });
+        &mut self.all[0]
     }
 }
 
@@ -86,7 +88,7 @@ impl Constraints {
             .filter(|worker| matcher.is_worth_reserving(worker, &required))
             .min_by_key(|worker| (self.reservations.on(worker.key()).count(), worker.load()));
         let Some(worker) = best.map(FarmWorker::key) else { return false };
-        self.reservations.all.push(Reservation { job, worker, needs: required.needs.clone() });
+        self.reservations.all.push(Reservation { job, worker, needs: required.needs.clone(), is_firm: false });
         true
     }
 
@@ -96,12 +98,14 @@ impl Constraints {
     pub(crate) fn prune_reservations(&mut self, queue: &Queue, farm: &Farm) {
         for index in (0..self.reservations.all.len()).rev() {
             let matcher = self.matcher(queue, farm);
-            let Reservation { job, worker, needs } = &self.reservations.all[index];
+            let Reservation { job, worker, needs, is_firm } = &self.reservations.all[index];
             let holds =
                 farm.worker(*worker).zip(matcher.requirements_of_job(*job)).is_some_and(|(worker, required)| {
                     needs.memory() == required.needs.memory() && matcher.is_worth_reserving(worker, &required)
                 });
-            if !holds || !queue.shares().may_start(*job) {
+            let is_starved = self.starvation.starved == Some(*job) && queue.is_queued(*job);
+            let is_wanted = if *is_firm { is_starved } else { queue.shares().may_start(*job) };
+            if !(holds && is_wanted) {
                 self.reservations.all.remove(index);
                 self.reservations.has_released = true;
             }
@@ -117,7 +121,7 @@ impl Scheduler {
 }
 
 impl Matcher<'_> {
-    fn is_worth_reserving(&self, worker: &FarmWorker, required: &JobRequirements<'_>) -> bool {
+    pub(crate) fn is_worth_reserving(&self, worker: &FarmWorker, required: &JobRequirements<'_>) -> bool {
         self.reaches(Stage::Eligible, worker, required) && !self.should_wait_for_larger(worker, required)
     }
 

@@ -76,3 +76,12 @@ fn a_desktop_that_is_not_lent_gets_only_its_owners_jobs() {
     assert_eq!(bench.submit("own", json!({"OWNER": "ana"})), ["own"]);
     assert_eq!(bench.why("other"), "waits: the desktop w takes only its owner's jobs now (paused)");
 }
+
+#[test]
+fn a_user_with_many_small_jobs_still_gets_a_turn_on_the_only_gpu() {
+    let mut bench = Bench::with_user_shares(4);
+    (0..80).for_each(|nth| _ = bench.submit(&format!("ana{nth}"), json!({"OWNER": "ana", "NEEDS": ["gpu"]})));
+    bench.submit("training", json!({"OWNER": "bob", "NEEDS": ["gpu"]}));
+    bench.flood("bob", "default", 1);
+    assert_eq!(count(&bench.finish_oldest(50), "training"), 1);
+}

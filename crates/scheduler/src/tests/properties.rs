@@ -176,7 +176,7 @@ proptest! {
         stream.by_ref().take(12).chain(jobs).for_each(|job| model.submit(job));
         let mut due = Vec::from_iter((0..model.jobs.len()).filter(|job| model.could_fit(model.jobs[*job])));
         // Jobs arrive twice as fast as they end.
-        for _ in 0..400 {
+        for _ in 0..2000 {
             due.retain(|job| model.is_waiting(*job));
             if !due.is_empty() {
                 stream.by_ref().take(2).for_each(|job| model.submit(job));
