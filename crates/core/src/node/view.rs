@@ -392,12 +392,12 @@ impl<'a> CoreView<'a> {
         farm.is_native(worker) && farm.get(worker).is_some_and(|worker| worker.free_resources().slots() > 0)
     }
 
-    /// What the next job of each class requires, and the scheduler's reason for not starting it. Empty once the
-    /// node has stopped.
+    /// What the next job of each class requires, and the scheduler's reason for not starting it. Leaves out a job
+    /// whose state is still being written, and all jobs once the node has stopped.
     pub fn wait_reasons(self) -> impl Iterator<Item = (JobRequirements<'a>, WaitReason<'a>)> {
         let Node { queue, slots, .. } = self.node();
         let matcher = self.node().waits().matcher();
-        let heads = (!self.node().own.stopped).then(|| queue.ready().heads()).into_iter().flatten();
+        let heads = queue.ready().heads().filter(move |(_, job)| !self.node().own.stopped && queue.is_settled(*job));
         heads.filter_map(move |(class, job)| {
             Some((matcher.requirements(class), matcher.wait_reason(job, slots.as_deref())?))
         })
