@@ -99,6 +99,9 @@ impl Scheduler {
         repeats: usize,
         now: Time,
     ) -> PlacementDecision {
+        if self.prefetches.is_empty() && queue.fetches().next().is_none() {
+            return PlacementDecision::Start { job: next, worker, repeats };
+        }
         let Some(chosen) = farm.worker(worker) else { return PlacementDecision::Idle };
         let matcher = self.constraints.matcher(queue, farm);
         // The worker was picked for the memory estimate of `next`.
@@ -119,8 +122,10 @@ impl Constraints {
     /// Chooses the next job to start, and its worker. Large jobs that are ahead of it but fit nowhere get a reservation
     /// first. If nothing can start, all large jobs get one, because the free slots would otherwise be lent.
     fn next_turn(&mut self, queue: &Queue, farm: &Farm) -> Option<FairSharePick<WorkerKey>> {
-        let mut large =
-            if farm.available_variants() > 0 { self.matcher(queue, farm).large_heads() } else { Vec::new() };
+        if farm.available_variants() == 0 || queue.ready().waiting() == 0 {
+            return None;
+        }
+        let mut large = self.matcher(queue, farm).large_heads();
         loop {
             let next = self.matcher(queue, farm).next_startable();
             let mut has_reserved = false;
@@ -174,7 +179,8 @@ impl Matcher<'_> {
         if FairShare::applies(self.queue) || !self.reservations.is_empty() || !self.large_heads().is_empty() {
             return 0;
         }
-        let unfiltered = self.requirements_of_job(job).filter(|required| required.filter.is_none());
+        let unfiltered =
+            self.queue.job(job).map(|job| self.requirements(job.class())).filter(|required| required.filter.is_none());
         unfiltered.map_or(0, |required| self.farm.consecutive_picks(worker, required.service, required.method) - 1)
     }
 }

@@ -86,13 +86,15 @@ impl Scheduler {
         now: Time,
     ) -> Option<(JobClassId, DispatchGate)> {
         let worker = farm.worker(key)?;
-        let order = Arc::new(JobOrder { output, ..queue.start(job, worker.id(), now)? });
+        let mut order = queue.start(job, worker.id(), now)?;
+        order.output = output;
+        let order = Arc::new(order);
         let class = queue.job(job)?.class();
         self.locality.record_start(queue, job, worker.id());
         self.on_placed(class, worker.id(), worker.is_borrowed());
         let gate = queue.start_gate(job);
         let needs = queue.classes().needs(class);
-        if !gate.is_open() || needs.is_large() || farm.is_desktop(key) {
+        if !gate.is_open() || needs.is_large() || worker.is_desktop() {
             farm.assign_for_user(queue.classes().owner(class), key, &order, needs, gate, now);
         } else if let Some(link) = farm.assign(key, &order, now) {
             send(link, order);

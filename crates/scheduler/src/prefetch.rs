@@ -95,6 +95,10 @@ impl PrefetchPromises {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn is_promised(&self, job: JobNumber) -> bool {
         self.0.iter().any(|promise| promise.job == job)
     }

@@ -31,7 +31,7 @@ impl FarmWorker {
         })
     }
 
-    pub(super) fn is_desktop(&self) -> bool {
+    pub fn is_desktop(&self) -> bool {
         self.resources().is_some_and(|resources| resources.owners.is_some())
     }
 }

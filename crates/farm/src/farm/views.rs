@@ -113,7 +113,7 @@ impl Farm {
     /// At least one.
     pub fn consecutive_picks(&self, worker: WorkerKey, service: &ServiceName, method: &ServiceName) -> usize {
         let Some(picked) = self.workers.get(&worker) else { return 1 };
-        let free = picked.free_slots() as usize;
+        let free @ 2.. = picked.free_slots() as usize else { return 1 };
         let row = self.index.consecutive_picks(worker, service, method);
         row.map_or(free, |row| free.min(row as usize)).max(1)
     }

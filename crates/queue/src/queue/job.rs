@@ -427,6 +427,7 @@ impl Job {
     }
 
     /// Whether attempt `nth` is running on this worker.
+    #[inline]
     pub fn is_run_by(&self, nth: u32, worker: &ServerId) -> bool {
         matches!(&self.state, JobState::Running(run) if run.worker == *worker) && self.attempt == nth
     }

@@ -216,6 +216,7 @@ impl JobClasses {
     }
 
     /// Whether the jobs of a class that is in use are commands.
+    #[inline]
     pub fn is_command(&self, class: JobClassId) -> bool {
         self.service(class).as_str() == "shell"
     }

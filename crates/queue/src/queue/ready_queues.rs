@@ -204,6 +204,7 @@ impl ReadyQueues {
     }
 
     /// The head of each ready queue, most urgent first.
+    #[inline]
     pub fn heads(&self) -> impl Iterator<Item = (JobClassId, JobNumber)> {
         self.heads.iter().map(|((_, number), class)| (*class, *number))
     }

@@ -21,7 +21,8 @@ pub enum SchedulingEvent {
     Created { workload: WorkloadId, has_batch: bool, is_command: bool },
     /// A workload was removed with its last job. `is_last`: the queue is empty now.
     Removed { workload: WorkloadId, is_last: bool },
-    /// A job was submitted or manually retried, so the workload now has this many `unfinished` jobs.
+    /// A job was submitted or manually retried, so the workload now has this many `unfinished` jobs. For jobs
+    /// other than commands, only the first is reported.
     JobAdded { workload: WorkloadId, unfinished: u64, at: Time },
     /// A workload without unfinished jobs got one, for whatever reason.
     Reopened(WorkloadId),
@@ -46,6 +47,9 @@ impl SchedulingEvents {
     pub(super) fn on_job_added(&mut self, classes: &JobClasses, class: JobClassId, at: Time) {
         let workload = class.workload();
         let unfinished = classes.unfinished(workload) + 1;
+        if unfinished > 1 && !classes.is_command(class) {
+            return;
+        }
         // Only a workload's first job and its peak count matter, so retrying a million jobs logs just two events.
         match self.0.back_mut() {
             Some(SchedulingEvent::JobAdded { workload: last, unfinished: peak, .. })
