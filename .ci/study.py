@@ -61,16 +61,16 @@ def block(heading: str) -> list[str]:
 def prepare(program: Path) -> None:
     """Makes the home directories, and does all that needs a network, including the plain loop."""
     Path("bin").mkdir()
-    shutil.copy(program, "bin/node")
+    shutil.copy(program, "bin/mutirao")
     for copy in (PLAIN, STUDY):
         shutil.copytree(EXAMPLE, copy, ignore=shutil.ignore_patterns("env", *OUTPUTS))
     for name in SCRIPTS:
         (STUDY / name).write_text((EXAMPLE / name).read_text() + LAST_LINE)
     shell("\n".join(block("Compare with a plain loop")), PLAIN)
     directories = 'XDG_CACHE_HOME="$PWD/cache" XDG_STATE_HOME="$PWD/lab-1/.local/state"'
-    shell(f"{directories} bin/node tool conda {STUDY}/environment.yml >/dev/null")
+    shell(f"{directories} bin/mutirao tool conda {STUDY}/environment.yml >/dev/null")
     # A copy, so that chown cannot reach micromamba's own files through hard links.
-    shell("cp -a cache lab-1/.cache; chmod 755 . bin bin/node")
+    shell("cp -a cache lab-1/.cache; chmod 755 . bin bin/mutirao")
     for lab, account in ACCOUNTS.items():
         shell(f"mkdir -p {lab}; chown -R {account}:{account} {lab}; chmod 700 {lab} {PLAIN} cache")
 
@@ -116,7 +116,7 @@ def start_labs() -> None:
     for line in block("Start the labs"):
         print(line)
         printed = output_of(line.replace("...", code))
-        if "node invite" in line:
+        if "mutirao invite" in line:
             code = printed.strip().rpartition("/")[2]
 
 
@@ -146,7 +146,7 @@ def labs_that_may_finish(started: set[str]) -> set[str]:
     if started != set(ACCOUNTS):
         return set()
     # lab-1 stays full until the lenders have delivered. A free slot would repeat a guest's job, and might overtake it.
-    done = output_of("lab-1$ node job ls --batch sweep --status OK")
+    done = output_of("lab-1$ mutirao job ls --batch sweep --status OK")
     return started if all(f"{lab}-worker" in done for lab in LENDERS) else LENDERS
 
 

@@ -18,7 +18,7 @@ const WRITE_VARIABLE: &str = "MUTIRAO_WRITE_COMMANDS";
 const INTRODUCTION: &str = "\
 # Commands
 
-Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `node help COMMAND` shows them in a terminal.
+Every command, option, default and exit code. `node` and `mutirao` accept the same ones; `mutirao help COMMAND` shows them in a terminal.
 This page is generated from the program's source. An option shared by several commands is described once, and the others link to it.
 
 The defaults shown apply to standalone masters and workers. [A lab](labs.md) overrides some of them.
@@ -71,7 +71,7 @@ With `--output json` a master or worker writes one JSON object on each line of s
 `cpu_threshold`. Each of `nodes` has `server_id`, `host`, `port`, `last_seen` (seconds since 1970), `status`, `name`, `role`, `group`, `rtt_ms`,
 `load`, `score`, `learnt` and `reason`.
 
-With `--json`, commands that query a node print its raw responses; [protocol.md](../protocol.md) describes them. `node submit --file FILE
+With `--json`, commands that query a node print its raw responses; [protocol.md](../protocol.md) describes them. `mutirao submit --file FILE
 --wait` writes an object for each job, in order of completion:
 
 | field | |
@@ -88,8 +88,8 @@ With `--json`, commands that query a node print its raw responses; [protocol.md]
 ";
 
 const EXIT_CODE_NOTES: &str = "
-`node submit --wait shell.run -- COMMAND` and `node lock run NAME -- COMMAND` exit with the code of the command, or with 128 plus the signal
-number. `node lock run` exits with 127 if the command does not exist, and with 126 if it cannot be run.
+`mutirao submit --wait shell.run -- COMMAND` and `mutirao lock run NAME -- COMMAND` exit with the code of the command, or with 128 plus the signal
+number. `mutirao lock run` exits with 127 if the command does not exist, and with 126 if it cannot be run.
 ";
 
 const OLD_SPELLINGS_INTRO: &str = "
@@ -106,25 +106,25 @@ that differs from the new one. `member group`, `member masters` and `member work
 
 /// Generates the page.
 fn page() -> String {
-    let mut command = super::command(ProgramName::Node);
+    let mut command = super::command(ProgramName::Mutirao);
     // Arguments can only be printed after the definitions are built.
     command.build();
     let mut page = INTRODUCTION.to_owned();
-    page += "| command | what it does |\n|---|---|\n| [`node`](#node) | Start a master |\n";
+    page += "| command | what it does |\n|---|---|\n| [`mutirao`](#mutirao) | Start a master |\n";
     for (path, command) in subcommands("", &command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let _ = writeln!(page, "| [`node {path}`](#{}) | {} |", anchor(&path), cell(&about));
+        let _ = writeln!(page, "| [`mutirao {path}`](#{}) | {} |", anchor(&path), cell(&about));
     }
     let mut described = SectionsByRow::new();
     page += &shared_options(&command, &mut described);
-    page += "## node\n\nStarts a master.\n\n```text\nnode [OPTIONS]\n```\n\n";
-    page += &options("node", &command, &mut described);
+    page += "## mutirao\n\nStarts a master.\n\n```text\nmutirao [OPTIONS]\n```\n\n";
+    page += &options("mutirao", &command, &mut described);
     for (path, command) in subcommands("", &command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let usage = command.clone().render_usage().to_string();
         let _ = write!(page, "## {path}\n\n{about}.\n\n```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
         page += &if path == "master" {
-            "Accepts the same options as [`node`](#node).\n\n".to_owned()
+            "Accepts the same options as [`mutirao`](#mutirao).\n\n".to_owned()
         } else {
             options(&path, command, &mut described)
         };

@@ -87,15 +87,15 @@ fn exists(file: &str) -> bool {
     root().join(file).exists() || root().join(format!("{file}.rs")).exists()
 }
 
-/// Parses the options of each command from docs/commands.md. A master's options are listed under `node`. A command's
-/// old spelling gets the options of the new one, plus their old names.
+/// Parses the options of each command from docs/commands.md. A master's options are listed under `mutirao`. A
+/// command's old spelling gets the options of the new one, plus their old names.
 fn options() -> BTreeMap<String, BTreeSet<String>> {
     let mut options = BTreeMap::<String, BTreeSet<String>>::new();
     let mut command = String::new();
     for line in read(Path::new("docs/commands.md")).lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             heading.clone_into(&mut command);
-            let inherited = if heading == "master" { options["node"].clone() } else { BTreeSet::new() };
+            let inherited = if heading == "master" { options["mutirao"].clone() } else { BTreeSet::new() };
             options.insert(command.clone(), inherited);
         } else if line.starts_with("From [") {
             let names = line.split('`').nth(1).unwrap_or_default().split(' ');
@@ -115,7 +115,7 @@ fn options() -> BTreeMap<String, BTreeSet<String>> {
         }
     }
     // `up` also forwards master and worker options, which its help does not list.
-    let passed_on = &options["node"] | &options["worker"];
+    let passed_on = &options["mutirao"] | &options["worker"];
     options.entry("up".to_owned()).or_default().extend(passed_on);
     options
 }
@@ -139,7 +139,7 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
     let is_plain = |word: &str| word.starts_with(|letter: char| letter.is_ascii_lowercase());
     let plain = words.iter().take_while(|word| is_plain(word)).count();
     let longest = (1..=plain).rev().map(|count| words[..count].join(" ")).find(|path| options.contains_key(path));
-    let command = longest.unwrap_or_else(|| if plain == 0 { "node" } else { words[0] }.to_owned());
+    let command = longest.unwrap_or_else(|| if plain == 0 { "mutirao" } else { words[0] }.to_owned());
     let Some(known) = options.get(&command) else { return Some(format!("there is no command {command}")) };
     // Only a command group, such as `job`, has no options.
     if known.is_empty()

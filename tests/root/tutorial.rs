@@ -65,7 +65,7 @@ fn the_tutorial_runs_as_printed() {
     for TutorialStep { machine, command, prints } in &steps {
         let mut line = command.clone();
         // The page abbreviates the invitation code, so substitute the real one.
-        if let Some((shown, options)) = command.split_once("...").filter(|_| command.starts_with("node join ")) {
+        if let Some((shown, options)) = command.split_once("...").filter(|_| command.starts_with("mutirao join ")) {
             let address = shown.split_once('/').expect("an invitation has a code").0;
             assert!(invitation.starts_with(address), "`{command}` after the invitation `{invitation}`");
             line = format!("{invitation}{options}");
@@ -78,7 +78,7 @@ fn the_tutorial_runs_as_printed() {
             if let Some(line) =
                 output.iter().map(|line| line.trim()).find(|line| matches("... join ...:9101/...", line))
             {
-                invitation = line.replacen("mutirao ", "node ", 1);
+                line.clone_into(&mut invitation);
             }
             if !prints.is_empty() && !lines_match(prints, &output) {
                 return Err(format!("it printed {output:#?}, and the page shows {prints:#?}"));
@@ -88,7 +88,7 @@ fn the_tutorial_runs_as_printed() {
         };
         // This test is faster than a human reader, so the member list may need a moment to update. No other command is
         // retried.
-        if command.starts_with("node member ls") {
+        if command.starts_with("mutirao member ls") {
             wait_ok(command, run);
         } else {
             run().unwrap_or_else(|wrong| panic!("{command}: {wrong}"));

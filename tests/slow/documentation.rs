@@ -2,8 +2,8 @@
 //!
 //! Each page runs as one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are
 //! replaced with free ones. Nodes that the page starts keep running until its end. README.md, run_examples.txt and the
-//! lessons run in sequence in one home, as a reader would try them. `node up` stops the page's nodes, and starts a lab
-//! with two slots on loopback.
+//! lessons run in sequence in one home, as a reader would try them. `mutirao up` stops the page's nodes, and starts a
+//! lab with two slots on loopback.
 //!
 //! The output shown in a `console` block is compared with the real output. Numbers, ids and line order may differ, and
 //! `...` matches anything. A `text output` block shows an excerpt of the previous command's output.
@@ -201,7 +201,7 @@ impl PageSession {
         let bin = self.directory.path().join("bin");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path());
-        if line.starts_with("node up") && !self.has_lab {
+        if line.starts_with("mutirao up") && !self.has_lab {
             let (host, port) = self.default_address.split_once(':').expect("an address");
             shell.envs([("NODE_HOST", host), ("NODE_PORT", port), ("NODE_SLOTS", "2"), ("NODE_AUTOSTART", "false")]);
             self.has_lab = true;
@@ -209,7 +209,7 @@ impl PageSession {
         if !self.has_lab {
             shell.env("NODE_TO", &self.default_address);
         }
-        if line.starts_with("node down") {
+        if line.starts_with("mutirao down") {
             self.has_lab = false;
         }
         shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(self.directory.path());
@@ -218,7 +218,7 @@ impl PageSession {
 
     fn run(&mut self, page: &Path, shown: &DocumentedCommand) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
-        if shown.command.starts_with("node up") && !self.has_lab {
+        if shown.command.starts_with("mutirao up") && !self.has_lab {
             self.stop_all();
         }
         if is_long_running(&shown.command) {
@@ -311,7 +311,7 @@ impl PageSession {
 impl Drop for PageSession {
     fn drop(&mut self) {
         if self.has_lab {
-            let _ = self.shell("node down").output();
+            let _ = self.shell("mutirao down").output();
         }
     }
 }
