@@ -134,6 +134,11 @@ fn sorted(lines: &[String]) -> Vec<&String> {
     lines
 }
 
+/// Whether a line starts with this subcommand, under either program name.
+fn runs(line: &str, subcommand: &str) -> bool {
+    ["node", "mutirao"].iter().any(|name| line.starts_with(&format!("{name} {subcommand}")))
+}
+
 /// Whether a command runs until it is stopped, like a node, a worker or a stream.
 fn is_long_running(command: &str) -> bool {
     let words: Vec<&str> = command.split_whitespace().collect();
@@ -201,7 +206,7 @@ impl PageSession {
         let bin = self.directory.path().join("bin");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         shell.args(["-c", line]).env("PATH", path).env("HOME", self.directory.path());
-        if line.starts_with("mutirao up") && !self.has_lab {
+        if runs(line, "up") && !self.has_lab {
             let (host, port) = self.default_address.split_once(':').expect("an address");
             shell.envs([("NODE_HOST", host), ("NODE_PORT", port), ("NODE_SLOTS", "2"), ("NODE_AUTOSTART", "false")]);
             self.has_lab = true;
@@ -209,7 +214,7 @@ impl PageSession {
         if !self.has_lab {
             shell.env("NODE_TO", &self.default_address);
         }
-        if line.starts_with("mutirao down") {
+        if runs(line, "down") {
             self.has_lab = false;
         }
         shell.env("XDG_STATE_HOME", self.directory.path().join("state")).current_dir(self.directory.path());
@@ -218,7 +223,7 @@ impl PageSession {
 
     fn run(&mut self, page: &Path, shown: &DocumentedCommand) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
-        if shown.command.starts_with("mutirao up") && !self.has_lab {
+        if runs(&shown.command, "up") && !self.has_lab {
             self.stop_all();
         }
         if is_long_running(&shown.command) {
