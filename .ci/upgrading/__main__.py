@@ -150,7 +150,7 @@ class Trial:
                 self.losses.append(f"{name}: the old program runs as {old}")
             if name != "laptop":
                 log = (machine.home / ".local/state/mutirao/lab/log").read_text()
-                crashes = re.findall(r"(?m)^.*(?:panicked|supervisor: the \w+ has ended).*", log)
+                crashes = re.findall(r"(?m)^.*(?:panicked|supervisor: the \w+ (?:has ended|exited)).*", log)
                 self.losses += [f"{name}: {line}" for line in crashes]
 
     def check_batches(self) -> None:

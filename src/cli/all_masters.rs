@@ -39,7 +39,7 @@ impl<T> Gathered<T> {
     /// Prints a note for each master that could not be queried, and returns the results.
     pub(super) fn report_unreachable(self) -> T {
         for error in &self.unreachable {
-            eprintln!("note: what only this master has is left out: {error}");
+            eprintln!("note: skipped a master, so the results may be incomplete: {error}");
         }
         self.found
     }

@@ -120,7 +120,10 @@ fn broadcast(channel: &mut dyn RequestChannel, call: Call, style: OutputStyle) -
         }
     }
     errors.extend((out.is_empty() && errors.is_empty()).then(|| "no node offers this method".to_owned()));
-    errors.extend((answer.omitted > 0).then(|| format!("{} results did not fit into the answer", answer.omitted)));
+    errors.extend(
+        (answer.omitted > 0)
+            .then(|| format!("{} results were omitted because the response was too large", answer.omitted)),
+    );
     let out = if style.json { style.value(&lines.concat()) + "\n" } else { out };
     CommandOutput { out, ..CommandOutput::default() }.with_errors(errors)
 }

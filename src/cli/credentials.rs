@@ -160,7 +160,7 @@ fn admin_login(secret: Secret) -> TokenSource {
 }
 
 pub(crate) const TOKEN_AND_SECRET_ERROR: &str =
-    "--token-file takes the place of --secret-file; expected only one of them";
+    "--token-file cannot be combined with --secret-file; expected only one of them";
 
 /// Loads the files of `--tls-cert`, `--tls-key` and `--tls-ca`. `None` if there are none.
 pub(crate) fn certificates(
@@ -169,7 +169,7 @@ pub(crate) fn certificates(
     authority: Option<PathBuf>,
     clients_optional: bool,
 ) -> Result<Option<Certificates>, OptionError> {
-    check(certificate.is_some() == key.is_some(), || "--tls-cert and --tls-key belong together; expected both".into())?;
+    check(certificate.is_some() == key.is_some(), || "--tls-cert and --tls-key must be used together".into())?;
     let files = CertificateFiles { identity: certificate.zip(key), authority, clients_optional };
     (files != Certificates::files()).then(|| files.load()).transpose().map_err(|error| OptionError(error.to_string()))
 }
@@ -191,7 +191,8 @@ fn secret_error(option: &str, path: &Path, error: &SecretError) -> OptionError {
 
 /// Watches the file that a token was read from, if any, for replacements.
 pub(crate) fn follow_token(token: Token, path: Option<PathBuf>) -> Result<TokenFile, OptionError> {
-    TokenFile::follow(token, path).map_err(|error| OptionError(format!("cannot watch the token: {error}")))
+    TokenFile::follow(token, path)
+        .map_err(|error| OptionError(format!("cannot watch the token file for changes: {error}")))
 }
 
 /// Rejects invalid tokens and neighbour tokens.

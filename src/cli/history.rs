@@ -67,7 +67,7 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
 pub(crate) fn run(args: HistoryArgs) -> u8 {
     let HistoryArgs { about, node, service, worker, state, kind, limit, json } = args;
     if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
-        eprintln!("note: {address} is searched for; to ask the node at this address, write --to {address}");
+        eprintln!("note: searching for the text {address}; to query the node at this address, write --to {address}");
     }
     let query = HistoryQuery { about, service, worker, state, kind, ..HistoryQuery::default() };
     CommandOutput::answer(search(&mut node.to().open(), &query, limit), OutputStyle::for_stdout(json), |all| {

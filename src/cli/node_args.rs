@@ -244,7 +244,7 @@ pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Optio
     let name = names.next()?.to_str()?;
     (!is_old && is_plain_address(name)).then(|| {
         format!(
-            "{name} would be taken as a name; to ask that node, write --to {name}. With --to, it is accepted as a name"
+            "{name} looks like an address; to query that node, write --to {name}. To use it as a name, also pass --to"
         )
     })
 }

@@ -120,24 +120,26 @@ pub(super) fn check_variables(is_worker: bool, is_protected: bool) -> Result<(),
         match kind {
             Secret if !is_protected => {
                 return Err(OptionError(format!(
-                    "{name} is set, but secrets are read only from files, so this node would be open. Create one with \
-                     `{PROGRAM} admin secret FILE`, and give --secret-file FILE to all nodes. To run an open node, \
-                     unset {name}"
+                    "{name} is set, but secrets are read only from files, so this node would have no authentication. \
+                     Create one with `{PROGRAM} admin secret FILE`, and give --secret-file FILE to all nodes. To run \
+                     without authentication, unset {name}"
                 )));
             }
             Secret => eprintln!("warning: ignoring {name}: only --secret-file and --token-file protect this node"),
             Common if ours == "secret-file" && !is_protected => {
-                eprintln!("warning: ignoring {name}: this node asks for no tokens; --secret-file protects it");
+                eprintln!("warning: ignoring {name}: this node does not check tokens; use --secret-file to protect it");
             }
             Common if ours != "secret-file" && !is_on_command_line(ours, &typed) && !is_set(&variable) => {
-                eprintln!("warning: ignoring {name}: here that is --{ours}, or {variable}");
+                eprintln!("warning: ignoring {name}: use --{ours} or {variable} instead");
             }
             _ => {}
         }
     }
     let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     for name in names.filter(|name| name.starts_with("P2P_") && NAMES.iter().all(|row| row.0 != name)) {
-        eprintln!("warning: ignoring {name}: the variables here begin with NODE_; `{PROGRAM} help options` lists them");
+        eprintln!(
+            "warning: ignoring {name}: mutirao's variables begin with NODE_; `{PROGRAM} help options` lists them"
+        );
     }
     Ok(())
 }

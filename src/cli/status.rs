@@ -164,10 +164,10 @@ impl NodeReport {
         match self {
             NodeReport::Native { hello, load, group, nodes, neighbours, rtt } => {
                 let mut text = native_text(address, &hello.1, &load.1, *rtt);
-                text += &format!("\n  peers      {}, asked every {}", nodes.1.len(), age_text(hello.1.interval));
+                text += &format!("\n  peers      {}, heartbeat every {}", nodes.1.len(), age_text(hello.1.interval));
                 text += &format!(", TIMEOUT after {}", age_text(hello.1.timeout));
                 if let Some((_, group)) = group {
-                    text += &format!("\n  agreement  {}", group_text(group));
+                    text += &format!("\n  consensus  {}", group_text(group));
                 }
                 let invited = neighbours.iter().filter(|view| view.circle.is_none());
                 text.extend(invited.map(|view| format!("\n  neighbour  {}", view.describe())));
@@ -202,18 +202,18 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
     let hot = match own.cpu_threshold.get() {
         0 => "never (threshold 0)".to_owned(),
-        _ => format!("{}: above {} CPU", yes_or_no(own.hot), percent(own.cpu_threshold)),
+        _ => format!("{} (threshold: {} CPU)", yes_or_no(own.hot), percent(own.cpu_threshold)),
     };
     [
         format!("{}  {address}", table::name_and_id(Some(&who.name), Some(who.server_id.tag()))),
         format!("  id         {}", who.server_id.as_str()),
         format!(
-            "  node       {} of group {}, listens at {}, version {version}",
+            "  node       {} of group {}, address {}, version {version}",
             who.role.as_str(),
             who.group,
             who.address
         ),
-        format!("  speaks     {}", dialects.join(", ")),
+        format!("  protocols  {}", dialects.join(", ")),
         format!("  up         {}, {heartbeats} heartbeats answered, round trip {}", age_text(*uptime), rtt_text(rtt)),
         format!(
             "  load       CPU {}, memory {}, {pending} waiting, {running} running, {}, score {:?}",
@@ -223,13 +223,13 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
             own.score.0 as f64 / 1000.0
         ),
         format!(
-            "  saturated  {}: above {} waiting, until below {}, each for {}",
+            "  overloaded {} (above {} waiting jobs; clears below {}; delay {})",
             yes_or_no(saturated),
             own.capacity,
             own.release,
             age_text(own.hold)
         ),
-        format!("  hot        {hot}"),
+        format!("  high CPU   {hot}"),
     ]
     .join("\n")
 }
@@ -239,8 +239,8 @@ fn extra_text(hello: &HelloAnswer) -> String {
     let mut text = String::new();
     if let Some(supervisor) = &hello.supervisor {
         let reached = match hello.supervisor_reached {
-            Some(true) => "reached by the last report",
-            Some(false) => "not reached by the last report",
+            Some(true) => "last report delivered",
+            Some(false) => "last report not delivered",
             None => "no report was sent yet",
         };
         text += &format!("\n  supervisor {supervisor}, {reached}");
@@ -270,7 +270,7 @@ pub(crate) fn peers(nodes: &[NodeEntry], viewport: Viewport) -> Vec<String> {
 fn group_text(group: &ElectAnswer) -> String {
     let who = match (group.state, &group.leader) {
         (GroupRole::Leader, _) => "leads".to_owned(),
-        (GroupRole::Learner, Some(leader)) => format!("learns from {}", leader.name),
+        (GroupRole::Learner, Some(leader)) => format!("follows {} without a vote", leader.name),
         (_, Some(leader)) => format!("follows {}", leader.name),
         (GroupRole::None, None) => "none".to_owned(),
         (state, None) => format!("no leader, this node is {}", state.as_str()),
@@ -279,7 +279,11 @@ fn group_text(group: &ElectAnswer) -> String {
     let mut text = match &group.group_id {
         Some(id) => {
             let member = group.raft_id.map_or_else(|| "?".to_owned(), |id| id.0.to_string());
-            format!("{who} at term {term}, member {member} of {}; {} vote, {spare} spare", id.short(), voters.len())
+            format!(
+                "{who} at term {term}, member {member} of {}; {} voting, {spare} can fail",
+                id.short(),
+                voters.len()
+            )
         }
         None => who,
     };
@@ -344,7 +348,7 @@ mod tests {
 
     #[test]
     fn the_line_on_agreement_says_who_leads_and_what_is_missing() {
-        let spare = "follows beta at term 4, member 1 of 5f0e9a34; 3 vote, 1 spare";
+        let spare = "follows beta at term 4, member 1 of 5f0e9a34; 3 voting, 1 can fail";
         assert_eq!(group_text(&elect()), spare);
         let leads = ElectAnswer { state: GroupRole::Leader, ..elect() };
         assert!(group_text(&leads).starts_with("leads at term 4"));
@@ -403,11 +407,11 @@ mod tests {
             "master of group default",
             "up         1 min, 12 heartbeats answered",
             "CPU 12.3 %, memory 40.0 %, 7 waiting",
-            "saturated  yes: above 100 waiting, until below 60, each for 2.0 s",
-            "hot        no: above 70.0 % CPU",
-            "peers      3, asked every 2.0 s, TIMEOUT after 6.0 s",
-            "agreement  follows beta at term 4, member 1 of 5f0e9a34; 3 vote, 1 spare",
-            "supervisor lab:8000, not reached by the last report",
+            "overloaded yes (above 100 waiting jobs; clears below 60; delay 2.0 s)",
+            "high CPU   no (threshold: 70.0 % CPU)",
+            "peers      3, heartbeat every 2.0 s, TIMEOUT after 6.0 s",
+            "consensus  follows beta at term 4, member 1 of 5f0e9a34; 3 voting, 1 can fail",
+            "supervisor lab:8000, last report not delivered",
             "services   sleep, query",
             "a:9102",
             "c:9102",

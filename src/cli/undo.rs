@@ -16,7 +16,7 @@ use crate::cli::exit;
 use crate::cli::output::command_output::{CommandOutput, OutputStyle};
 use crate::cli::submit::work::parse_job_id;
 
-const SHARED_DIR_NOTE: &str = "jobs that ran in a shared directory wrote there themselves, and undo cannot cover that";
+const SHARED_DIR_NOTE: &str = "undo cannot restore files that jobs wrote directly to a shared directory";
 
 /// Options of `node batch undo`.
 #[derive(Args, Debug)]
@@ -84,7 +84,8 @@ impl UndoArgs {
                 format!("its files were saved from {dir:?}; type this command there")
             }
             Err(UndoError::NoRecord(None)) => format!(
-                "no command in this directory has saved its files in the last 30 days, or the trash was emptied since; {SHARED_DIR_NOTE}"
+                "no command in this directory saved its output files in the last 30 days, or the trash was emptied \
+                 since; {SHARED_DIR_NOTE}"
             ),
             Err(error) => error.to_string(),
         };
@@ -101,7 +102,7 @@ impl UndoArgs {
         lines.extend((!removed.is_empty()).then(|| format!("moved to the trash: {}", format_paths(removed))));
         match target {
             _ if !lines.is_empty() && self.redo => {}
-            _ if !lines.is_empty() => lines.push(format!("to take this back: {command} --redo")),
+            _ if !lines.is_empty() => lines.push(format!("to reverse the undo: {command} --redo")),
             UndoTarget::Batch(_, runs) if report.has_earlier_runs && !self.redo => lines
                 .push(format!("no file was changed; to undo the run before that too: {command} --runs {}", runs + 1)),
             _ => lines.push("no file was changed".to_owned()),
@@ -109,8 +110,11 @@ impl UndoArgs {
         let texts = |paths: &[std::path::PathBuf]| Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
         let fields = json!({"RESTORED": texts(&restored), "REMOVED": texts(removed), "EDITED": texts(edited), "LOST": texts(lost)});
         let mut errors = Vec::from_iter(report.ran_in_shared_directory.then(|| SHARED_DIR_NOTE.to_owned()));
-        errors
-            .extend(edited.iter().map(|path| format!("{} was edited since, and stays as it is", format_paths([path]))));
+        errors.extend(
+            edited
+                .iter()
+                .map(|path| format!("{} was edited after the run, so it was left unchanged", format_paths([path]))),
+        );
         errors.extend(
             (!lost.is_empty()).then(|| format!("the earlier versions of {} are no longer kept", format_paths(lost))),
         );

@@ -321,8 +321,8 @@ fn leases(channel: &mut dyn RequestChannel, word: &str) -> Result<Vec<Explanatio
     let named = leases.iter().filter(|lease| lease.name == word || lease.holder.as_deref() == Some(word));
     let explanation = |Lease { name, holder, fence, .. }: &Lease| {
         let why = match holder {
-            Some(holder) => format!("`{name}` is held by {holder}, fence {fence}"),
-            None => format!("`{name}` is free; its last fence was {fence}"),
+            Some(holder) => format!("`{name}` is held by {holder}, fencing token {fence}"),
+            None => format!("`{name}` is free; its last fencing token was {fence}"),
         };
         Explanation { kind: "lock", line: line.clone(), why: Some(why), decisions: Vec::new() }
     };
@@ -436,9 +436,9 @@ mod tests {
             let found = super::leases(&mut ScriptedNode::new("a:1", [ScriptStep::Answer(page)]), word).unwrap();
             found.into_iter().map(|explanation| explanation.why.unwrap()).collect::<Vec<_>>()
         };
-        assert_eq!(explanation("backup"), ["`backup` is held by m1-1, fence 7"]);
+        assert_eq!(explanation("backup"), ["`backup` is held by m1-1, fencing token 7"]);
         assert_eq!(explanation("m1-1"), explanation("backup"));
-        assert_eq!(explanation("web"), ["`web` is free; its last fence was 7"]);
+        assert_eq!(explanation("web"), ["`web` is free; its last fencing token was 7"]);
         assert!(explanation("back").is_empty());
     }
 }

@@ -381,8 +381,8 @@ fn loans_are_listed_and_followed() {
     // Start following before the master exists. The command retries until it does.
     let follow = TestProcess::spawn(&mut command(["loans", &address, "--follow"]));
     let json = TestProcess::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
-    seen(&follow.stdout, &["nobody listens", "tries again"]);
-    seen(&json.stderr, &["nobody listens", "tries again"]);
+    seen(&follow.stdout, &["nobody listens", "retrying"]);
+    seen(&json.stderr, &["nobody listens", "retrying"]);
     let owner = TestMaster::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
     let directory = tempfile::tempdir().expect("a directory");
     let options = format!("--peer {} --interval 0.2 --capacity 2 --hold 0", owner.address());
@@ -408,9 +408,7 @@ fn loans_are_listed_and_followed() {
     }
     seen(&follow.stdout, &["WORKER_RETURNED"]);
     borrower.node.process.kill();
-    wait_within(LONG, "the end to be told", || {
-        (follow.stdout.text().matches("tries again").count() == 2).then_some(())
-    });
+    wait_within(LONG, "the end to be told", || (follow.stdout.text().matches("retrying").count() == 2).then_some(()));
     assert!(!follow.stdout.text().contains("JOB_ENDED"));
 }
 

@@ -120,7 +120,7 @@ fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_name
     let node = site.node(&format!("--peer {address}"));
     finds(&site, &address, "clock PROBLEM", "ahead of this machine");
     finds(&site, &node.address(), "clock PROBLEM", &format!("ahead of {}", node.address()));
-    finds(&site, &node.address(), "tcp PROBLEM", "it answers here, but");
+    finds(&site, &node.address(), "tcp PROBLEM", "reachable from here, but");
     let old = answering(&json!({"TASK": "DOCTOR", "RESPONSE": "ERROR", "ERROR": "UNKNOWN_TASK"}));
     finds(&site, &old.address(), "tcp WARNING", "upgrade");
 }

@@ -187,7 +187,7 @@ fn an_undo_restores_what_was_not_edited_since_and_needs_no_master() {
     let project = MergeProject::new();
     project.sh(0, "$M --batch x ::: 'echo job | tee a new; mv b moved; chmod 700 moved' 'rm -r d; echo job > edited'");
     let undo = "NODE_TO=127.0.0.1:1 $0 batch undo x";
-    assert_contains(&project.sh(1, &format!("echo mine > edited; {undo}")), r#""edited" was edited since"#);
+    assert_contains(&project.sh(1, &format!("echo mine > edited; {undo}")), r#""edited" was edited after the run"#);
     assert_eq!(project.sh(0, "ls; cat a b d/c edited; test ! -x b"), "a b d edited 1 2 3 mine");
     project.sh(0, &format!("{undo} --redo"));
     assert_eq!(project.sh(0, "ls; cat a moved; test -x moved"), "a edited moved new job 2");

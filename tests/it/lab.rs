@@ -72,11 +72,11 @@ fn up_and_down_change_only_their_own_line_of_the_crontab() {
 fn sandboxing_is_promised_only_after_a_command_has_run_in_the_sandbox() {
     let alpha = lab("alpha");
     for line in ["node up", "node doctor || true"] {
-        assert!(alpha.ok(line).contains("can run neighbours' commands confined"), "{line}");
+        assert!(alpha.ok(line).contains("can run neighbours' commands in a sandbox"), "{line}");
     }
     let invitation = alpha.invite("--neighbour beta");
     let joined = Account::new().ok(&format!("MUTIRAO_LANDLOCK_ABI=0 {invitation} {LOCAL}"));
-    assert!(joined.contains("with Landlock") && !joined.contains("only confined"), "{joined}");
+    assert!(joined.contains("with Landlock") && !joined.contains("only in a sandbox"), "{joined}");
     // The kernel supports sandboxing, but no command can get a home directory.
     let broken = "TMPDIR=/proc timeout 20 node";
     assert!(alpha.ok(&format!("{broken} doctor || true")).contains("a test command failed"));

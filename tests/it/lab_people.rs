@@ -49,7 +49,7 @@ fn users_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
     bob.ok("seq 4 | node each --detach --needs big 'sleep 999 # {}'");
     wait_for_jobs(&alpha, "bob", "RUNNING", 2);
 
-    assert!(beta.ok("node admin revoke bob --keep-jobs 2>&1").contains("jobs of bob go on (4)"));
+    assert!(beta.ok("node admin revoke bob --keep-jobs 2>&1").contains("jobs of bob keep running (4)"));
     assert!(beta.ok("node admin revoke bob 2>&1").contains("jobs of bob are cancelled (4)"));
     wait_for_jobs(&alpha, "bob", "CANCELLED", 4);
 }

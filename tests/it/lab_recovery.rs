@@ -33,7 +33,7 @@ fn one_restore_brings_jobs_and_members_back_on_a_new_machine() {
     let restore = |name: &str| format!("node admin restore {}", alpha.path(name).display());
     let spare = Account::new();
     alpha.fails(&restore("lab.tar"), "node down");
-    spare.fails(&restore("jobs.tar"), "lacks the credentials");
+    spare.fails(&restore("jobs.tar"), "does not include the credentials");
     alpha.ok("node down");
     spare.ok(&restore("lab.tar"));
     assert_eq!(spare.ok("node batch results thesis"), "kept");

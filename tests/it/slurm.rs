@@ -84,7 +84,7 @@ fn doctor_quotes_a_failed_allocation_and_down_needs_no_supervisor() {
     let login = login_node();
     login.ok(&format!("touch broken; {} --slurm 1 --has far", alpha.invite("")));
     alpha.ok("node submit --needs far -- true");
-    alpha.until("node doctor | grep 'has failed: no such module'");
+    alpha.until("node doctor | grep 'failed: no such module'");
     login.ok("touch full; rm broken; node up");
     login.until("grep PENDING queue/*");
     login.ok("touch .local/state/mutirao/lab/slurm/1.out");

@@ -30,7 +30,7 @@ fn lending_policy_and_limits_apply_at_once_and_the_rest_waits_for_the_running_jo
     assert!(!ana.ok("node up --slots 2 --has fast --lend-hours 19-07 --guest-limit disk=1G").contains("waits"));
     ana.ok("node submit --wait --needs fast -- true");
 
-    assert!(ana.ok("node up --env COLOUR=red").contains(&format!("the new variables waits for the job {job}")));
+    assert!(ana.ok("node up --env COLOUR=red").contains(&format!("the new variables, and waits for the job {job}")));
     assert!(!ana.ok("node up --unset env").contains("waits"));
     ana.ok("node up --port 0; node submit --wait -- true; node up --env COLOUR=blue");
     let next = ana.ok("node submit -- printenv COLOUR | cut -d ' ' -f 1");

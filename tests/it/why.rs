@@ -414,7 +414,7 @@ fn short_ids_names_and_leases_are_understood_as_other_commands_print_them() {
     wait_until("the lease to be granted", || master.ask(&line)["RESPONSE"] == "OK");
     for word in ["backup", "me-1"] {
         let text = printed(word, &master.address());
-        assert!(text.starts_with("lock: `backup` is held by me-1, fence "), "{word}: {text}");
+        assert!(text.starts_with("lock: `backup` is held by me-1, fencing token "), "{word}: {text}");
     }
     assert!(printed("default", &master.address()).starts_with("members: group `default` "));
 }

@@ -75,7 +75,7 @@ fn a_circle_lends_without_its_founder_and_a_removal_reaches_a_member_that_was_aw
     for command in ["invite --list", "doctor"] {
         west.until(&format!("node {command} 2>&1 | grep 'was removed by'"));
     }
-    west.machine.within(|| west.account.fails(&line, "has revoked this lab"));
+    west.machine.within(|| west.account.fails(&line, "founder revoked this lab"));
     hub.ok("node down");
     west.ok("node down");
     assert!(desk.ok("node invite --list").contains("west@physics"));

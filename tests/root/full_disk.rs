@@ -86,13 +86,13 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
         (echo a; wait_for more; echo b) | node each --attempts 1 --input {} --output {}.out \
             "echo {} >> $SITE/ran; until test -e $SITE/go; do sleep 0.05; done; tac {} > {}.out""#;
     let mut client = TestProcess::spawn(site.shell(lines).env("NODE_TO", &to));
-    doctor_says("a worker hands jobs back");
+    doctor_says("a worker is rejecting jobs");
     free(&of_worker);
     wait_until("the first job to run", || site.path("ran").exists());
 
     fill(&of_master);
     succeeds(&mut site.shell("touch go more"));
-    doctor_says("jobs wait, because the disk has no room");
+    doctor_says("jobs are waiting, because there is no disk space");
     wait_for_stderr(&client, "waiting until there is room");
     free(&of_master);
     assert!(client.wait().0.success());

@@ -111,7 +111,7 @@ fn only_a_node_with_the_first_options_answers_other_machines_and_only_its_peers(
     end(plain);
 
     let closed = own.terminal(&format!("{line} --allow-exec --host 127.0.0.1"));
-    let advice = shown(&closed, "...cannot call this node...=false");
+    let advice = shown(&closed, "...cannot connect to this node...=false");
     assert!(call(1).is_err());
     end(closed);
 

@@ -275,7 +275,7 @@ fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_optio
     let worker = desk.process("worker");
     let upgrade = "cp bin/mutirao new; mv new bin/mutirao; node up";
     on_head(upgrade);
-    assert!(on_desk(upgrade).contains(&format!("the new program waits for the job {job}")));
+    assert!(on_desk(upgrade).contains(&format!("the new program, and waits for the job {job}")));
     wait_for_contact();
 
     on_desk("touch end");

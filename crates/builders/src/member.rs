@@ -139,11 +139,13 @@ impl Member {
         // The member's only peer is itself.
         let Some(first) = peers.first() else { return Ok(()) };
         let theirs = peer_clients(own, &peers).iter_mut().find_map(versions);
-        let theirs = theirs.ok_or_else(|| format!("no peer lists its values; {}: {}", first.address, first.reason))?;
+        let theirs = theirs.ok_or_else(|| {
+            format!("cannot get the shared values from any peer; {}: {}", first.address, first.reason)
+        })?;
         let wanted = wanted.get_or_insert_with(|| theirs.clone());
         let ours = versions(own).unwrap_or_default();
         let has_all = is_ready && theirs.keys().all(|key| ours.get(key) >= wanted.get(key));
-        if has_all { Ok(()) } else { Err("it is still fetching values".into()) }
+        if has_all { Ok(()) } else { Err("the shared values are still being fetched".into()) }
     }
 
     fn setup(&self) -> Setup {
@@ -174,7 +176,7 @@ impl Member {
         if let Some((key, tag)) = self.tag_key().zip(self.tag.clone())
             && let Err(error) = self.publish(&key, tag)
         {
-            log::error!("the member runs without its tag: {error}");
+            log::error!("cannot publish this member's tag: {error}");
         }
         Ok(*self.address.insert(address))
     }
@@ -186,7 +188,7 @@ impl Member {
         let tag_key = self.tag_key();
         let Some((running, mut client)) = self.running.take() else { return };
         if let Some(Err(error)) = tag_key.map(|key| client.delete(&key)) {
-            log::warn!("the tag of the member stays among the shared values: {error}");
+            log::warn!("cannot remove this member's tag from the shared values: {error}");
         }
         await_replication(&mut client, members.get(1..).unwrap_or_default());
         running.stop();

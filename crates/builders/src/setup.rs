@@ -202,7 +202,7 @@ impl Setup {
         if let Some(dir) = &mut dir {
             let shutdown = listener.shutdown_handle().clone();
             dir.keep_marked(move |lost| {
-                log::error!("{lost}; this node stops at once");
+                log::error!("{lost}; stopping this node");
                 shutdown.force();
             })?;
         }
@@ -427,7 +427,8 @@ fn open_jobs(
     }
     if store.restore_history().restored == recovered.boot {
         log::warn!(
-            "state: this is a restored copy; job ids skip ahead, and newer copies of jobs come back from other masters"
+            "state: restored from a backup; job ids skip ahead, and newer copies of jobs are fetched from other \
+             masters"
         );
     }
     if durability == Durability::Memory {

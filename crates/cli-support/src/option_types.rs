@@ -105,7 +105,7 @@ impl Percent {
 fn parse_remote_address(text: &str) -> Result<Address, String> {
     let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
     if address.is_wildcard() {
-        return Err(format!("`{address}` is only for listening and cannot be called; expected the address of a host"));
+        return Err(format!("`{address}` is only for listening, not for connecting; expected the address of a host"));
     }
     Ok(address)
 }
@@ -221,7 +221,7 @@ impl FromStr for AdvertiseArg {
             }
         };
         if matches!(host, Host::Ip(ip) if ip.is_unspecified()) {
-            return Err(format!("{host} is only for listening and cannot be called; expected the address of a host"));
+            return Err(format!("{host} is only for listening, not for connecting; expected the address of a host"));
         }
         Ok(AdvertiseArg { host, port })
     }
@@ -247,7 +247,7 @@ impl FromStr for SupervisorArg {
             Some(("http", rest)) => {
                 let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
                 if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-                    return Err("the path has blanks or special characters; write them as %XX".to_owned());
+                    return Err("the path has spaces or special characters; write them as %XX".to_owned());
                 }
                 return Ok(SupervisorArg {
                     address: parse_remote_address(address)?,
@@ -531,7 +531,7 @@ mod tests {
         assert_eq!((peer.dialect, peer.workers), (Some(Dialect::Gen2025_2), Some(9102)));
         assert!(error("a:1,workers=0").contains("1 to 65535") && error("a:1,workers=x").contains("1 to 65535"));
         assert!(error("a:1,workers=5,workers=6").contains("expected once"));
-        assert!(error("0.0.0.0:9102").contains("cannot be called"));
+        assert!(error("0.0.0.0:9102").contains("only for listening"));
         assert_eq!(" a:1  b:2 ".parse::<PeerListArg>().unwrap().0.len(), 2);
         assert_eq!("".parse::<PeerListArg>().unwrap().0.len(), 0);
         let several: PeerListArg = "a:1,b:2,dialect=seed, c:3,workers=4,d:5,".parse().unwrap();
@@ -553,7 +553,7 @@ mod tests {
         assert_eq!(read("tls://[::1]:8443"), Ok(("[::1]:8443".to_owned(), true)));
         assert!(read("https://lab:443").unwrap_err().contains("tls://HOST:PORT"));
         assert!(read("lab").unwrap_err().contains("has no port"));
-        assert!(read("tls://0.0.0.0:443").unwrap_err().contains("cannot be called"));
+        assert!(read("tls://0.0.0.0:443").unwrap_err().contains("only for listening"));
         assert!(read("").is_err() && read("tls://").is_err());
     }
 

@@ -112,7 +112,7 @@ pub fn handle_request(
 ) -> Result<Value, (ErrorAnswer, Cause)> {
     let failure = |code, detail: &str| (ErrorAnswer::new("", code, detail), Cause::Other);
     let request = AdmissionRequest::deserialize(body)
-        .map_err(|error| failure(ErrorCode::BadField, &format!("the body is invalid: {error}")))?;
+        .map_err(|error| failure(ErrorCode::BadField, &format!("the request body is invalid: {error}")))?;
     match admit(home, &request, revoked, crate::now()) {
         Ok(Ok(answer)) => {
             if let Some(id) = &answer.member {
@@ -124,7 +124,10 @@ pub fn handle_request(
         Ok(Err(refusal)) => Err((unauthorized(refusal.to_string()), Cause::Other)),
         Err(error) => {
             log::warn!("lab: {error}");
-            Err(failure(ErrorCode::StoreFailed, "the master cannot use its files; see its log, and try again"))
+            Err(failure(
+                ErrorCode::StoreFailed,
+                "the master cannot read or write the lab's files; see its log, and try again",
+            ))
         }
     }
 }
@@ -140,7 +143,7 @@ fn admit(
     let _lock = home.lock_for_edit()?;
     let certificate = CertificateDer::from_pem_slice(home.read("cert.pem")?.as_bytes())?;
     let Some(id) = request.proof.verify(&certificate) else {
-        let refusal = "the proof is not for the current certificate of this master; try again";
+        let refusal = "the request was not signed for this master's current certificate; try again";
         return Ok(Err(CredentialError::Refused(refusal.to_owned())));
     };
     let lab = request.lab.as_ref().and_then(|proof| proof.verify(&certificate));

@@ -98,10 +98,14 @@ impl LabHome {
             return Ok(T::default());
         }
         let path = self.path(T::FILE);
-        let damaged = |error| format!("{} is damaged: {error}; restore it", path.display());
+        let damaged = |error| format!("{} is damaged: {error}; restore it from a backup", path.display());
         let header: FormatHeader = serde_json::from_str(&text).map_err(damaged)?;
         if !(FORMAT..=T::NEWEST_FORMAT).any(|format| header.format == format) {
-            Err(format!("{} has the format {}; use the version that wrote it", path.display(), header.format))?;
+            Err(format!(
+                "{} has the unsupported format {}; use the version that wrote it",
+                path.display(),
+                header.format
+            ))?;
         }
         Ok(serde_json::from_str(&text).map_err(damaged)?)
     }

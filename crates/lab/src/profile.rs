@@ -172,7 +172,9 @@ impl MemberProfile {
             }
             match receiver.recv_timeout(STAGGER_DELAY) {
                 Ok((address, Ok(Ok(answer)))) if is_wanted(&answer.master) => return Ok((address, answer)),
-                Ok((address, Ok(Ok(_)))) => errors.push(format!("{address}: another master of the lab answers there")),
+                Ok((address, Ok(Ok(_)))) => {
+                    errors.push(format!("{address}: this address belongs to a different master of the lab"))
+                }
                 // Another master may know an invitation or a new member that this one does not.
                 Ok((_, Ok(Err(why)))) => errors.push(refusal.insert(why).to_string()),
                 Ok((address, Err(why))) => errors.push(format!("{address}: {why}")),
@@ -189,8 +191,8 @@ fn post(
     profile: &MemberProfile,
     mut outgoing: AdmissionRequest,
 ) -> LabResult<Result<AdmissionAnswer, CredentialError>> {
-    let mut connected = Err(io::Error::other("the name has no address"));
-    for socket in address.to_socket_addrs().map_err(|_| "the name is unknown here")? {
+    let mut connected = Err(io::Error::other("the host name has no address"));
+    for socket in address.to_socket_addrs().map_err(|_| "cannot resolve the host name")? {
         connected = connected.or_else(|_| BlockingStream::connect(socket, TIMEOUT));
     }
     let mut stream = connected?;
@@ -201,11 +203,11 @@ fn post(
     )?;
     tls.complete_io(&mut stream).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => {
-            format!("it has no valid certificate with the lab's fingerprint ({error}), so nothing was sent")
+            format!("the server has no valid certificate with the lab's fingerprint ({error}), so nothing was sent")
         }
-        _ => "it does not answer with TLS, so nothing was sent".to_owned(),
+        _ => "the server does not answer with TLS, so nothing was sent".to_owned(),
     })?;
-    let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("it has shown no certificate")?;
+    let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("the server sent no certificate")?;
     outgoing.knows_circles = true;
     outgoing.proof = MemberProof::new(&profile.key, certificate);
     outgoing.previous = outgoing.previous_key.as_ref().map(|key| MemberProof::new(key, certificate));
@@ -215,18 +217,18 @@ fn post(
     let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     stream.write_all((request("POST", "/lab", address, &fields) + &body).as_bytes())?;
     let mut reader = BufReader::new(stream);
-    let head = ResponseInfo::read(&mut reader)?.map_err(|_| "the answer is not HTTP")?;
+    let head = ResponseInfo::read(&mut reader)?.map_err(|_| "the server's response is not HTTP")?;
     let mut bytes = Vec::new();
     head.read_body(&mut reader, MAX_ANSWER_BYTES, &mut bytes)?;
     let json: serde_json::Value = serde_json::from_slice(&bytes)?;
     let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
-        200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or("the answer is invalid")?)),
+        200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_valid).ok_or("the master's response is invalid")?)),
         401 if message_text::admission_cause(json["cause"].as_str(), &detail) == Cause::Revoked => {
             Ok(Err(CredentialError::Revoked))
         }
         401 => Ok(Err(CredentialError::Refused(detail))),
-        status => Err(format!("it answers {status}: {detail}"))?,
+        status => Err(format!("the server returned HTTP {status}: {detail}"))?,
     }
 }
 

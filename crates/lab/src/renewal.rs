@@ -56,7 +56,7 @@ pub fn renew_own(home: &LabHome, user: &str, addresses: &[Address]) -> LabResult
     let _lock = home.lock_for_edit()?;
     let mut roster: LabRoster = home.load()?;
     let id = home.load::<MemberProfile>()?.id();
-    let own = roster.members.get_mut(&id).ok_or("roster.json or card.json is missing; restore it")?;
+    let own = roster.members.get_mut(&id).ok_or("roster.json or card.json is missing; restore it from a backup")?;
     let before = std::mem::replace(&mut own.addresses, addresses.iter().map(Address::to_string).collect());
     let user = parse_name(user).unwrap_or_else(|_| own.name.clone());
     if own.addresses != before {
@@ -135,7 +135,7 @@ pub fn leave(home: &LabHome, role: MemberRole) -> LabResult<()> {
         {
             Err(CredentialError::Revoked) => return Ok(()),
             Err(error) => Err(error.to_string()),
-            Ok(_) => Err("its master has an earlier release".to_owned()),
+            Ok(_) => Err("the master runs an earlier release".to_owned()),
         };
     }
     outcome?;
@@ -158,7 +158,7 @@ fn replace_secret(home: &LabHome, secret: &str) -> LabResult<()> {
 /// Stores the profile and the parts of an answer that a member with this role needs. The caller holds
 /// [`LabHome::lock_for_edit`].
 pub fn store(home: &LabHome, role: MemberRole, profile: &mut MemberProfile, answer: AdmissionAnswer) -> LabResult<()> {
-    let file = |name: &str| answer.files.get(name).ok_or_else(|| format!("the master has sent no {name}"));
+    let file = |name: &str| answer.files.get(name).ok_or_else(|| format!("the master did not send {name}"));
     let names: &[&str] = match role {
         MemberRole::Neighbour => &["ca.pem", "token"],
         MemberRole::Client => &["ca.pem", "client.token"],

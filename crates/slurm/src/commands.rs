@@ -36,7 +36,7 @@ impl Slurm {
     /// Requests an allocation that runs a shell command line. The allocation may exist even if this fails.
     pub fn submit(&self, options: &SbatchOptions, line: &str) -> Result<AllocationId, String> {
         let output = self.run(&mut self.sbatch(options, line))?;
-        parse_submitted_id(&output).ok_or_else(|| format!("sbatch has printed no job id: {}", last_lines(&output)))
+        parse_submitted_id(&output).ok_or_else(|| format!("sbatch printed no job id: {}", last_lines(&output)))
     }
 
     fn sbatch(&self, options: &SbatchOptions, line: &str) -> Command {
@@ -62,7 +62,7 @@ impl Slurm {
         match self.capture_output(command) {
             Ok((status, output, _)) if status.success() => Ok(output),
             Ok((status, output, errors)) => {
-                Err(format!("{name} has failed ({status}): {}", last_lines(&(output + &errors))))
+                Err(format!("{name} failed ({status}): {}", last_lines(&(output + &errors))))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!("{name} is not on the PATH")),
             Err(error) => Err(format!("{name}: {error}")),

@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
-const SINGLE_WORKER_REASON: &str = "an allocation is one worker on one node, and --slurm says how many there may be";
+const SINGLE_WORKER_REASON: &str =
+    "an allocation is one worker on one node, and --slurm sets the maximum number of allocations";
 const MANAGED_FILES_REASON: &str =
     "allocations keep their output in the directory of the lab, where `node doctor` reads it";
-const MANAGED_START_REASON: &str = "mutirao starts, follows and replaces the allocations itself";
+const MANAGED_START_REASON: &str = "mutirao starts, monitors and replaces the allocations itself";
 
 /// The rejected options: long name, short name and reason.
 const REJECTED_OPTIONS: [(&str, &str, &str); 13] = [
     ("array", "-a", SINGLE_WORKER_REASON),
-    ("job-name", "-J", "the name tells these allocations from your other jobs; use --comment"),
+    ("job-name", "-J", "mutirao identifies its allocations by their job name; use --comment"),
     ("output", "-o", MANAGED_FILES_REASON),
     ("error", "-e", MANAGED_FILES_REASON),
     ("chdir", "-D", MANAGED_FILES_REASON),

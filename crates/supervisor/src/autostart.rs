@@ -57,7 +57,7 @@ pub fn start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> LabResul
     if mutirao_os::needs_ticket(&home.0) || mutirao_os::needs_ticket(&machine.program) {
         return Ok(
             "It survives crashes, but loses access to its files when your Kerberos ticket or AFS token ends, as at \
-            logout. To avoid that, keep the program and XDG_STATE_HOME on a disk that needs none."
+             logout. To avoid that, keep the program and XDG_STATE_HOME on a local disk."
                 .to_owned(),
         );
     }
@@ -96,9 +96,9 @@ fn install_and_start(home: &LabHome, machine: &MachineConfig, cli: CliHooks) -> 
     let ends_at_logout = cfg!(windows) || loginctl_flag(&["show-session", "--property=KillUserProcesses"]);
     Ok(match (has_cron, ends_at_logout) {
         (true, false) => "It survives crashes, logout and reboots (a line in your crontab).",
-        (true, true) => "It survives crashes and reboots (a line in your crontab), but this system ends it at logout.",
-        (false, false) => "It survives crashes and logout, but not a reboot: run the command `up` after that.",
-        (false, true) => "It survives crashes, but neither logout nor a reboot: run the command `up` after these.",
+        (true, true) => "It survives crashes and reboots (a line in your crontab), but this system stops it at logout.",
+        (false, false) => "It survives crashes and logout, but not a reboot. After a reboot, run `mutirao up`.",
+        (false, true) => "It survives crashes, but neither logout nor a reboot. After either, run `mutirao up`.",
     }
     .to_owned())
 }

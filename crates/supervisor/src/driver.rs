@@ -116,7 +116,7 @@ impl SupervisorDriver<'_> {
                 self.add_child(ManagedProcess::Standby, slurm::standby::start(home, &self.machine, self.cli)?)
             }
             SupervisorAction::RecordFailure { node, revision, status } => {
-                log(home, &format!("the {} has ended ({status}), and is started again", node.as_str()));
+                log(home, &format!("the {} exited ({status}); restarting it", node.as_str()));
                 home.write(&format!("{}.failed", node.as_str()), &revision)?;
             }
             SupervisorAction::RecordHost if home.host().is_some() => home.save(&HostIdentity::current())?,

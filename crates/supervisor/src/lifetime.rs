@@ -15,7 +15,7 @@ use crate::machine::MachineConfig;
 
 /// The worker exited before any master accepted it. Contains the reason.
 #[derive(Debug, thiserror::Error)]
-#[error("the worker has ended without ever reaching a master: {0}")]
+#[error("the worker exited without ever reaching a master: {0}")]
 pub struct NeverServed(pub String);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ pub(crate) fn has_ended(home: &LabHome) -> bool {
 pub fn report(home: &LabHome) -> LabResult<Option<String>> {
     match home.load::<WorkerLifetime>()? {
         WorkerLifetime { exit_reason: Some(why), has_failed: true, .. } => Err(NeverServed(why))?,
-        WorkerLifetime { exit_reason, .. } => Ok(exit_reason.map(|why| format!("the worker has ended: {why}"))),
+        WorkerLifetime { exit_reason, .. } => Ok(exit_reason.map(|why| format!("the worker exited: {why}"))),
     }
 }
 

@@ -28,12 +28,12 @@ pub(crate) fn startup_poll_interval(age: Duration) -> Duration {
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum NotReady {
     /// The node exited with the new options. Its error message is in the log.
-    #[error("the {} does not start", .0.as_str())]
+    #[error("the {} failed to start", .0.as_str())]
     Failed(MemberRole),
     #[error(
-        "the {} {} yet, and goes on trying; see {}",
+        "the {} {} yet, and keeps trying; see {}",
         .node.as_str(),
-        if *.node == MemberRole::Worker { "has reached no master" } else { "is not ready" },
+        if *.node == MemberRole::Worker { "has not connected to a master" } else { "is not ready" },
         .log.display()
     )]
     TimedOut { node: MemberRole, log: PathBuf },
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(second, 130);
         assert_eq!(
             result.unwrap_err().to_string(),
-            "the worker has reached no master yet, and goes on trying; see log"
+            "the worker has not connected to a master yet, and keeps trying; see log"
         );
     }
 

@@ -71,7 +71,7 @@ pub fn running_jobs(home: &LabHome, master: &str, is_selected: &dyn Fn(&str) -> 
         .jobs(JobsQuery { status: Some(JobStatus::Running), ..JobsQuery::default() })?;
     jobs.retain(|job| job.worker.as_ref().is_some_and(|id| is_selected(id.as_str())));
     let ids = Vec::from_iter(jobs.iter().map(|job| job.job_id.to_string()));
-    Ok(Some(if ids.is_empty() { "the jobs of guests".to_owned() } else { describe_jobs(ids) }))
+    Ok(Some(if ids.is_empty() { "other masters' jobs".to_owned() } else { describe_jobs(ids) }))
 }
 
 pub fn worker_id(home: &LabHome, machine: &MachineConfig) -> Option<String> {

@@ -72,12 +72,13 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
         Ok((label, bytes)) => {
             if !label.has_jobs {
                 eprintln!(
-                    "warning: this master keeps its jobs in memory (--durability memory), so the backup lacks them"
+                    "warning: this master keeps its jobs in memory (--durability memory), so the backup does not \
+                     include them"
                 );
             }
             let encryption_note = match label.encrypted {
-                true if label.has_credentials => "; its jobs are sealed, and need the --seal-key-file",
-                true => "; it is sealed, and useless without the --seal-key-file",
+                true if label.has_credentials => "; its jobs are encrypted, and need the --seal-key-file",
+                true => "; it is encrypted, and cannot be restored without the --seal-key-file",
                 false => "",
             };
             let master = args.request.to.to.to_string();
@@ -106,13 +107,13 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
 /// Downloads a backup to a temporary file, verifies it, and renames it to the target. Returns its label and size.
 fn download(args: &BackupArgs) -> io::Result<(BackupLabel, u64)> {
     if fs::metadata(&args.file).is_ok_and(|it| !it.is_file()) {
-        return Err(io::Error::other("it exists and is not a regular file"));
+        return Err(io::Error::other("the path exists and is not a regular file"));
     }
     let folder = args.file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut part = tempfile::Builder::new().prefix(".mutirao-backup-").tempfile_in(folder)?;
     remote(&args.request.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
     part.rewind()?;
-    let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
+    let incomplete = |error| io::Error::other(format!("the master sent an invalid backup: {error}; try again"));
     let contents = BackupInfo::read(BufReader::new(&part)).map_err(incomplete)?;
     let own = LocalLabMaster::find().filter(|own| contents.matches_state_dir(&own.dir));
     let mut label = contents.label;
@@ -199,9 +200,9 @@ fn restore_backup(args: &RestoreArgs) -> Result<String, NodeRunError> {
             }
             None if label.belongs_to_lab => {
                 return Err(refusal(format!(
-                    "this backup lacks the credentials of its lab; use one that was made on the master's own machine. \
-                     To get only its jobs into a new lab, type `{PROGRAM} up` and `{PROGRAM} down`, and restore it \
-                     again. Nothing was changed"
+                    "this backup does not include the credentials of its lab; use one that was made on the master's \
+                     own machine. To get only its jobs into a new lab, type `{PROGRAM} up` and `{PROGRAM} down`, and \
+                     restore it again. Nothing was changed"
                 )));
             }
             _ => {}
@@ -226,11 +227,11 @@ fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<()
     let RestoreOutcome { label, replaced } = restored.map_err(|error| args.failed(error))?;
     println!("restored the master of {} to {}", label.address, dir.path().display());
     println!(
-        "running jobs that have files will start again, from their checkpoint if the backup has one, because the \
-         backup may lack files that they have already delivered"
+        "running jobs that have files will start again (from a checkpoint, if the backup has one), because their \
+         output files may be missing from the backup"
     );
     if let Some(replaced) = replaced {
-        println!("the state that was there is now in {}; delete it when you are done", replaced.display());
+        println!("the previous state was moved to {}; delete it when you are done", replaced.display());
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ fn parse_hosts(text: &str) -> Result<Hosts, &'static str> {
     let hosts = text.split(',').map(read).collect::<Option<_>>().map(Hosts);
     let hosts = hosts.ok_or("expected host names or IP addresses without ports, such as lab-1,10.0.0.5")?;
     let is_taken = ["ca", "worker", "client"].contains(&hosts.file().as_str());
-    if is_taken { Err("ca, worker and client name other files; expected another name first") } else { Ok(hosts) }
+    if is_taken { Err("the names ca, worker and client are reserved; put another host name first") } else { Ok(hosts) }
 }
 
 /// Creates any missing certificates, and prints usage instructions.

@@ -253,7 +253,7 @@ impl ClusterWriter {
             }
             if !added.is_empty() {
                 *self.notes.borrow_mut() += &format!(
-                    "{} still trusts authorities that are not in {}.\n",
+                    "{} still trusts certificate authorities that are not in {}.\n",
                     quoted_path(&path),
                     quoted_path(&common)
                 );
@@ -268,7 +268,7 @@ impl ClusterWriter {
         let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
         let present = files.iter().filter(|file| self.dir.join(file).exists()).count();
         if present == 1 && self.replaced.is_none() {
-            Err(format!("{} lacks cert.pem or cert.key; --renew makes both", self.dir.join(folder).display()))?;
+            Err(format!("{} is missing cert.pem or cert.key; --renew creates both", self.dir.join(folder).display()))?;
         }
         let key = KeyPair::generate()?;
         self.renew(&files[0], &self.keys.certificate(&key, &[host.to_owned()], self.days)?)?;
@@ -383,7 +383,7 @@ data-dir = "/var/lib/mutirao"
     fn put(&self, file: &Path, text: &str) -> LabResult<()> {
         if self.renew(file, text)? {
             let path = quoted_path(&self.dir.join(file));
-            *self.notes.borrow_mut() += &format!("{path} is replaced. If you had edited it, edit it again.\n");
+            *self.notes.borrow_mut() += &format!("{path} was replaced. If you had edited it, edit it again.\n");
         }
         Ok(())
     }

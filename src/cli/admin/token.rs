@@ -184,7 +184,8 @@ fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> TokenCommandResul
 pub(crate) fn secret(path: &Path) -> u8 {
     match Secret::create(path) {
         Ok(_) => {
-            let uses = "name it in --secret-file on each master, or in --seal-key-file to encrypt what a node stores";
+            let uses =
+                "pass this file to --secret-file on each master, or to --seal-key-file to encrypt what a node stores";
             format!("created {}; {uses}", path.display()).into()
         }
         Err(error) => CommandOutput::error(format!("{error}; no secret was created")),

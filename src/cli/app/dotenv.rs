@@ -58,12 +58,12 @@ fn parse_value<'a>(text: &str, mut next: impl Iterator<Item = &'a str>) -> Resul
         line = next.next().ok_or("the quote that begins this value is never closed")?;
     }
     if quote == '\'' && (inner.contains("\\'") || inner.contains("'\"'\"'")) {
-        return Err("a value in single quotes cannot escape one; put it in double quotes");
+        return Err("a value in single quotes cannot contain a single quote; use double quotes");
     }
     match unescaped(&inner).filter(|_| has_escapes) {
         Some(value) => Ok(value),
         None if has_escapes && inner.contains("\\\"") => {
-            Err("this value has an escaped quote, and a backslash that escapes nothing; double that one")
+            Err("this value has an escaped quote, and a backslash that escapes nothing; double that backslash")
         }
         None => Ok(inner),
     }

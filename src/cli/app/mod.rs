@@ -277,7 +277,7 @@ fn apply_changes(changes: Vec<AppChange>, archives: &[AppArchive], args: &AppCha
             true => args.report(
                 change.name(),
                 "stored",
-                format!("{}: the change is stored; `{PROGRAM} app ls` shows how it goes", change.name()),
+                format!("{}: the change is stored; `{PROGRAM} app ls` shows its progress", change.name()),
             ),
             false => await_result(&mut master, change.name(), revision, args)?,
         });
@@ -329,7 +329,7 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &A
         }
         match problem(InstanceState::Pending) {
             Some(why) if placed.elapsed() >= PLACEMENT_TIMEOUT => {
-                return Ok(exit::error(exit::UNFINISHED, format!("{why}; it starts when a worker takes it")));
+                return Ok(exit::error(exit::UNFINISHED, format!("{why}; the app starts when a worker is available")));
             }
             Some(_) => {}
             None => placed = Instant::now(),

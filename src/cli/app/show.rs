@@ -23,7 +23,7 @@ pub(super) fn fetch_apps(master: &mut Connection, name: Option<&AppName>) -> Res
 pub(super) fn summary(AppView { name, copies, revision, updating, note, instances, .. }: &AppView) -> String {
     let counts = |it: &&InstanceView| it.report.state == InstanceState::Ready && it.revision == *revision;
     let mut text = match (instances.iter().filter(counts).count(), copies) {
-        (ready @ 1.., 0) => format!("{name}: {ready} still ready, none wanted, revision {revision}"),
+        (ready @ 1.., 0) => format!("{name}: {ready} still ready, 0 requested, revision {revision}"),
         (ready, _) => format!("{name}: {ready} of {copies} ready, revision {revision}"),
     };
     text.extend(updating.then_some(", updating"));

@@ -76,15 +76,17 @@ fn describe_problem(name: &AppName, InstanceView { index, worker, report, .. }: 
     };
     let text = match report.state {
         InstanceState::Pending if reason.is_none() => "is about to get a worker.".to_owned(),
-        InstanceState::Pending => format!("has no worker{why}. Start a worker with --allow-exec that can take it."),
-        InstanceState::Unknown => format!("is on {worker}, which is silent{why}. Check that worker and its network."),
+        InstanceState::Pending => format!("has no worker{why}. Start a worker with --allow-exec that can run it."),
+        InstanceState::Unknown => {
+            format!("is on {worker}, which is not responding{why}. Check that worker and its network.")
+        }
         InstanceState::Stopping | InstanceState::Stopped => format!("is stopping on {worker}."),
         InstanceState::Ready if report.restarts > 0 => {
-            format!("is ready on {worker} again, after it has failed {}{why}.", times(report.restarts))
+            format!("is ready on {worker} again, after failing {}{why}.", times(report.restarts))
         }
         InstanceState::Ready => format!("is ready on {worker}, but {}.", reason?),
         _ if report.failures > 0 => format!(
-            "has failed {} in a row on {worker}{why}. {remedy}; `{PROGRAM} app run {name} --update` starts it anew.",
+            "has failed {} in a row on {worker}{why}. {remedy}; `{PROGRAM} app run {name} --update` restarts it.",
             times(report.failures)
         ),
         _ => format!("has been starting on {worker} for {}{why}.", age_text(report.age)),

@@ -93,7 +93,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     let address = Address::parse_user_input(text).map_err(|error| error.to_string())?;
     let found = address.to_string().to_socket_addrs().map_err(|error| error.to_string())?;
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the name has no address".to_owned())
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host name has no address".to_owned())
 }
 
 /// Ignores write errors: a closed pipe must not stop the check, which may still have borrowed workers to return.

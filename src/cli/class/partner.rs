@@ -78,11 +78,11 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
             return usage("--name: expected one word");
         }
         Some(_) if generation == CheckedGeneration::Seed => {
-            return usage("--master: the seed form has no workers; use --peer");
+            return usage("--master: the seed protocol has no workers; use --peer");
         }
         Some(master) => (master, None),
         None if host.is_unspecified() => {
-            return usage("--host is announced: expected an address that others can reach");
+            return usage("--host is sent to other nodes; expected an address that they can reach");
         }
         None if generation == CheckedGeneration::G2026_2 && name.is_some() => {
             return usage("--name: a master of 2026-2 has a fixed label");

@@ -101,7 +101,10 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<TrafficRecord>, u8> {
     }
     // If the target host can be bound, it is this machine.
     if to.port == args.port && TcpListener::bind(format!("{}:0", to.host)).is_ok() {
-        return Err(exit::error(exit::USAGE, "the relay could call itself; choose a --port other than that of --to"));
+        return Err(exit::error(
+            exit::USAGE,
+            "the relay could connect to itself; choose a --port other than that of --to",
+        ));
     }
     let stop = interrupts(false).map_err(|error| exit::error(exit::FAILURE, error))?;
     let listener = bind(args.host, args.port)?;

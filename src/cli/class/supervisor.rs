@@ -60,7 +60,7 @@ pub(crate) fn run(args: SupervisorArgs) -> u8 {
 
 fn serve(args: SupervisorArgs) -> Result<u8, NodeRunError> {
     let host = args.host.0;
-    let risk = "anybody who reaches this address can report and watch";
+    let risk = "anybody who reaches this address can send and read reports";
     let open = !host.to_canonical().is_loopback();
     check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
         .map_err(NodeRunError::Options)?;

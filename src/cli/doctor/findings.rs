@@ -76,16 +76,19 @@ pub(crate) fn problem(detail: impl Display, solution: &'static str) -> DoctorFin
 pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = DoctorFinding> + use<> {
     let (reconnect, sandbox_advice) = match view.is_outbound {
         true => (
-            "check that it runs and can be reached; if it refuses this master, ask its owner for a new invitation or token",
+            "check that the neighbour is running and reachable; if it refuses this master, ask its owner for a new \
+             invitation or token",
             "add `,confined=yes` to its --neighbour",
         ),
         false => (
-            "its owner can see why with `node doctor`; if it has left for good, this warning ends after 7 days",
+            "the neighbour's owner can see why with `node doctor`; if it has left for good, this warning ends after 7 \
+             days",
             "give it a token from `node admin token --role neighbour --confined`, and revoke the old one",
         ),
     };
     let state = format!("neighbour {}", view.describe());
-    let rights = format!("commands of neighbour {} can read and change all that the workers' users can", view.name);
+    let rights =
+        format!("commands of neighbour {} can read and change every file that the workers' accounts can", view.name);
     let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
     [link].into_iter().chain(view.is_unsandboxed.then(|| warning(rights, sandbox_advice)))
 }
@@ -103,8 +106,8 @@ pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
     } else if all > 0 {
         found.push(("members", ok(summary)));
     }
-    let start = "switch it on and type `node up` there; if it is gone for good, `node admin revoke NAME`";
-    let upgrade = "upgrade the older one, and type `node up` there";
+    let start = "switch the machine on and type `node up` there; if it is gone for good, run `node admin revoke NAME`";
+    let upgrade = "upgrade the machine with the older version, and type `node up` there";
     for member in &lab.members {
         // Don't warn about circle members, because some of them are always offline.
         if member.absent && member.circle.is_none() {
@@ -123,7 +126,10 @@ pub(super) fn lab(lab: &LabPresence) -> Vec<(&'static str, DoctorFinding)> {
 
 /// Reports an error with a login node's Slurm allocations.
 fn slurm(name: &str, error: &str) -> DoctorFinding {
-    problem(format!("Slurm on {name}: {error}"), "correct that, and type `node up` on the login node to end its pause")
+    problem(
+        format!("Slurm on {name}: {error}"),
+        "fix the error, and type `node up` on the login node to resume requests to Slurm",
+    )
 }
 
 /// A peer that does not vote is a concern only if it elects a leader of its own under the same group name.
@@ -135,14 +141,14 @@ pub(super) fn non_voter(NonVoter { name, address, cause, reason }: &NonVoter) ->
             "start both nodes with --host 0.0.0.0, and with the same --secret-file or, on a trusted network, --insecure",
         ),
         NonVoterCause::SeparateGroup => {
-            warning(detail, "run `node member join ADDRESS` on the master that is to give up its group")
+            warning(detail, "run `node member join ADDRESS` on the master that should leave its own group")
         }
         _ => ok(detail),
     }
 }
 
 pub(super) fn timed_out() -> DoctorFinding {
-    problem("some checks did not end in time", "allow more time with --timeout")
+    problem("some checks timed out", "allow more time with --timeout")
 }
 
 pub(super) fn remote_loopback() -> DoctorFinding {
@@ -151,7 +157,7 @@ pub(super) fn remote_loopback() -> DoctorFinding {
 
 pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
     if error.is_code(&ErrorCode::UnknownTask) {
-        warning("not checked: it runs a version without gossip", "upgrade it")
+        warning("not checked: the node's version is too old", "upgrade that node")
     } else if error.is_denied() {
         problem(error, "use --tls-ca, --tls-cert and --tls-key of the same authority here and on all nodes")
     } else if error.is_unreachable() {
@@ -162,7 +168,11 @@ pub(super) fn unanswered(error: &AskError) -> DoctorFinding {
 }
 
 pub(super) fn peer_list_failed(error: &AskError) -> DoctorFinding {
-    let solution = if error.is_denied() { "give its secret in --secret-file, or a client token" } else { "try again" };
+    let solution = if error.is_denied() {
+        "pass the node's secret with --secret-file, or use a client token"
+    } else {
+        "try again"
+    };
     problem(format!("not checked: {error}"), solution)
 }
 
@@ -173,13 +183,13 @@ pub(super) fn address(
     is_on_network: bool,
     fetch_id: impl FnOnce(&Address) -> Result<ServerId, AskError>,
 ) -> DoctorFinding {
-    let advertised = format!("others are told {}", node.address);
+    let advertised = format!("advertises {}", node.address);
     if node.address.is_wildcard() || (node.address.is_loopback() && is_on_network) {
         let solution = "set --host or --advertise to its address in the network";
         return problem(format!("{advertised}, which other machines cannot use"), solution);
     }
     match fetch_id(&node.address) {
-        Ok(id) if id == node.server_id => ok(format!("{advertised}, and it answers there")),
+        Ok(id) if id == node.server_id => ok(format!("{advertised}, which is reachable")),
         Ok(id) => problem(format!("{advertised}, but that is another node, {}", id.tag()), "correct its --advertise"),
         Err(error) => {
             problem(format!("{advertised}, but: {error}"), "correct its --advertise, or allow and forward that port")
@@ -189,11 +199,11 @@ pub(super) fn address(
 
 /// Compares a peer that is reachable from this machine with its entry in the registry of `node`.
 pub(super) fn link(entry: &NodeEntry, node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
-    let seen = format!("{} has it as {}", node.at, entry.status.as_str());
+    let seen = format!("{} lists this node as {}", node.at, entry.status.as_str());
     match (entry.server_id.as_ref().filter(|id| **id != peer.answer.server_id), entry.status) {
         (None, Status::Alive) => ok(seen),
         (None, _) => problem(
-            format!("it answers here, but {seen}: {}", entry.reason),
+            format!("reachable from here, but {seen}: {}", entry.reason),
             "allow TCP between the two machines, and give both the same --tls-ca or none",
         ),
         (Some(id), status) => (if status == Status::Alive { problem } else { warning })(
@@ -219,7 +229,7 @@ pub(super) fn udp_state(state: UdpState) -> DoctorFinding {
 /// Evaluates UDP connectivity. `largest` returns the size of the largest datagram that the node answers.
 pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize>) -> DoctorFinding {
     if node.address.socket().is_none() {
-        return warning("TCP only, because packets are not sent to host names", "give --advertise an IP address");
+        return warning("TCP only, because UDP is not used with host names", "give --advertise an IP address");
     }
     match largest() {
         Some(MAX_DATAGRAM_BYTES) => udp_state(node.udp),
@@ -228,7 +238,7 @@ pub(super) fn echoes(node: &DoctorAnswer, largest: impl FnOnce() -> Option<usize
             "raise the MTU of the network to 1450, or allow IP fragments",
         ),
         None => problem(
-            format!("no answer over UDP at {}, so gossip is slower", node.address),
+            format!("no answer over UDP at {}, so status updates between masters are slower", node.address),
             "allow and forward this port for UDP too, or start the node with --no-udp",
         ),
     }
@@ -245,28 +255,28 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> DoctorFindin
 
 /// Evaluates a node's disk. Returns `None` if it reports neither a problem nor its free space.
 pub(super) fn disk(disk: &DiskAnswer) -> Option<DoctorFinding> {
-    let free_space = "free space on the disk of its state directory; the node goes on by itself";
+    let free_space = "free space on the disk of its state directory; the node resumes automatically";
     Some(match disk.free {
         Some(free) if free < DISK_FULL_BYTES => {
             problem(format!("the disk is full: {} KiB are free", free >> 10), free_space)
         }
         _ if !disk.writes => problem(
-            "the disk refuses to write, or is very slow",
-            "see `node job ls --summary` and its log for the error, then free space or repair the disk",
+            "writes to the disk fail or are very slow",
+            "see `node job ls --summary` and the node's log for the error, then free space or repair the disk",
         ),
-        _ if disk.files_wait => problem("jobs wait, because the disk has no room for their files", free_space),
+        _ if disk.files_wait => problem("jobs are waiting, because there is no disk space for their files", free_space),
         Some(free) if free < DISK_LOW_BYTES => {
-            warning(format!("only {} MiB are free, so it takes no files of jobs", free >> 20), free_space)
+            warning(format!("only {} MiB are free, so the node does not accept job files", free >> 20), free_space)
         }
-        Some(_) => ok("it has room, and no write fails"),
+        Some(_) => ok("enough free space, and no write errors"),
         None => return None,
     })
 }
 
 /// Reports a problem if a worker of this master has a full disk.
 pub(super) fn worker_disks(disk: &DiskAnswer) -> Option<DoctorFinding> {
-    let solution = "free space on that worker, which `node why JOB` names; it goes on by itself";
-    disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
+    let solution = "free space on that worker, which `node why JOB` names; it resumes automatically";
+    disk.worker_is_full.then(|| problem("a worker is rejecting jobs, because its disk is full", solution))
 }
 
 /// Warns if results are about to expire early.
@@ -281,14 +291,14 @@ pub(super) fn retention(disk: &DiskAnswer) -> Option<DoctorFinding> {
 
 pub(super) fn lost_outputs(jobs: u64) -> DoctorFinding {
     problem(
-        format!("the outputs of {jobs} jobs are missing from its store of files"),
+        format!("the outputs of {jobs} jobs are missing from the master's file store"),
         "run them again with --update, or remove their batches, which `node batch ls` names",
     )
 }
 
 /// Warns about a worker on which jobs keep failing, using its master's description.
 pub(super) fn failing_worker(reason: String) -> DoctorFinding {
-    warning(reason, "correct that machine or the jobs; `node member resume NAME` then tries the worker again at once")
+    warning(reason, "fix that machine or the jobs; `node member resume NAME` then tries the worker again at once")
 }
 
 /// Returns a finding for each credential that needs renewal or, if there are none, for the next one to expire. `now` is
@@ -325,7 +335,7 @@ pub(super) fn secrets(node: &NodeProbe, peer: &NodeProbe) -> DoctorFinding {
     if ours.first() == theirs.first() && ours.len() == theirs.len() && ours.iter().all(|it| theirs.contains(it)) {
         own_secrets(theirs)
     } else if accepts(ours, theirs) && accepts(theirs, ours) {
-        warning(both, "finish this step of the rotation on all nodes before you begin the next")
+        warning(both, "finish this step of the secret rotation on all nodes before you begin the next")
     } else {
         problem(both, "start all masters with a copy of the same --secret-file")
     }
@@ -383,11 +393,11 @@ mod tests {
     #[test]
     fn jobs_waiting_for_disk_space_are_a_problem_on_a_master_and_on_a_worker() {
         let low = DiskAnswer { free: Some(100 << 20), ..HEALTHY_DISK };
-        assert_eq!(disk(&low).unwrap().detail, "only 100 MiB are free, so it takes no files of jobs");
+        assert_eq!(disk(&low).unwrap().detail, "only 100 MiB are free, so the node does not accept job files");
         for answer in [low, HEALTHY_DISK] {
             assert!(worker_disks(&answer).is_none());
             let waiting = disk(&DiskAnswer { files_wait: true, ..answer }).unwrap();
-            assert!(waiting.level == FindingLevel::Problem && waiting.detail.starts_with("jobs wait"));
+            assert!(waiting.level == FindingLevel::Problem && waiting.detail.starts_with("jobs are waiting"));
         }
         let worker = worker_disks(&DiskAnswer { worker_is_full: true, ..HEALTHY_DISK }).unwrap();
         assert!(worker.level == FindingLevel::Problem && worker.solution.unwrap().contains("node why JOB"));

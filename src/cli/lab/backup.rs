@@ -137,16 +137,16 @@ pub(crate) fn restore(
     home.save(&machine)?;
     drop(lock);
     if !is_new {
-        return Ok(format!("The lab keeps its present members and options. `{PROGRAM} up` starts it."));
+        return Ok(format!("The lab keeps its current members and options. `{PROGRAM} up` starts it."));
     }
     let report = up::up(&UpArgs::default()).map_err(|error| {
-        format!("the lab is restored, but is not up: {error}. Correct that, and type `{PROGRAM} up`")
+        format!("the lab was restored, but failed to start: {error}. Fix the error, and type `{PROGRAM} up`")
     })?;
     let known = profile.masters.get(&profile.id()).map(|addresses| addresses.join(", ")).unwrap_or_default();
     Ok(format!(
-        "{report}\n\nMembers return by themselves if this machine has one of the former addresses: {known}.\n\
-         Otherwise, type this on each of them: {PROGRAM} up --master {}\n\
-         Whoever was revoked after the backup must be revoked again. `{PROGRAM} member ls` shows who is absent.",
+        "{report}\n\nMembers reconnect automatically if this machine has one of the former addresses: \
+         {known}.\nOtherwise, type this on each of them: {PROGRAM} up --master {}\nWhoever was revoked after the \
+         backup must be revoked again. `{PROGRAM} member ls` shows who is absent.",
         machine.addresses()[0]
     ))
 }

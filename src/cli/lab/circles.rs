@@ -22,7 +22,10 @@ pub(super) fn warn_of_unknown(home: &LabHome, trusted: &[String]) -> LabResult<(
     let known = circles::overview(home)?;
     for name in trusted.iter().flat_map(|names| names.split(',')) {
         if known.iter().all(|circle| circle.name != name.trim_start_matches('@')) {
-            eprintln!("warning: --trust-circle {name}: this lab is in no such circle; `invite --list` names them");
+            eprintln!(
+                "warning: --trust-circle {name}: this lab is in no such circle; `{PROGRAM} invite --list` lists its \
+                 circles"
+            );
         }
     }
     Ok(())
@@ -34,11 +37,11 @@ pub(super) fn join_message(circle: &CircleView) -> String {
     let program = ProgramName::invocation();
     let sandbox_note = match super::health::sandbox() {
         SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => {
-            "Their commands run here only confined.".to_owned()
+            "Their commands run here only in a sandbox.".to_owned()
         }
         SandboxSupport::Broken(_) => "Their commands do not run here, because the sandbox does not work.".to_owned(),
         SandboxSupport::Unsupported(_) => {
-            format!("This system cannot confine their commands, so they need --lend-unconfined --trust-circle {name}.")
+            format!("This system cannot sandbox their commands, so they need --lend-unconfined --trust-circle {name}.")
         }
     };
     format!(
@@ -117,7 +120,7 @@ pub(super) fn revoke(home: &LabHome, name: &str) -> LabResult<CircleRevocation> 
                 Some(member) => member.name.clone(),
                 None => format!("@{}", circle.name),
             });
-            Err(usage(format!("{name} has several meanings; expected {}", Vec::from_iter(names).join(" or "))))?
+            Err(usage(format!("{name} is ambiguous; expected {}", Vec::from_iter(names).join(" or "))))?
         }
     };
     Ok(CircleRevocation::Done(report))
@@ -130,7 +133,7 @@ fn leave(home: &LabHome, circle: &CircleView) -> LabResult<String> {
     issued.invitations.values_mut().filter(|entry| entry.is_for(circle)).for_each(|entry| entry.uses = 0);
     home.save(&issued)?;
     Ok(match circle.is_founder {
-        true => format!("ended the circle {} for all its members", circle.name),
+        true => format!("dissolved the circle {} for all its members", circle.name),
         false => format!("left the circle {}", circle.name),
     })
 }
@@ -145,7 +148,7 @@ fn remove(home: &LabHome, circle: &CircleView, member: &MemberView) -> LabResult
     for entry in issued.invitations.values().filter(|entry| entry.is_for(circle) && entry.check(now()).is_ok()) {
         let program = ProgramName::invocation();
         report += &format!(
-            "\nAny other lab can still use an open invitation; `{program} admin revoke {}` ends it",
+            "\nAny other lab can still use an open invitation; `{program} admin revoke {}` cancels it",
             entry.name
         );
     }
@@ -175,14 +178,16 @@ pub(super) fn findings(circle: &CircleView) -> Vec<DoctorFinding> {
                 "circle {}: these pairs have no reachable port, and cannot lend to each other: {pairs}",
                 circle.name
             ),
-            "one of each pair opens its port, or forwards one and types `node up --advertise HOST:PORT`",
+            "in one lab of each pair, open the master's port, or forward a port and run `node up --advertise \
+             HOST:PORT`",
         ));
     }
     if let Some(names) = abbreviated_list(with_state(PairState::Unreached).map(|member| member.name.clone()).collect())
     {
         found.push(warning(
             format!("circle {}: this lab has not reached {names} yet", circle.name),
-            "they are probably off; if not, one of each pair needs a reachable port. `node invite --list` names all",
+            "these labs are probably offline; if not, one lab of each pair needs a reachable port. `node invite \
+             --list` lists them",
         ));
     }
     if circle.founder_unreachable {
@@ -205,7 +210,7 @@ pub(crate) fn connections(neighbours: &[NeighbourView]) -> Vec<DoctorFinding> {
         let (connected, others): (Vec<_>, Vec<_>) = members.partition(|view| view.is_connected);
         let mut detail = format!("circle {circle}: connected neighbours: {}", connected.len());
         if let Some(names) = abbreviated_list(others.iter().map(|view| view.name.clone()).collect()) {
-            detail += &format!("; off or out of reach: {names}");
+            detail += &format!("; offline or unreachable: {names}");
         }
         if connected.is_empty() {
             warning(detail, "check the network; `node why NAME` has the reason")

@@ -24,8 +24,8 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     }
     if !machine.program.exists() {
         let detail =
-            format!("the program {} is gone, so this machine stays down after a reboot", machine.program.display());
-        found.push(problem(detail, "type `node up` with a program that stays installed; running jobs go on"));
+            format!("the program {} is gone, so mutirao will not start after a reboot", machine.program.display());
+        found.push(problem(detail, "type `node up` from a permanent installation; running jobs continue"));
     }
     for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
         if *node == MemberRole::Worker && matches!(lifetime::report(&home), Ok(Some(_))) {
@@ -43,13 +43,13 @@ pub(crate) fn findings() -> Vec<DoctorFinding> {
     found.extend(overview(&home).unwrap_or_default().iter().flat_map(super::circles::findings));
     for (name, why) in former_circles(&home).unwrap_or_default() {
         found.push(ok(format!(
-            "circle {name}: {why}, so its members are no longer neighbours; a new invitation undoes that"
+            "circle {name}: {why}, so its members are no longer neighbours; rejoining needs a new invitation"
         )));
     }
     let relayed = slurm::relay::addresses(&home).join(", ");
     if !relayed.is_empty() {
         found.push(ok(format!(
-            "other nodes of the cluster cannot reach the lab, so this one relays for them at {relayed}"
+            "compute nodes cannot reach the lab directly, so this login node relays for them at {relayed}"
         )));
     }
     found

@@ -181,7 +181,7 @@ pub(crate) fn is_known_name(name: &str) -> bool {
 /// accepted.
 fn request_leave(profile: &mut MemberProfile, id: &str, request: &RequestArgs) -> LabResult<()> {
     profile.request(Some(id), &AdmissionRequest::default())?;
-    let address = profile.routes.get(id).ok_or("it cannot be reached")?.parse()?;
+    let address = profile.routes.get(id).ok_or("that master cannot be reached")?.parse()?;
     let mut connection = credentials::connection(&address, request.to.timeout.0);
     question::<MembersDone>(&mut connection, Body::Members(Box::new(MembersAction::Leave)), CONSENSUS_TIMEOUT)?;
     Ok(())
@@ -222,8 +222,8 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Lab
     let has_new_secret = renewal::revoke(&home, name, &ended)?;
     if has_new_secret {
         report += &format!(
-            ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `{PROGRAM} admin \
-                   token` must be made again"
+            ". That machine had the secret, so the lab switches to a new one within a minute. Tokens from `{PROGRAM} \
+             admin token` must be created again"
         );
     }
     let mut output = request.style().text_or_json(report, &json!({"REVOKED": name}));

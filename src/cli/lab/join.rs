@@ -190,7 +190,7 @@ pub(super) fn move_aside(home: &LabHome) -> LabResult<String> {
             fs::rename(entry.path(), aside.0.join(entry.file_name()))?;
         }
     }
-    Ok(format!("What this machine had before is now in {}.\n", aside.0.display()))
+    Ok(format!("This machine's previous data was moved to {}.\n", aside.0.display()))
 }
 
 fn join_as_neighbour(
@@ -201,7 +201,7 @@ fn join_as_neighbour(
 ) -> LabResult<String> {
     if own.fingerprint == invitation.fingerprint {
         Err(format!(
-            "this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
+            "this invitation is for another lab, but this machine belongs to the lab that created it. It was not \
              used. To become a neighbour instead, type `{PROGRAM} down --leave` and join again"
         ))?;
     }
@@ -233,16 +233,16 @@ fn join_as_neighbour(
     let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
     let name = known.unwrap_or_else(|| roster.unused_name(&answer.lab));
     let sandbox_note = match sandbox() {
-        SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => "Its commands run here only confined.",
+        SandboxSupport::Complete | SandboxSupport::WithoutNamespaces(_) => "Its commands run here only in a sandbox.",
         SandboxSupport::Broken(_) => "Its commands do not run here, because the sandbox does not work.",
         SandboxSupport::Unsupported(_) => {
-            "Its commands run here only with --lend-unconfined, because this system cannot confine them."
+            "Its commands run here only with --lend-unconfined, because this system cannot sandbox them."
         }
     };
     let program = ProgramName::invocation();
     let message = format!(
-        "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
-         {sandbox_note} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
+        "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n{sandbox_note} `{program} \
+         loan pause` frees this machine, and `{program} admin revoke {name}` removes the neighbour.\n",
         answer.name
     );
     roster.inviters.insert(

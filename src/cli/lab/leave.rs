@@ -35,7 +35,7 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
     let role = change.machine.role;
     if !change.machine.exists() {
         super::login_node::reject_if_on_other_node(home, "down --leave")?;
-        return Ok("this machine is in no lab".to_owned());
+        return Ok("this machine is not in a lab".to_owned());
     }
     // A clone must not end the membership of its original.
     let is_member = role != MemberRole::Master || clones::original_master(home)?.is_none();
@@ -52,10 +52,14 @@ pub(crate) fn run(args: &LeaveArgs) -> LabResult<String> {
     let program = ProgramName::invocation();
     if role != MemberRole::Master && clones::may_be_shared(home) {
         eprintln!(
-            "note: {name} stays a member, because this may be a clone; if not, type `{program} admin revoke {name}` on a master"
+            "note: {name} stays a member, because this machine may be a clone of it; if not, type `{program} admin \
+             revoke {name}` on a master"
         );
     } else if is_member && let Err(error) = renewal::leave(home, role) {
-        eprintln!("warning: the lab does not know it yet ({error}); type `{program} admin revoke {name}` on a master");
+        eprintln!(
+            "warning: could not tell the lab that this machine left ({error}); type `{program} admin revoke {name}` \
+             on a master"
+        );
     }
     // Remove the seed too, or an invitation with remaining uses would produce the key that was just revoked.
     ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
@@ -80,7 +84,7 @@ fn retire_master(home: &LabHome, machine: &MachineConfig, force: bool) -> LabRes
     }
     if !home.is_running("master") {
         if !is_last {
-            Err(format!("the other masters count on this one for their majority; type `{PROGRAM} up` first"))?;
+            Err(format!("the other masters need this one for their majority; type `{PROGRAM} up` first"))?;
         }
         return Ok(());
     }

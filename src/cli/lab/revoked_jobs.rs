@@ -16,14 +16,14 @@ pub(super) fn cancel_or_keep(name: &str, keeps_jobs: bool, to: &ToArgs, mut outp
     let Gathered { found, unreachable } =
         listed.unwrap_or_else(|error| Gathered { found: Vec::new(), unreachable: vec![error] });
     for error in unreachable {
-        output.err += &format!("warning: jobs of {name} may go on, so repeat this command later: {error}\n");
+        output.err += &format!("warning: jobs of {name} may keep running, so repeat this command later: {error}\n");
     }
     let open = ids(found.into_iter().filter(|(_, job)| !job.view.status.is_ended()));
     if open.is_empty() {
         return output;
     }
     let (outcome, BulkChange { count, errors }) = if keeps_jobs {
-        ("go on", BulkChange { count: open.len() as u64, errors: Vec::new() })
+        ("keep running", BulkChange { count: open.len() as u64, errors: Vec::new() })
     } else {
         ("are cancelled", change_many(to, open, Body::Cancel))
     };

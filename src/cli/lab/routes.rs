@@ -15,7 +15,7 @@ pub(super) fn learn(home: &LabHome, machine: &MachineConfig, typed: &[AddressLis
     for address in typed.iter().flat_map(|named| &named.0) {
         if !machine.exists() {
             Err(usage(format!(
-                "--master: this machine is in no lab; `{PROGRAM} invite` on the master prints the line to join it"
+                "--master: this machine is not in a lab; `{PROGRAM} invite` on the master prints the join command"
             )))?;
         }
         let roster = home.load::<LabRoster>()?.without_circles();

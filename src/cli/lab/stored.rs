@@ -57,7 +57,10 @@ fn load_from_other_host(own: &LabHome) -> LabResult<()> {
         Vec::from_iter(own.other_host_dirs().into_iter().filter_map(read).filter(|(machine, ..)| machine.is_up));
     if others.iter().any(|(_, lab, _)| *lab != others[0].1) {
         let hosts = Vec::from_iter(others.iter().filter_map(|(.., home)| home.host())).join(", ");
-        Err(format!("the machines {hosts} share this home directory but not one lab; join one as a client"))?;
+        Err(format!(
+            "the machines {hosts} share this home directory but belong to different labs; join one of the labs as a \
+             client"
+        ))?;
     }
     let best = others.into_iter().max_by_key(|(machine, _, home)| (machine.role, home.0.clone()));
     let Some((machine, _, home)) = best else { return Ok(()) };

@@ -96,8 +96,8 @@ pub(crate) fn up(args: &UpArgs) -> LabResult<String> {
             Err(format!("{error}. After `{PROGRAM} down --leave`, this machine can start a lab of its own"))?;
         }
         eprintln!(
-            "warning: no other machine of the lab answers: {error}. `{PROGRAM} up --master HOST:PORT` takes a new \
-             address"
+            "warning: no other machine of the lab answers: {error}. If the master's address changed, run `{PROGRAM} \
+             up --master HOST:PORT`"
         );
     }
     change.commit(args, "")
@@ -146,7 +146,9 @@ impl MachineChange {
         {
             let [from, to] =
                 [&*before, &*machine].map(|it| it.data_dir(home, MemberRole::Master).display().to_string());
-            Err(usage(format!("--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that to {to}")))?;
+            Err(usage(format!(
+                "--data-dir: the jobs are in {from}; after `{PROGRAM} down`, move that directory to {to}"
+            )))?;
         }
         let keeps_port = before.role == MemberRole::Master && before.bind().port() == machine.bind().port();
         if machine.role == MemberRole::Master
@@ -200,7 +202,9 @@ impl MachineChange {
             && let Ok(Some(jobs)) =
                 waiting::running_jobs(&self.home, &self.before.local_address().to_string(), &|id| id != own)
         {
-            Err(usage(format!("a new --host or --port would cut off {jobs}; wait until nothing runs, or add --now")))?;
+            Err(usage(format!(
+                "a new --host or --port would interrupt {jobs}; wait until nothing runs, or add --now"
+            )))?;
         }
         Ok(())
     }
@@ -283,7 +287,8 @@ impl MachineChange {
                 Err(error) if matches!(error.downcast_ref(), Some(NotReady::Failed(_))) => {
                     let log = fs::read(home.path("log"))?;
                     let log = String::from_utf8_lossy(log.get(logged..).unwrap_or(&log));
-                    let cause = log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it has crashed");
+                    let cause =
+                        log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("the process crashed");
                     let state = self.roll_back()?;
                     Err(format!("{error}: {cause}. {state}; see {}", home.path("log").display()))?;
                 }
@@ -296,7 +301,8 @@ impl MachineChange {
             && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
         {
             eprintln!(
-                "note: the terms of lending do not limit the jobs of its own master; with --desktop, they cover everybody's but yours"
+                "note: --lend-hours and --lend-when do not limit this lab's own jobs; add --desktop to apply them to \
+                 everybody's jobs but yours"
             );
         }
         if before.exists() && before.role == MemberRole::Master && before.bind().port() != machine.bind().port() {
@@ -331,7 +337,8 @@ impl MachineChange {
         let differing = variables::differing(machine).join(", ");
         if !differing.is_empty() {
             eprintln!(
-                "note: jobs keep their variables, although this terminal has another {differing}; --env NAME takes its value"
+                "note: this terminal has a different {differing}, but jobs keep the saved values; --env NAME updates \
+                 one"
             );
         }
         let program = ProgramName::invocation();
@@ -353,10 +360,10 @@ impl MachineChange {
         text.extend(Some(given.collect::<String>()).filter(|it| !it.is_empty()).map(|it| format!("options   {it}\n")));
         let names = Vec::from_iter(machine.environment.keys().cloned()).join(" ");
         if inherits_variables {
-            text += "variables  jobs get all of this terminal\n";
+            text += "variables  jobs get all of this terminal's variables\n";
         } else if !machine.only_stored_variables {
             text += &format!("variables  jobs get {names}; --env NAME adds one\n");
-            text += "           without systemd, also this terminal's others until a reboot; --unset env ends that\n";
+            text += "           without systemd, also this terminal's other variables, until a reboot or --unset env\n";
         } else {
             text += &format!("variables  jobs get only {names}; --env NAME adds one\n");
         }
@@ -374,11 +381,11 @@ impl MachineChange {
             _ if in_allocations.is_some() => text += "guests     each allocation tests its sandbox when it starts\n",
             sandbox @ SandboxSupport::WithoutNamespaces(_) => {
                 eprintln!("note: {sandbox}. To change that, {NAMESPACES_HINT}");
-                text += "guests     this machine can run neighbours' commands confined, without namespaces\n";
+                text += "guests     this machine can run neighbours' commands in a sandbox, without namespaces\n";
             }
             sandbox => text += &format!("guests     {sandbox}\n"),
         }
-        text += &format!("dashboard  https://{master}/ (the browser will not know the lab's certificate)\n");
+        text += &format!("dashboard  https://{master}/ (the browser will warn about the lab's certificate)\n");
         text += &format!("password   cat {}\n", word("client.token"));
         text += &format!("log        {}\n", word("log"));
         text += &format!("try        {program} each 'echo hello {{}}' ::: 1 2 3\n");
@@ -411,7 +418,7 @@ pub(crate) fn down() -> LabResult<String> {
         if let Some(hint) = renamed_host_hint(&home, "down") {
             return Ok(format!("nothing was stopped: {hint}"));
         }
-        return Ok(format!("nothing is running that `{PROGRAM} up` or `{PROGRAM} join` has started"));
+        return Ok(format!("nothing is running that was started by `{PROGRAM} up` or `{PROGRAM} join`"));
     }
     let change = MachineChange::begin()?;
     thread::spawn(|| {

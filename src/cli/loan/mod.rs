@@ -102,7 +102,7 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
     let account = |connection: &mut Connection| match totals::fetch_all(connection)? {
         Some((lines, account)) => Ok((lines, totals::listing(account))),
         None => {
-            let why = "it keeps no account of favours, because it runs an older version; upgrade it";
+            let why = "this master does not record lending totals, because it runs an older version; upgrade it";
             Err(AskError::Refused(connection.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
         }
     };
@@ -231,7 +231,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
                 continue;
             }
             (StreamEvent::Lost(error), LoanOutputFormat::Json) => {
-                eprintln!("{}; tries again", one_line(&error.to_string()));
+                eprintln!("{}; retrying", one_line(&error.to_string()));
                 continue;
             }
             (StreamEvent::Connected, LoanOutputFormat::Text) => match fetch_counts(node) {
@@ -239,7 +239,7 @@ fn follow(format: LoanOutputFormat, master: &MasterAnswer<()>, node: &mut Connec
                 None => format!("{} following {address}", clock()),
             },
             (StreamEvent::Lost(error), LoanOutputFormat::Text) => {
-                format!("{} {}; tries again", clock(), one_line(&error.to_string()))
+                format!("{} {}; retrying", clock(), one_line(&error.to_string()))
             }
         };
         let line = match format {

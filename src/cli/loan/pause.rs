@@ -42,7 +42,7 @@ fn parse_end(text: &str) -> Result<Timestamp, String> {
     let end = i64::try_from(wall_clock().saturating_add(time).as_secs().saturating_add(1)).ok();
     Ok(end
         .and_then(|end| Timestamp::from_second(end).ok())
-        .ok_or("too long; leave it out for a pause without an end")?)
+        .ok_or("too long; omit the duration to pause indefinitely")?)
 }
 
 /// Pauses lending, and waits for guest jobs to stop. The exit code is 1 if a worker does not confirm.
@@ -96,22 +96,28 @@ fn report(answers: &[PauseAck], silent: &[(u32, bool)], pause: Option<&String>) 
     let line = |PauseAck { name, has_guests, not_lent, is_desktop, .. }: &PauseAck| match (not_lent, pause) {
         (None, _) => format!("{name} may be lent again"),
         (Some(why), None) => format!("{name} is still not lent: {why}"),
-        (Some(_), Some(_)) if *has_guests => format!("{name} takes no new guests, but some are still stopping"),
-        (Some(_), Some(_)) if *is_desktop => format!("{name} is free of other people's jobs; its owner's go on"),
-        (Some(_), Some(_)) => format!("{name} is free of guests; the jobs of its own master go on"),
+        (Some(_), Some(_)) if *has_guests => format!("{name} accepts no new guest jobs, but some are still stopping"),
+        (Some(_), Some(_)) if *is_desktop => {
+            format!("{name} is free of other people's jobs; its owner's jobs continue")
+        }
+        (Some(_), Some(_)) => format!("{name} is free of guests; its own master's jobs continue"),
     };
     let mut lines: Vec<String> = answers.iter().map(|answer| one_line(&line(answer))).collect();
     if answers.is_empty() {
-        lines.push("no worker of this user has answered on this machine".to_owned());
+        lines.push("none of your workers on this machine responded".to_owned());
     }
-    lines.push(pause.map_or("the pause is over".to_owned(), |why| format!("{why}, also for workers that start later")));
+    lines.push(
+        pause.map_or("lending is no longer paused".to_owned(), |why| {
+            format!("{why}, also for workers that start later")
+        }),
+    );
     let how = match Path::new("/var/lib/mutirao-worker").exists() {
         true => "; for the service, put `sudo -u mutirao-worker env HOME=/var/lib/mutirao-worker/home` before it",
         false => "",
     };
     let note = |(process, is_own): &(u32, bool)| match is_own {
         true => format!(
-            "error: the worker with process id {process} has not answered; it hangs, or runs an earlier release\n"
+            "error: the worker with process id {process} did not respond; it is stuck, or runs an earlier release\n"
         ),
         false => format!(
             "note: nothing has changed for the worker with process id {process}, which has another user or home; repeat \

@@ -132,7 +132,7 @@ fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<S
     let lease = lease.ok_or_else(|| ResetError::Unknown(name.to_owned()))?;
     let shown = printable(name);
     if lease.tick <= unix {
-        return Ok(format!("nothing to reset: no run of `{shown}` is claimed in the future"));
+        return Ok(format!("nothing to reset: no run of `{shown}` is recorded with a future time"));
     }
     let mut send = |action| {
         let request = LeaseRequest { name: name.to_owned(), action };
@@ -158,7 +158,7 @@ fn reset(connection: &mut dyn RequestChannel, name: &str, unix: u64) -> Result<S
         Err(error) => Err(error.into()),
         Ok(_) => {
             let ahead = DurationArg(Duration::from_secs(lease.tick - unix));
-            Ok(format!("reset `{shown}`: dropped a run that was claimed {ahead} in the future; the schedule resumes"))
+            Ok(format!("reset `{shown}`: dropped a run that was dated {ahead} in the future; the schedule resumes"))
         }
     }
 }

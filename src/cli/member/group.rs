@@ -177,7 +177,7 @@ pub(crate) fn leader_line(answer: &ElectAnswer) -> String {
     let spare = answer.spare;
     match &answer.leader {
         Some(leader) => format!("group `{name}` {id}: {} leads at term {term}, {spare} spare", one_line(&leader.name)),
-        None => format!("group `{name}` {id}: nobody leads at term {term}"),
+        None => format!("group `{name}` {id}: no leader at term {term}"),
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
         let young = ElectAnswer { spare: 0, ..answer(Some(1), &[Status::Alive]) };
         assert!(listing(&young, PLAIN).contains("0 spare\nno failover yet: m9 cannot vote yet\n"));
         let text = listing(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), PLAIN);
-        assert!(text.contains("nobody leads at term 3\n2 of 3 voters are missing\n"), "{text}");
+        assert!(text.contains("no leader at term 3\n2 of 3 voters are missing\n"), "{text}");
     }
 
     #[test]

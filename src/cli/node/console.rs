@@ -295,7 +295,7 @@ impl Watcher for Console {
             && before != self.no_borrow_reason
             && !self.formatter.as_ref().is_some_and(|(story, _)| story.has_reported_refusal())
         {
-            log::info!("jobs wait, and nothing is borrowed: {why}");
+            log::info!("jobs are waiting, but nothing is borrowed: {why}");
         }
     }
 

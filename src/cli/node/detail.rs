@@ -51,7 +51,7 @@ pub(crate) fn reasons(view: &ConsoleView, own: &str, width: u16) -> Vec<String> 
             _ => vec![text],
         };
         lines.extend(
-            missing_options(view, entry, own).map(|options| format!("  if it runs, restart it with {options}")),
+            missing_options(view, entry, own).map(|options| format!("  if it is running, restart it with {options}")),
         );
         lines
     };
@@ -79,12 +79,15 @@ pub(crate) fn legend(view: &ConsoleView, shown: &[String]) -> Vec<String> {
     let threshold = view.load.cpu_threshold.get() / 10;
     let result = if view.farm.is_some() { ", so clients may be sent to a peer" } else { "" };
     let words = [
-        ("  SATURATED", format!("SATURATED: pending has passed the capacity; that ends below {}", view.load.release)),
-        ("  HOT", format!("HOT: the CPU has passed {threshold} %{result}")),
+        (
+            "  SATURATED",
+            format!("SATURATED: more jobs are pending than --capacity; clears below {}", view.load.release),
+        ),
+        ("  HOT", format!("HOT: CPU load is above {threshold} %{result}")),
         ("  SCORE", "SCORE: from CPU and round trip (RTT); the lowest gets redirected clients".to_owned()),
         ("  LEARNT", "LEARNT: whether a peer was named with --peer, or found by its heartbeat".to_owned()),
         ("no majority", "no majority: elections, locks and settings wait for more than half of the voters".to_owned()),
-        (" leads", "leads: it is the master that the others have elected for locks and settings".to_owned()),
+        (" leads", "leads: this master was elected to manage locks and settings".to_owned()),
     ];
     let is_shown = |word: &str| shown.iter().any(|line| line.contains(word));
     words.into_iter().filter(|(word, _)| is_shown(word)).map(|(_, meaning)| meaning).collect()

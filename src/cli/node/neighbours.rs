@@ -54,7 +54,8 @@ pub(super) fn read(
         }
         if peers.iter().any(|peer| peer.address == address) {
             return Err(invalid(
-                "it is also a peer, which belongs to this cluster; expected only one of the two".to_owned(),
+                "this address is also a peer; use either --peer (same cluster) or --neighbour (another cluster)"
+                    .to_owned(),
             ));
         }
         let parts = NeighbourSpec::parse(rest).map_err(invalid)?;
@@ -124,7 +125,7 @@ impl NeighbourSpec {
     }
 
     fn certificates(&self, own: Option<&Certificates>) -> Result<Option<Certificates>, OptionError> {
-        check(self.cert.is_some() == self.key.is_some(), || "cert= and key= belong together; expected both".into())?;
+        check(self.cert.is_some() == self.key.is_some(), || "cert= and key= must be used together".into())?;
         let identity = self.cert.clone().zip(self.key.clone());
         let Some(authority) = self.ca.clone().filter(|path| path != Path::new("none")) else {
             check(identity.is_none(), || "cert= needs ca=FILE, to check the certificate of the neighbour".into())?;
@@ -191,7 +192,7 @@ mod tests {
             ("a:1,token-file=DIR/good,slots=1,slots=2", "twice"),
             ("a:1,token-file=DIR/good,method=a.b.c", "pattern"),
             ("a:1,token-file=DIR/good,ca=DIR/good", "a:1: ca="),
-            ("a:1,token-file=DIR/good,cert=c", "belong together"),
+            ("a:1,token-file=DIR/good,cert=c", "used together"),
             ("a:1,token-file=DIR/good,cert=c,key=k", "needs ca="),
             ("a:1,token-file=DIR/good a:1,token-file=DIR/good", "twice"),
             ("peer:1,token-file=DIR/good", "also a peer"),

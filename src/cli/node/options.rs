@@ -108,7 +108,11 @@ impl NodeOptions {
         })?;
         let forget = args.forget.map_or(Duration::from_secs(600).max(timeout * 2), |duration| duration.0);
         check(forget > timeout, || {
-            format!("--forget {} is not above --timeout {}; expected more", DurationArg(forget), DurationArg(timeout))
+            format!(
+                "--forget {} is not above --timeout {}; expected a longer time",
+                DurationArg(forget),
+                DurationArg(timeout)
+            )
         })?;
 
         let election = args.election.map_or(AgreementConfig::default().election, |duration| duration.0);

@@ -148,7 +148,7 @@ fn run_node(mut options: NodeOptions) -> Result<Stop, NodeRunError> {
     if let Some((home, exit_reason)) = home.as_ref().zip(exit_reason.clone())
         && let Err(error) = lifetime::record_end(home, exit_reason)
     {
-        log::warn!("lab: cannot note that this worker has ended: {error}");
+        log::warn!("lab: cannot record that this worker exited: {error}");
     }
     // Write pending log lines before the final error.
     console.finish();
@@ -193,7 +193,8 @@ fn open_state(
             }
             Some(certificates) if !certificates.has_authority() => {
                 log::warn!(
-                    "without --tls-ca, {address} also serves unencrypted callers, and calls other nodes without TLS"
+                    "without --tls-ca, {address} also accepts unencrypted connections, and connects to other nodes \
+                     without TLS"
                 )
             }
             Some(_) => {}
@@ -248,7 +249,7 @@ fn warn_of_unused(dir: &StateDir) {
     let what = match dir.age() {
         Some(_) => "there is other, unused state for the same port or name",
         None => {
-            "nothing is stored for this port yet, so this node starts with empty state; there is state of other ports"
+            "nothing is stored for this port yet, so this node starts with empty state; found state for other ports"
         }
     };
     let more = if others.len() > 1 { format!(" and {} more", others.len() - 1) } else { String::new() };

@@ -198,7 +198,7 @@ impl SharedArgs {
     pub(crate) fn redis(&self) -> Result<Option<Redis>, OptionError> {
         let file = self.redis_password_file.as_deref();
         check(self.redis_cert.is_some() == self.redis_key.is_some(), || {
-            "--redis-cert and --redis-key need each other".to_owned()
+            "--redis-cert and --redis-key must be used together".to_owned()
         })?;
         let identity = self.redis_cert.as_deref().zip(self.redis_key.as_deref());
         let has_certificates = self.redis_ca.is_some() || identity.is_some();

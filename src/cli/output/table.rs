@@ -241,7 +241,7 @@ fn header(view: &ConsoleView, address: &str) -> String {
         (Some(lost), TableDetail::Fixed) => format!("{role}; {lost}"),
         (Some(lost), _) => lost,
         (None, TableDetail::Heartbeats | TableDetail::Work) if group.role == GroupRole::Candidate => {
-            format!("no leader: asks for votes at term {}", group.term)
+            format!("no leader: election at term {}", group.term)
         }
         (None, _) => role,
     };
@@ -601,7 +601,7 @@ mod tests {
         assert!(lines.iter().any(|line| line.starts_with("no majority: ")), "{lines:#?}");
         assert!(live(&view, "x", VIEWPORT)[0].ends_with("stands at term 5; no majority without beta"));
         view.condition.on_event(&event(EventKind::QuorumBack, ""));
-        assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: asks for votes at term 5");
+        assert_eq!(adapted(view)[0], "alpha ab12cd34 h:1 no leader: election at term 5");
     }
 
     #[test]

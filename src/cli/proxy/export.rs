@@ -69,7 +69,7 @@ fn parse_service(text: &str) -> Result<ServiceName, &'static str> {
 
 pub(crate) fn run(args: &ExportArgs) -> u8 {
     if args.interval.0.is_zero() {
-        return exit::error(exit::USAGE, "--interval is 0; expected more");
+        return exit::error(exit::USAGE, "--interval is 0; expected a time above 0");
     }
     let mut export = Exporter { args, instances: Vec::new(), sockets: SortedMap::new() };
     let outcome = match &args.output {
@@ -175,7 +175,7 @@ fn reload(command: &str) -> io::Result<()> {
         }
     }
     child.kill().and_then(|()| child.wait())?;
-    Err(io::Error::other(format!("it did not end within {} s", RELOAD_TIMEOUT.as_secs())))
+    Err(io::Error::other(format!("timed out after {} s", RELOAD_TIMEOUT.as_secs())))
 }
 
 fn section(program: ExportFormat, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {

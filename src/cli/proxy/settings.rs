@@ -166,7 +166,7 @@ impl RouteArgs {
 
     fn resolve(self, options: &RouteArgs, key: CookieKeyFn<'_>) -> Result<RouteConfig, String> {
         if !self.has_backends() {
-            return Err("it has neither backends nor a service".to_owned());
+            return Err("the route has neither backends nor a service".to_owned());
         }
         let host = self.host.trim_end_matches('.').to_ascii_lowercase();
         let path = self.path.trim_end_matches('/');

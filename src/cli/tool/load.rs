@@ -112,7 +112,7 @@ fn plan(args: &LoadArgs) -> Result<LoadTestPlan, String> {
     url.origin.tls |= !url.origin.http && args.tls_ca.is_some();
     let needs_http = args.method.is_some() || args.body.is_some() || !args.header.is_empty();
     check(url.origin.http || !needs_http, "--method, --header and --body need a URL such as http://HOST:PORT/")?;
-    check(!url.origin.http || args.send.is_none(), "--send is for lines; with a URL, use --body")?;
+    check(!url.origin.http || args.send.is_none(), "--send needs a HOST:PORT target; with a URL, use --body")?;
     check(args.send.as_deref().is_none_or(is_line), "--send: expected one line")?;
     let method = args.method.as_deref().unwrap_or(if args.body.is_some() { "POST" } else { "GET" }).to_uppercase();
     check(is_name(&method), "--method: expected a word such as POST")?;
@@ -180,7 +180,7 @@ fn show(report: &LoadTestReport) -> String {
         (report.generator_limited, "\nThe load generator was the bottleneck, so the server may be faster than this."),
         (
             report.connections_limited,
-            "\nAll connections were busy: the server is saturated, or there are too few of them.",
+            "\nAll connections were busy: the server is overloaded, or more connections are needed.",
         ),
     ];
     out.extend(notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)));
@@ -195,7 +195,8 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
     let [before, after] = [before, after].map(|file| {
         let report =
             read(file).and_then(|text| serde_json::from_str::<LoadTestReport>(&text).map_err(|it| it.to_string()));
-        report.map_err(|error| format!("{}: {error}; expected a report from `load --json`", file.display()))
+        report
+            .map_err(|error| format!("{}: {error}; expected a report from `mutirao tool load --json`", file.display()))
     });
     let before = before?;
     let after = after?;

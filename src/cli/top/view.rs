@@ -209,7 +209,7 @@ impl TopView {
             return [format!("{address}  waiting for its first answer"), String::new()];
         }
         if self.source.lost {
-            let why = self.failure.as_deref().unwrap_or("it does not answer");
+            let why = self.failure.as_deref().unwrap_or("the node does not answer");
             let is_other = |(key, it): &(&String, &MasterOverview)| **key != state.viewer && it.native && it.is_alive();
             let other = state.masters.iter().find(is_other);
             let below = other.map_or(why.to_owned(), |(_, it)| format!("try `{PROGRAM} top {}`; {why}", it.address));

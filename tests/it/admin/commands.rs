@@ -36,7 +36,7 @@ fn invalid_options_are_refused_without_showing_secrets() {
     fs::write(site.path("b.toml"), "port = 0\nredis_url = 'redis://:hunter2@localhost'").unwrap();
     fs::write(site.path("c.toml"), "port = 0\ntls-client-auth = 'never'").unwrap();
     for (line, expected) in [
-        ("--tls-cert certs/localhost.pem", "belong together"),
+        ("--tls-cert certs/localhost.pem", "used together"),
         ("--tls-cert certs/localhost.pem --tls-key certs/client.key", "does not match"),
         ("--tls-ca certs/ca.pem", "needs --tls-cert"),
         ("--tls-client-auth optional", "has no effect"),

@@ -138,7 +138,7 @@ fn mistakes_are_named_and_no_file_is_overwritten() {
     fs::write(file, "\nhello\n").unwrap();
     assert!(printed(2, &["listen", "--to", &to, "--out", file]).contains("cannot create"));
     assert!(printed(2, &["listen", "--read", file]).contains(":2: not a record"));
-    assert!(printed(2, &["listen", "--to", &to, "--port", &port]).contains("call itself"));
+    assert!(printed(2, &["listen", "--to", &to, "--port", &port]).contains("connect to itself"));
 }
 
 fn starter(name: &str, args: &[&str]) -> Command {

@@ -53,7 +53,7 @@ fn jobs_and_queues_of_another_master_are_listed_and_retried() {
     masters.kill(1);
     for line in ["job ls", "job ls --summary", "queue ls", "batch ls", "loan ls", "why"] {
         let (_, output) = exits(0, &mut masters.node(0).command(line));
-        assert!(output.contains("left out") && output.contains(&lost), "{line}: {output}");
+        assert!(output.contains("skipped a master") && output.contains(&lost), "{line}: {output}");
     }
 }
 

@@ -25,7 +25,7 @@ fn a_coordinator_and_its_worker_start_as_in_p2p_core() {
     });
     wait_for_stderr(&worker, &format!("Redis at {absent}"));
     wait_for_stderr(&worker, "ignoring P2P_OTHER");
-    wait_for_stderr(&worker, "ignoring BIND_ADDRESS: here that is --host, or NODE_HOST");
+    wait_for_stderr(&worker, "ignoring BIND_ADDRESS: use --host or NODE_HOST instead");
 }
 
 #[test]
@@ -39,5 +39,5 @@ fn a_secret_in_a_variable_is_never_silently_ignored() {
         assert!(!node.stderr.text().contains("hunter2"));
     }
     wait_for_stderr(&start(&site, "--port 0 --secret-file secret", &secret), "ignoring P2P_JWT_SECRET");
-    wait_for_stderr(&start(&site, "--port 0", &[("JWT_SECRET_KEY", "hunter2")]), "this node asks for no tokens");
+    wait_for_stderr(&start(&site, "--port 0", &[("JWT_SECRET_KEY", "hunter2")]), "this node does not check tokens");
 }

@@ -100,7 +100,7 @@ fn lost_outputs_are_a_gap_until_an_update_makes_them_again() {
         }
         assert_contains(&fixture.exits(1, "batch results b --output-dir saved", "").1, "no longer has the outputs");
         assert_contains(&fixture.exits(1, "submit --after b -- true", "").1, "has lost the outputs of 1 jobs");
-        assert_contains(&fixture.exits(1, "doctor", "").0, "missing from its store");
+        assert_contains(&fixture.exits(1, "doctor", "").0, "missing from the master's file store");
         assert_contains(&fixture.exits(0, line, "").1, "1 kept, 1 to run (1 with lost outputs)");
         fixture.node("batch results b --output-dir saved");
     }

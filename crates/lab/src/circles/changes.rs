@@ -62,7 +62,7 @@ pub fn join(
     };
     let mut answer = profile.request(None, &request)?.circle.unwrap_or_default();
     let signed = answer.list.take().filter(|signed| signed.is_valid_for(id) && signed.list.founder == founder);
-    let signed = signed.ok_or("the founder has sent no valid list of the circle")?;
+    let signed = signed.ok_or("the circle's founder did not send a valid member list")?;
     LabState::update(home, |lab| {
         lab.accept_membership(signed)?;
         lab.undo_revocations(&founder, answer.peering, now());
@@ -108,8 +108,8 @@ impl LabState {
             Some((id, _)) => self.own_list(id).ok_or_else(|| {
                 let founder = self.view(id).founder;
                 format!(
-                    "only {founder}, the founder, invites to {name}; a circle of your own needs another name. \
-                    If the founder is lost for good, found such a circle and invite the other members to it"
+                    "only {founder}, the founder, can invite labs to {name}; a circle of your own needs another name. \
+                     If the founder is permanently gone, create a new circle and invite the other members to it"
                 )
             })?,
             None => self.own_list(&new.id()).unwrap_or(new),
@@ -135,19 +135,19 @@ impl LabState {
     ) -> Result<(), &'static str> {
         let list = self.own_list(&invitation.id).unwrap_or_default();
         if list.member(&self.fingerprint).is_none_or(|founder| founder.joined > invitation.created_at) {
-            return Err("the circle has ended");
+            return Err("the circle was dissolved");
         }
         let Some(joiner) = joiner else { return Ok(()) };
         let removal = list.labs.get(joiner).filter(|entry| entry.status == MembershipStatus::Removed);
         if removal.map(|entry| entry.changed).max(self.refused_at(joiner)) >= Some(invitation.created_at) {
-            return Err("the founder has revoked this lab since it made the invitation");
+            return Err("the circle's founder revoked this lab after creating the invitation");
         }
         Ok(())
     }
 
     /// Adds a lab to a circle that this lab founded, unless it is already a member. Returns false if the list is full.
     pub(super) fn enrol(&mut self, id: &str, lab: &str, name: &str, addresses: &[String], now: u64) -> LabResult<bool> {
-        let mut list = self.own_list(id).ok_or("only the founder admits members")?;
+        let mut list = self.own_list(id).ok_or("only the circle's founder can admit members")?;
         if list.member(lab).is_none() {
             list.add(lab, name, addresses.to_vec(), now);
             if list.is_overfull() {
@@ -159,8 +159,11 @@ impl LabState {
 
     /// Accepts this lab's membership in a member list that has been validated.
     pub(super) fn accept_membership(&mut self, signed: SignedList) -> LabResult<()> {
-        let joined =
-            signed.list.member(&self.fingerprint).ok_or("the founder has not put this lab on its list")?.joined;
+        let joined = signed
+            .list
+            .member(&self.fingerprint)
+            .ok_or("the founder did not add this lab to the circle's member list")?
+            .joined;
         let known = self.circles.known.get(&signed.list.id()).map(|circle| &circle.signed);
         let newest = known.filter(|known| known.supersedes(&signed)).cloned().unwrap_or(signed);
         self.circles.put(newest).consent = joined;
@@ -196,7 +199,7 @@ impl LabState {
     }
 
     pub(super) fn remove(&mut self, id: &str, lab: &str, now: u64) -> LabResult<()> {
-        let mut list = self.own_list(id).ok_or("only the founder removes members")?;
+        let mut list = self.own_list(id).ok_or("only the circle's founder can remove members")?;
         list.set(lab, MembershipStatus::Removed, &[], now);
         if !self.roster.is_invited(lab) {
             self.circles.set_refused(lab, true, now);

@@ -177,7 +177,7 @@ impl SignedList {
         list.version = list.version.saturating_add(1);
         let text = serde_json::to_string(&list)?;
         let proof = LabProof::sign(authority, key, SIGNATURE_CONTEXT, text.as_bytes())
-            .ok_or("ca.key is damaged; restore it")?;
+            .ok_or("ca.key is damaged; restore it from a backup")?;
         Ok(SignedText { text, proof }.try_into()?)
     }
 

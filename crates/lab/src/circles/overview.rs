@@ -83,7 +83,7 @@ pub fn former_circles(home: &LabHome) -> LabResult<Vec<(String, String)>> {
             return Some((name, format!("this lab was removed by {founder}")));
         }
         (circle.has_member(&lab.fingerprint) && !circle.has_member(&list.founder))
-            .then(|| (name, format!("ended by {founder}")))
+            .then(|| (name, format!("dissolved by {founder}")))
     });
     Ok(lost.collect())
 }

@@ -50,11 +50,11 @@ pub(crate) fn serve(
     revoked: &[String],
 ) -> ServeResult {
     LabState::update_locked(home, |lab| match (sender, &request.circle) {
-        (_, Some(greeting)) if !greeting.is_valid() => refusal("the greeting is invalid"),
+        (_, Some(greeting)) if !greeting.is_valid() => refusal("invalid connection request from a circle member"),
         (Some(sender), _) if sender == lab.fingerprint => refusal("a lab cannot be its own neighbour"),
         _ if !request.invitation.is_empty() => on_invitation(home, lab, request, sender),
         (Some(sender), Some(greeting)) => on_greeting(home, lab, sender, greeting, revoked),
-        _ => refusal("the request does not prove which lab has sent it"),
+        _ => refusal("cannot verify which lab sent the request"),
     })
 }
 
@@ -78,7 +78,7 @@ fn on_greeting(
 ) -> ServeResult {
     let id = &received.id;
     if !lab.on_greeting(sender, received, now())? {
-        return refusal("the master knows no such circle with this lab");
+        return refusal("the master does not know this lab as a member of that circle");
     }
     // Keep a connection that has recovered by itself, because it may be carrying jobs.
     let is_cut_off = lab.peering(id, sender) == PeeringState::Outbound
@@ -125,7 +125,7 @@ pub(super) fn record_contact(
 /// have a lab yet.
 fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest, sender: Option<&str>) -> ServeResult {
     if !request.knows_circles {
-        return refusal("this invitation is for a circle, which this release cannot join; upgrade, and type it again");
+        return refusal("this invitation is for a circle, which this release cannot join; upgrade, and join again");
     }
     let mut invitations: IssuedInvitations = home.load()?;
     let invitation = invitations.invitations.get_mut(&invitation_key(&request.invitation));
@@ -147,7 +147,7 @@ fn on_invitation(home: &LabHome, lab: &mut LabState, request: &AdmissionRequest,
     let Ok(name) = parse_name(&request.name) else { return refusal("the name of the lab is invalid") };
     let peering = lab.peering(id, sender);
     if !lab.enrol(id, sender, &name, &received.addresses, now())? {
-        return refusal("the circle is full; its founder can remove members, or found another one");
+        return refusal("the circle is full; its founder can remove members, or create another one");
     }
     lab.undo_revocations(sender, received.peering, now());
     if !is_repeated {

@@ -63,7 +63,7 @@ impl fmt::Display for SandboxSupport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SandboxSupport::Complete => {
-                f.write_str("this machine can run neighbours' commands confined (tested just now)")
+                f.write_str("this machine can run neighbours' commands in a sandbox (tested just now)")
             }
             SandboxSupport::WithoutNamespaces(why) => write!(
                 f,

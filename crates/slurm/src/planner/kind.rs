@@ -65,7 +65,7 @@ impl KindState {
     pub(super) fn count_unused(&mut self, id: super::AllocationId, now: Time) {
         self.unused += 1;
         if self.unused >= MAX_UNUSED {
-            self.fail(format!("allocation {id} has stayed idle, although jobs waited that seemed to fit"), now);
+            self.fail(format!("allocation {id} stayed idle, although waiting jobs seemed to fit its resources"), now);
         }
     }
 

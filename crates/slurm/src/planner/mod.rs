@@ -328,7 +328,7 @@ impl SlurmPlanner {
         let kind = &mut self.kinds[allocation.kind];
         match outcome {
             _ if allocation.is_dismissed || allocation.is_unwanted => {}
-            Err(output) => kind.fail(format!("allocation {id} has failed: {output}"), now),
+            Err(output) => kind.fail(format!("allocation {id} failed: {output}"), now),
             Ok(true) if !allocation.has_worked => kind.recover(),
             // Don't count jobs that arrived after the allocation started, because they may have come too late for it.
             Ok(false) if !allocation.has_worked && kind.demand.jobs > 0 && kind.demand_since <= allocation.since => {
@@ -447,7 +447,7 @@ impl SlurmPlanner {
         allocation.is_dismissed = true;
         match action {
             SlurmAction::Cancel(id) => self.kinds[allocation.kind]
-                .fail(format!("allocation {id} has started, but its worker has not come"), now),
+                .fail(format!("allocation {id} started, but its worker never connected"), now),
             SlurmAction::CancelPending(_) => self.next_list_at = self.next_list_at.min(now + LIST_BACKOFF.first),
             _ => {}
         }

@@ -201,7 +201,7 @@ fn in_a_full_cluster_allocations_stay_queued_as_long_as_they_are_needed() {
 fn failing_allocations_back_off_until_one_works() {
     let mut sim = SlurmSim { workers_fail: true, ..SlurmSim::with_jobs(5) };
     sim.run(3600);
-    assert_eq!(sim.planner.last_error(), Some("allocation 8 has failed: no route"));
+    assert_eq!(sim.planner.last_error(), Some("allocation 8 failed: no route"));
     sim.workers_fail = false;
     sim.run(1800);
     assert_eq!((sim.waiting_jobs, sim.planner.last_error()), (0, None));

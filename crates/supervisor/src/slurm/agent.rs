@@ -151,7 +151,7 @@ impl SlurmAgent {
     fn query(&self) -> DemandQuery {
         let allocations = &self.planner.table().allocations;
         let status = match (self.last_error(), &self.pending_reason) {
-            (Some(error), _) => format!("pauses between its requests to Slurm, because {error}"),
+            (Some(error), _) => format!("is delaying its next request to Slurm, because {error}"),
             (None, Some(reason)) => format!("{WAITING_TEXT} ({reason})"),
             (None, None) => WAITING_TEXT.to_owned(),
         };
@@ -183,7 +183,7 @@ impl SlurmAgent {
                 demand.wanted = demand.wanted.saturating_add(share.wanted);
                 if let Some(why) = &share.failing {
                     demand.has_failing = true;
-                    self.unserved_reason = Some(format!("allocations are of no use, since {why}"));
+                    self.unserved_reason = Some(format!("new allocations would not help, because {why}"));
                 }
                 if share.jobs >= most_jobs[kind] {
                     most_jobs[kind] = share.jobs;
@@ -211,7 +211,7 @@ impl SlurmAgent {
                     format!("exec {program} up --allocation={home} --for-master={master} --allocation-kind={kind}");
                 let submitted = allocation_kinds(&self.machine).and_then(|kinds| slurm.submit(&kinds[kind], &line));
                 if let Ok(id) = submitted {
-                    log(&self.home, &format!("slurm: allocation {id} is requested"));
+                    log(&self.home, &format!("slurm: requested allocation {id}"));
                 }
                 self.handle(SlurmInput::Submitted(submitted));
             }
@@ -246,9 +246,11 @@ impl SlurmAgent {
         let has_worked = dir.read(&allocation_file(id, END_MARKER)).ok().and_then(|text| text.parse().ok());
         let output = dir.path(&allocation_file(id, OUTPUT_EXTENSION));
         let outcome = has_worked.ok_or_else(|| match File::open(&output).and_then(|mut file| read_tail(&mut file)) {
-            Ok(text) if text.is_empty() => "it has printed nothing".to_owned(),
+            Ok(text) if text.is_empty() => "no output".to_owned(),
             Ok(text) => last_lines(&text),
-            Err(_) => format!("it was cancelled before its start, or its node cannot write to {}", dir.0.display()),
+            Err(_) => {
+                format!("it was cancelled before it started, or its compute node cannot write to {}", dir.0.display())
+            }
         });
         // This fails if the allocation never started, and so has no output.
         let _: std::io::Result<()> =

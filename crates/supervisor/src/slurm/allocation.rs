@@ -71,9 +71,12 @@ pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
     let started_at = mutirao_os::wall_clock();
     let id: AllocationId = env::var("SLURM_JOB_ID").map_err(|_| "SLURM_JOB_ID is not set")?.parse()?;
     let machine: MachineConfig = home.load()?;
-    let site = machine.slurm.as_ref().ok_or_else(|| format!("{} does not see {}", host_name(), home.0.display()))?;
+    let site = machine
+        .slurm
+        .as_ref()
+        .ok_or_else(|| format!("compute node {} cannot access {}", host_name(), home.0.display()))?;
     if !machine.is_up || machine.max_allocations().is_none() {
-        return Ok("the login node no longer wants workers".to_owned());
+        return Ok("the login node no longer requests workers".to_owned());
     }
     let (profile, is_relayed) = relay::find_masters(home, &machine, &id.to_string(), master)?;
     let signals = interrupts(true)?;
@@ -101,13 +104,13 @@ pub fn run(home: &LabHome, master: &str, kind: usize) -> LabResult<String> {
         directory(home).path(&allocation_file(id, RETIRE_MARKER)).exists().then_some(RETIRE_MARKER)
     })?;
     if !status.success() && !local.path(STOP_MARKER).exists() {
-        Err(format!("the worker on {} has ended ({status})", host_name()))?;
+        Err(format!("the worker on {} exited ({status})", host_name()))?;
     }
     if !local.path(READY_MARKER).exists() {
-        Err(format!("no master has accepted the worker on {}", host_name()))?;
+        Err(format!("no master accepted the worker on {}", host_name()))?;
     }
     directory(home).write(&allocation_file(id, END_MARKER), &local.path(WORKED_MARKER).exists().to_string())?;
-    Ok("the worker has ended".to_owned())
+    Ok("the worker exited".to_owned())
 }
 
 /// Ignores the warning signals of `sbatch --signal=B:...`, which would otherwise end the allocation. The worker returns

@@ -194,7 +194,7 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
     let is_changed = found.loaded != loaded_modules(machine);
     if is_changed && !replace {
         return Some(
-            "note: jobs keep their modules, although this terminal has others; add --slurm to take them".into(),
+            "note: jobs keep their saved modules, which differ from this terminal's; add --slurm to update them".into(),
         );
     }
     if is_changed {
@@ -210,7 +210,7 @@ pub fn capture_modules(machine: &mut MachineConfig, replace: bool) -> Option<Str
         *stored = Some(found);
     }
     error.map(|error| {
-        format!("warning: {error}. Jobs get only their search paths, unless you submit with --inherit-env")
+        format!("warning: {error}. Jobs get only the modules' search paths, unless you submit with --inherit-env")
     })
 }
 
@@ -267,7 +267,7 @@ fn cancel_all(home: &LabHome, site: &SlurmSite) -> LabResult<()> {
     }
     let slurm = site.commands(home)?;
     let hint = format!("type `{PROGRAM} down` again, or `scancel --name={}`", site.job_name);
-    slurm.cancel(&[]).map_err(|why| format!("allocations may be left, because {why}; {hint}"))?;
+    slurm.cancel(&[]).map_err(|why| format!("Slurm allocations may still be running, because {why}; {hint}"))?;
     let started_at = Instant::now();
     while started_at.elapsed() < CANCEL_TIMEOUT && slurm.list().is_ok_and(|rows| !rows.is_empty()) {
         thread::sleep(POLL_INTERVAL * 5 + started_at.elapsed() / 2);

@@ -162,7 +162,7 @@ pub(super) fn find_masters(
                 .or_default()
                 .extend(relayed.get(&id).cloned().unwrap_or_default());
         }
-        let mut last_error = CredentialError::Unreachable("none is known".to_owned());
+        let mut last_error = CredentialError::Unreachable("no master address is known".to_owned());
         let candidates = profile.masters.clone();
         for id in candidates.keys() {
             profile.masters.insert(id.clone(), candidates[id].clone());

@@ -153,7 +153,7 @@ impl SupervisedNode {
                 break;
             }
             if self.node == MemberRole::Master && routes::has_moved_peer(&self.home) {
-                log::info!("lab: another master has a new address, so this one restarts; its jobs go on");
+                log::info!("lab: another master has a new address, so this one restarts; its jobs continue");
                 controls.skip_grace_period();
                 break;
             }
@@ -219,7 +219,7 @@ impl SupervisedNode {
 
     fn poll(&mut self, controls: &NodeControls) -> LabResult<()> {
         if self.watchdog.handle(self.home.is_running(SUPERVISOR), mutirao_os::now()) {
-            log::warn!("lab: the supervisor has ended, and is started again");
+            log::warn!("lab: the supervisor process exited; restarting it");
             launch::detach(&self.home, &self.home.load()?, self.cli)?;
         }
         let ready = format!("{}.ready", self.node.as_str());

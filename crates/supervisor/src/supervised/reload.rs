@@ -83,7 +83,7 @@ impl Reloader {
         }
         controls.reload(WorkerReload {
             name: setup.name.unwrap_or_default(),
-            worker: setup.config.worker.ok_or("these are not the options of a worker")?,
+            worker: setup.config.worker.ok_or("these options are not valid for a worker")?,
             protocols: setup.protocols,
             max_cache_bytes: setup.security.max_cache_bytes,
             shell: setup.services.services.into_iter().find(|service| service.is_shell()),

@@ -76,7 +76,7 @@ impl PendingRestart {
             return None;
         }
         let jobs = waiting::describe_jobs(awaited.iter().map(|attempt| attempt.job_id.to_string()).collect());
-        Some(format!("The restart of the worker for {} waits for {jobs}. {meanwhile}.", self.changes.join(", ")))
+        Some(format!("The worker must restart to use {}, and waits for {jobs}. {meanwhile}.", self.changes.join(", ")))
     }
 }
 
@@ -131,13 +131,14 @@ mod tests {
         assert!(restart.accepts_jobs(&held(&["a", "b"])));
         assert_eq!(
             restart.wait_reason(&held(&["a", "b"])).unwrap(),
-            "The restart of the worker for --timeout waits for the job a. Until then the worker takes new jobs, and it \
-             finishes those too."
+            "The worker must restart to use --timeout, and waits for the job a. Until then the worker takes new \
+             jobs, and it finishes those too."
         );
         assert!(!restart.accepts_jobs(&held(&["b"])));
         assert_eq!(
             restart.wait_reason(&held(&["b", "c"])).unwrap(),
-            "The restart of the worker for --timeout waits for the jobs b, c. Until then the worker takes no new jobs."
+            "The worker must restart to use --timeout, and waits for the jobs b, c. Until then the worker \
+             takes no new jobs."
         );
         assert_eq!(restart.wait_reason(&[]), None);
     }

@@ -91,7 +91,7 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Gener
     }
     let started = load.send(connection, &master, seed)?;
     print_line(format!("sent {} tasks in {:.1} s, seed {seed}", load.tasks, started.elapsed().as_secs_f64()));
-    let unknown = "this master cannot be asked when they end; see tasks_completed at the collector";
+    let unknown = "this master does not report when tasks finish; see tasks_completed at the collector";
     print_line(if is_native { load.wait(connection, seed, started)?.1 } else { unknown.to_owned() });
     Ok(())
 }
@@ -135,7 +135,7 @@ impl TaskLoadArgs {
                     .fold(exchange(connection, &task), |last, _| last.or_else(|_| exchange(connection, &task)))
                 {
                     Ok((answer, _)) if matches!(answer.payload, Payload::Submitted { accepted: true, .. }) => continue,
-                    Ok((answer, line)) => format!("the answer is {}", format_answer(&answer, &line)),
+                    Ok((answer, line)) => format!("the master answered {}", format_answer(&answer, &line)),
                     Err(error) => error.to_string(),
                 };
                 failure.get_or_init(|| format!("cannot submit {id}: {why}; accepted tasks stay at the master"));
@@ -162,7 +162,7 @@ impl TaskLoadArgs {
             } else {
                 let task = task_id(seed, number);
                 return Err(
-                    format!("{task} ended without the right sum; see `{PROGRAM} job show {}`", job.job_id).into()
+                    format!("{task} did not return the correct sum; see `{PROGRAM} job show {}`", job.job_id).into()
                 );
             }
         }

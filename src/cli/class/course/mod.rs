@@ -40,7 +40,7 @@ fn imported() -> Vec<PathBuf> {
 /// Reads a manifest file like [`TeamManifest::read`], adding the file name to any error.
 fn read_lenient(file: &Path) -> Result<(TeamManifest, Vec<String>), String> {
     let text = fs::read(file).map_err(|error| format!("cannot read the file: {error}")).and_then(text::decode);
-    let read = text.and_then(|text| TeamManifest::read(&text).map_err(|error| format!("this is no manifest: {error}")));
+    let read = text.and_then(|text| TeamManifest::read(&text).map_err(|error| format!("invalid manifest: {error}")));
     read.map_err(|error| printable(&format!("{}: {error}", file.display())))
 }
 

@@ -20,7 +20,7 @@ const COLUMNS: TableColumns = TableColumns {
     coloured: Some((3, colour)),
 };
 
-const LEGEND: &str = "HERE: its jobs on our workers. THERE: ours on its. LENT, BORROWED: slot time.";
+const LEGEND: &str = "HERE: their jobs on our workers. THERE: ours on theirs. LENT, BORROWED: slot time.";
 
 /// The fields that only circle members have.
 #[derive(Serialize)]

@@ -146,7 +146,7 @@ fn another_program_gets_the_load_until_it_refuses() {
     });
     let site = SecuredDir::new();
     let line = format!("generate --to {} --seed 45", server.address());
-    assert!(site.ok(&format!("{line} --tasks 3")).contains("cannot be asked"));
+    assert!(site.ok(&format!("{line} --tasks 3")).contains("does not report when"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
     site.fails(&line, 1, "cannot submit load-0045-0003");
 }
@@ -174,6 +174,6 @@ fn a_method_in_rust_replaces_the_built_in_sum_range() {
     let master = NodeProcess::start(&[]);
     let worker = mutirao::Worker::new().ephemeral().master(master.address());
     let worker = worker.method("sum_range.run", |_, _| Ok(json!({"sum": 7}))).start().unwrap();
-    SecuredDir::new().fails(&format!("generate {} --tasks 1", master.address()), 1, "without the right sum");
+    SecuredDir::new().fails(&format!("generate {} --tasks 1", master.address()), 1, "did not return the correct sum");
     worker.stop();
 }
