@@ -46,7 +46,7 @@ def waste() -> None:
     shell("cd /run/unshared/project; node each --detach --batch away 'ls; sleep 2 #{}' ::: 1..200", "desk")
     before = allocations()
     shell("node up --slurm 1 --sbatch '-t 10 -c 2' --end-when-idle 5m")
-    wait_for("node doctor | grep 'would not help.*lacks the directory'")
+    wait_for("node doctor | grep 'would not help.*cannot find or access the directory'")
     wait_for_empty_queue()
     assert allocations() == before + 2
     shell("node up --sbatch '-t 90'")

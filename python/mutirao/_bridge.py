@@ -84,7 +84,7 @@ class Bridge:
         with self._errors as errors:
             errors.seek(0)
             text = errors.read().decode(errors="replace").strip().removeprefix("error: ")
-        return text.partition("\n\n")[0] or "the connection to the master has ended"
+        return text.partition("\n\n")[0] or "the connection to the master was closed"
 
     def send(self, request: Fields, on_answer: Callable[[Fields], None] = lambda _: None) -> None:
         """`on_answer` also gets the output of a job. If the bridge has failed, the answer has `"ERROR":"BROKEN"`."""
@@ -161,9 +161,9 @@ class Bridge:
                 self.end()
                 break
             if event == "AWAY" and self._open:
-                note(f"waiting for the master; the calls go on when it is back: {fields['DETAIL']}")
+                note(f"waiting for the master; the calls resume when it is back: {fields['DETAIL']}")
             if event == "WAITING":
-                note(f"the master does not take the calls now, so they wait: {ascii(fields['DETAIL'])}")
+                note(f"the master is not accepting calls now, so they wait: {ascii(fields['DETAIL'])}")
             if event == "MOVED":
                 self.moves += 1
                 note(fields["DETAIL"])

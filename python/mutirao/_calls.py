@@ -365,8 +365,8 @@ class Calls:
         except ModuleNotFoundError as missing:
             if not _packages.make_importable(self.wheels, str(missing.name)):
                 text = (
-                    f"job {job['JOB_ID']} has run, but its result needs the module {missing.name}, which this program "
-                    "lacks. Install that here too, or return plain values"
+                    f"job {job['JOB_ID']} has run, but its result needs the module {missing.name}, which is missing "
+                    "locally. Install it here too, or return plain values"
                 )
                 return None, ModuleNotFoundError(text, name=missing.name)
         return self._outcome(job, answer)

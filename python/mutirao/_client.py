@@ -79,7 +79,7 @@ class Client:
         wait = "--wait" if timeout is None else f"--wait={timeout}"
         ran = self._run(["batch", "results", "--table", wait, *self._to, "--", batch], check=False)
         if ran.returncode == _TIMED_OUT:
-            raise TimeoutError(f"the batch {batch} has not ended within {timeout} s; its jobs go on")
+            raise TimeoutError(f"the batch {batch} did not finish within {timeout} s; its jobs keep running")
         rows = list(csv.DictReader(io.StringIO(ran.stdout)))
         # The command also says which jobs have failed. Anything else means that the table is incomplete.
         is_incomplete = any(line.startswith(("error:", "note:")) for line in ran.stderr.splitlines())

@@ -96,7 +96,7 @@ def solve(file: str, again: bool, *options: str) -> Fields:
             raise
     if solver.returncode != 0:
         words = with_keywords("".join(error).removeprefix("error: ").strip())
-        raise SetupError(words or f"solving {file} has ended with status {solver.returncode}; nothing was submitted")
+        raise SetupError(words or f"solving {file} failed with exit status {solver.returncode}; nothing was submitted")
     return dict(json.loads(answer))
 
 

@@ -155,7 +155,7 @@ class Executor(concurrent.futures.Executor):
         if batch is not None and not _NAME.fullmatch(batch):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
         if update and batch is None:
-            raise ValueError("update=True needs batch=, by which the next run finds the calls")
+            raise ValueError("update=True needs batch=, so that the next run can find the calls")
         if solve_again and conda is None:
             raise ValueError("solve_again=True needs conda=")
         self._identities: Identities | None = None
@@ -264,7 +264,7 @@ class Executor(concurrent.futures.Executor):
             self._variables["MUTIRAO_CALL_HAS"] = "\n".join(sorted(provided))
         if not is_nested:
             if outer is not None:
-                note("an executor inside a call has needs that this call lacks, so its calls wait for further slots")
+                note("a nested executor needs resources beyond the outer call's, so its calls wait for more slots")
             return None
         if conda and present.isdisjoint(conda):
             raise ValueError("an executor inside a call has that call's environment; give this conda= to the outer one")

@@ -43,7 +43,7 @@ class Files:
             os.makedirs(self.output_dir, exist_ok=True)
         self._send(self._look())
         if "DIGEST" not in (answer := self.uploaded.result()):
-            reason = with_keywords(answer.get("DETAIL", "the program mutirao is too old"))
+            reason = with_keywords(answer.get("DETAIL", "the mutirao executable is too old; upgrade it"))
             raise ClusterError(f"the files cannot be sent: {reason}")
 
     def check(self, workers: list[Fields]) -> None:
@@ -97,7 +97,7 @@ class Files:
             aside = answer.get("SET_ASIDE")
             if aside and not self._has_told:
                 self._has_told = True
-                note(f"calls replace files that you or other calls have written; all are kept, like {some_of(aside)}")
+                note(f"calls replaced files that you or other calls wrote; every version is kept, see {some_of(aside)}")
             problem = answer.get("DETAIL")
             if common := set(appended).intersection(answer.get("REPEATED", ())):
                 problem = f"several calls append to {some_of(common)}, and each has its own copy; use different names"

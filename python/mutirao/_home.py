@@ -75,12 +75,12 @@ class Home:
         if self._left and (is_last or not self._has_told):
             left, self._left = self._left, {}
             self._has_told = True
-            note(f"calls have left {some_of(left)} on their workers; output_dir= brings back what they write")
+            note(f"calls left {some_of(left)} on their workers; pass output_dir= to download what they write")
 
 
 @functools.cache
 def _tell_of_substitute() -> None:
-    note("some calls run in a substitute directory, because their worker lacks yours; see input= and output_dir=")
+    note("some calls run in a substitute directory, because their worker cannot see yours; see input= and output_dir=")
 
 
 def some_of(paths: Collection[str]) -> str:
@@ -151,9 +151,9 @@ def refusal(lacks: Look, error: BaseException | None, may_repeat: bool) -> BaseE
     why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
     if lacks.is_input:
         why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
-    text = f"the call has missed {lacks.path!r}, and {why}. Send that with input=, and use a relative path"
+    text = f"the call could not find {lacks.path!r}, and {why}. Send it with input=, and use a relative path"
     if lacks.is_module:
-        text += "; a module travels if your function has an import statement for it"
+        text += "; a module is sent if your function has an import statement for it"
     if isinstance(error, (OSError, ImportError)):
         name = error.name if isinstance(error, RemoteError) else name_of(type(error))
         refused: BaseException = remote_error(str(name), text)

@@ -103,7 +103,7 @@ class Children:
         else:
             _end(child)
         if b"A" not in frames:
-            raise JobError(f"the process of a nested call has died or passed its timeout (status {child.returncode})")
+            raise JobError(f"the process of a nested call crashed or timed out (status {child.returncode})")
         status = "NOK" if frames.keys() & {b"R", b"F"} else "OK"
         job = {"ID": "", "JOB_ID": os.getenv("JOB_ID"), "STATUS": status, "RESULT": {"mutirao.origin": {"KEY": ""}}}
         value, error = _results.outcome_of(job, Answer(frames[b"A"]), ())

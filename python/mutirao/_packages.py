@@ -126,7 +126,7 @@ def make_importable(wheels: list[Path], missing: str) -> bool:
     """Adds these packages to the end of `sys.path`. Returns False if there are none, or they are there already."""
     if not wheels or (site := str(installed_here(wheels))) in sys.path:
         return False
-    note(f"a result needs {missing}, which this program lacks; it now also uses the packages of the workers")
+    note(f"a result needs {missing}, which is missing locally; this program now also uses the workers' packages")
     sys.path.append(site)
     return True
 
@@ -237,4 +237,4 @@ def _pip() -> Path:
     places = [Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled"), Path("/usr/share/python-wheels")]
     for wheel in (wheel for place in places for wheel in place.glob("pip-*.whl")):
         return _cached(_cache(), _KEPT, _mark_of(wheel), functools.partial(shutil.unpack_archive, wheel, format="zip"))
-    raise SetupError("`packages` and `requirements` need pip, which this Python lacks; nothing was submitted")
+    raise SetupError("`packages` and `requirements` need pip, which is not installed; nothing was submitted")

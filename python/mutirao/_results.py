@@ -81,7 +81,7 @@ def failure_of(job: Fields) -> Exception:
     """The exception for a job without an answer."""
     if "ERROR" in job:
         return ClusterError(with_keywords(job["DETAIL"]))
-    reason = with_keywords(job.get("REASON", "it has no answer"))
+    reason = with_keywords(job.get("REASON", "no reason was given"))
     result = job.get("RESULT") or {}
     if limit := re.search(r"Timeout \(([\d:.]+)\)!\n", result.get("STDERR", "")):
         return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit[1]}, and was stopped")
@@ -110,7 +110,7 @@ def outcome_of(job: Fields, answer: Answer, trusted: Collection[str]) -> tuple[A
             advice = "pass packages= to send your versions of pandas and pyarrow, or local=True to use no neighbour"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}; {advice}")
         if not is_known:
-            advice = "its master does not say whose worker has made it; upgrade that master, or return plain data"
+            advice = "its master does not report which lab ran the job; upgrade that master, or return plain data"
             return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}, and {advice}")
         choices = " or ".join(f"trust=[{name!r}]" for name in names)
         return None, UntrustedResultError(

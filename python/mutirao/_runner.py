@@ -203,13 +203,13 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     try:
         text = str(error)
     except Exception:
-        text = "its text cannot be shown"
+        text = "the exception's message cannot be shown"
     frames = error.__traceback__
     while frames and frames.tb_frame.f_code.co_filename == __file__:
         frames = frames.tb_next
     trace = "".join(traceback.format_exception(kind, error, frames))
     if isinstance(error, ModuleNotFoundError):
-        trace += "The worker lacks this module. To send a package: mutirao.Executor(packages=[...])\n"
+        trace += "This module is missing on the worker. To send a package: mutirao.Executor(packages=[...])\n"
     try:
         pickled = _data.dump(error)
     except Exception:

@@ -49,7 +49,7 @@ class Variables:
     def inherit(self, has_conda: bool, updated_batch: str | None) -> None:
         """Sends the variables with all further calls. Raises `ClusterError`."""
         if self._bridge.not_inherited is None:
-            raise ClusterError("the program mutirao is too old for inherit_env=True")
+            raise ClusterError("the mutirao executable is too old for inherit_env=True")
         # The workers of a private cluster have the variables already.
         self._request = {"HAS_CONDA": has_conda, "BATCH": updated_batch, "STORE": not self._bridge.local}
 
@@ -99,8 +99,8 @@ class Variables:
                     _named.add(name)
                     inherit = "" if is_withheld else "inherit_env=True, or "
                     note(
-                        f"a call looked up ${name}, which this program has but its worker lacks; "
-                        f"pass {inherit}env={{{name!r}: ...}} if others may see the value"
+                        f"a call looked up ${name}, which is set here but not on its worker; pass "
+                        f"{inherit}env={{{name!r}: ...}} if others may see the value"
                     )
 
 

@@ -48,7 +48,7 @@ def step_of(job: Any, arguments: dict[str, Any], directory: Path) -> Step:
             raise RunsHere(f"it uses {feature}")
     for path in (*arguments["output"], *arguments["log"]):
         if not is_inside(path):
-            raise RunsHere(f"it writes {path}, which is no path below the working directory")
+            raise RunsHere(f"it writes {path}, which is not inside the working directory")
         if os.path.lexists(path):
             raise RunsHere(f"it updates {path}")
     outputs, logs = (set(map(os.path.normpath, arguments[kind])) for kind in ("output", "log"))

@@ -179,7 +179,7 @@ class Dispatcher(local.Executor):  # type: ignore[misc]
         step.private_variables.update(self.workflow.envvars, self.workflow.remote_execution_settings.envvars)
         step.private_variables.update(changed.difference(self._lab.bridge.not_inherited or ()))
         if "PATH" in step.private_variables and step.conda_prefix:
-            raise RunsHere("it uses programs of this machine beside its conda environment")
+            raise RunsHere("it uses programs of this machine in addition to its conda environment")
         if step.private_variables and not self._settings.local:
             self._tell(job, f"stays in this lab, because it gets the value of ${min(step.private_variables)}")
         return step

@@ -130,7 +130,7 @@ class Lab:
 
     def _solve(self, environment: Any) -> Fields:
         if environment.file is None or environment.post_deploy_file:
-            return {"ERROR": "no file describes it completely"}
+            return {"ERROR": "it has no environment file, or has a post-deploy script"}
         path = Path(str(environment.pin_file or environment.file))
         if not path.is_file():
             path = Path(tempfile.mkdtemp(dir=self._scratch), "pin.txt" if environment.pin_file else "environment.yaml")
@@ -157,7 +157,7 @@ class Lab:
                 largest = max((worker["SLOTS"] for worker in self.bridge.workers()), default=1)
                 if not 0 < largest < slots:
                     reason = state.get("REASON", "").removeprefix("waits: ").partition(";")[0]
-                    raise (RunsHere if kind in self._proven else RuleRunsHere)(f"it fits no worker: {reason}")
+                    raise (RunsHere if kind in self._proven else RuleRunsHere)(f"no worker can run it: {reason}")
                 self._tell(job, f"takes {largest} instead of {slots} slots, because no worker has more")
                 self._reduced[job.threads] = largest
                 return self._submit(request, job)

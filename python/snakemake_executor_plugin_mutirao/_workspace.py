@@ -24,8 +24,8 @@ _OF_THE_RULE = {
     "linked": "it creates links or special files",
 }
 _OF_THE_WORKER = {
-    "lacks": "a worker lacks {}",
-    "missed": "a worker lacks {}",
+    "lacks": "a worker does not have {}",
+    "missed": "a worker does not have {}",
     "blind": "a worker cannot detect undeclared inputs; pass --mutirao-trust-inputs if there are none",
 }
 

@@ -387,7 +387,7 @@ def test_in_a_private_cluster_calls_have_the_arguments_and_variables_of_the_prog
 
 
 def test_a_master_that_is_named_and_absent_is_an_error():
-    with pytest.raises(mutirao.ClusterError, match="nobody listens"):
+    with pytest.raises(mutirao.ClusterError, match="nothing is listening"):
         mutirao.Executor(to=f"127.0.0.1:{free_port()}")
 
 

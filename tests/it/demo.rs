@@ -381,8 +381,8 @@ fn loans_are_listed_and_followed() {
     // Start following before the master exists. The command retries until it does.
     let follow = TestProcess::spawn(&mut command(["loans", &address, "--follow"]));
     let json = TestProcess::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
-    seen(&follow.stdout, &["nobody listens", "retrying"]);
-    seen(&json.stderr, &["nobody listens", "retrying"]);
+    seen(&follow.stdout, &["nothing is listening", "retrying"]);
+    seen(&json.stderr, &["nothing is listening", "retrying"]);
     let owner = TestMaster::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
     let directory = tempfile::tempdir().expect("a directory");
     let options = format!("--peer {} --interval 0.2 --capacity 2 --hold 0", owner.address());
@@ -418,7 +418,7 @@ fn invalid_options_are_refused_before_anything_is_started() {
     for (args, code, what) in [
         (&["cluster", "--kill", "m3@1"][..], 2, "expected m1 to m2 or w1 to w6"),
         (&["cluster", "--kill", "m1"], 2, "NAME@SECONDS"),
-        (&["loans", "127.0.0.1:1"], 1, "nobody listens"),
+        (&["loans", "127.0.0.1:1"], 1, "nothing is listening"),
     ] {
         fails(args, code, what);
     }

@@ -43,7 +43,7 @@ fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
     finds(&site, &format!("{arguments} --peers 0"), "peers OK", "0 of 1");
     finds(&site, &node.address(), "peers PROBLEM", "--secret-file");
     peer.process.kill();
-    finds(&site, &arguments, "tcp PROBLEM", "nobody listens");
+    finds(&site, &arguments, "tcp PROBLEM", "nothing is listening");
     let _plain = NodeProcess::start_on(peer.port, &["--ephemeral"]);
     finds(&site, &arguments, "secret PROBLEM", "has no secret");
 }

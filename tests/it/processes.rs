@@ -222,7 +222,7 @@ fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
     let many = format!("echo begun; for n in 1 2 3 4 5 6 7 8; do {} & done; wait", memory_hog(20, 600));
     let (printed, output) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
     assert_eq!(printed, "begun\n");
-    assert!(output.contains("of memory, because it has asked for only 100.0 MiB"), "{output}");
+    assert!(output.contains("of memory, because the job requested only 100.0 MiB"), "{output}");
 }
 
 #[cfg(target_os = "linux")]

@@ -10,7 +10,10 @@ fn a_command_runs_only_where_its_exported_variables_are() {
     let ana = lab("alpha");
     let each = "OUT=mine node each 'echo $OUT/{} | tee -a ran' ::: a b c";
     let output = ana.ok(&format!("! {each} 2>&1; test ! -e ran"));
-    assert_eq!(output.matches("lacks $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(), 1);
+    assert_eq!(
+        output.matches("does not have $OUT, which your terminal exports; add --inherit-env, or --env OUT").count(),
+        1
+    );
     ana.fails("DISPLAY=:0 node submit --wait --inherit-env -- sh -c 'echo $DISPLAY'", "add --env DISPLAY");
     let output = ana.ok("OUT=mine node each 'echo ${OUT:-none}{}' ::: a b 2>&1");
     assert!(output.contains("nonea") && output.matches("warning").count() == 1, "{output}");
@@ -33,7 +36,7 @@ fn an_update_reruns_jobs_for_a_changed_value_but_not_for_a_new_terminal() {
     let job =
         ana.ok("node queue set q --limit 0 >&2; mkdir v; VIRTUAL_ENV=~/v node submit --queue q --inherit-env -- true");
     let show = format!("node job show --wait {}", job.split(' ').next().unwrap());
-    ana.fails(&format!("rmdir v; node queue set q --limit 1; {show}"), "lacks your active venv");
+    ana.fails(&format!("rmdir v; node queue set q --limit 1; {show}"), "does not have your active venv");
 }
 
 #[test]

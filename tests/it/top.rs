@@ -78,5 +78,5 @@ fn the_demo_opens_its_page_and_lends_workers_until_it_is_ended() {
     assert!(demo.stdout.text().contains(url.trim()));
     demo.signal(Signal::TERM);
     assert!(demo.wait().0.success());
-    site.fails(&top, 1, "nobody listens");
+    site.fails(&top, 1, "nothing is listening");
 }

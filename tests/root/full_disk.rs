@@ -93,7 +93,7 @@ fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
     fill(&of_master);
     succeeds(&mut site.shell("touch go more"));
     doctor_says("jobs are waiting, because there is no disk space");
-    wait_for_stderr(&client, "waiting until there is room");
+    wait_for_stderr(&client, "waiting for free disk space");
     free(&of_master);
     assert!(client.wait().0.success());
     assert_eq!(succeeds(&mut site.shell("tac a | cmp - a.out; tac b | cmp - b.out; cat ran")), "a\nb\n");

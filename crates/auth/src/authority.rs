@@ -44,7 +44,7 @@ impl TokenAuthority {
             Some(claims) if claims.expires <= now => Err(unauthorized(expired_message(claims.expires))),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
             Some(claims) if claims.signer.is_some_and(is_retired) => {
-                Err(unauthorized("the secret that has signed the token was replaced; get a new token"))
+                Err(unauthorized("the token was signed with a secret that has been replaced; get a new token"))
             }
             _ => Ok(()),
         }

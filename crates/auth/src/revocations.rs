@@ -28,8 +28,7 @@ impl Revocations {
         }
         self.0.retain(|_, expires| now < end(expires));
         if self.0.len() >= MAX_REVOCATIONS && !self.0.contains_key(id) {
-            let detail =
-                format!("{MAX_REVOCATIONS} tokens are revoked already, so this one is not; replace the secret");
+            let detail = format!("cannot revoke more than {MAX_REVOCATIONS} tokens; replace the secret instead");
             return Err(ErrorAnswer::new("AUTH", ErrorCode::WrongState, detail));
         }
         self.0.insert(id.to_owned(), expires);

@@ -82,7 +82,7 @@ impl Secret {
         let mut random = [0; MIN_BYTES];
         SystemRandom::new()
             .fill(&mut random)
-            .map_err(|_| failed(io::Error::other("the system has no random bytes")))?;
+            .map_err(|_| failed(io::Error::other("the system's random number generator failed")))?;
         let text = super::hex(&random);
         let mut options = OpenOptions::new();
         #[cfg(unix)]

@@ -151,7 +151,7 @@ impl Claims {
         } else if (is_unlimited && !self.methods.is_empty()) || !wanted.methods.iter().all(|it| covers(self, it)) {
             "the new token would allow methods that this one does not"
         } else if self.parents.len() >= MAX_EXCHANGES {
-            "this token comes from too many exchanges in a row; use the first one"
+            "this token was derived through too many exchanges; use the original token"
         } else {
             let parents = self.parents.iter().chain([&self.id]).cloned().collect();
             // Keep the same signer. Otherwise the holder of an old secret could obtain tokens that outlive that secret.

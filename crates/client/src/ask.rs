@@ -64,10 +64,10 @@ pub enum AskError {
     #[error("the value is longer than 1 MiB, so nothing was published; publish a path or a URL instead")]
     ValueTooLong,
     /// The `Member` is not running.
-    #[error("this member does not run; call `join` or `start` first")]
+    #[error("this member is not running; call `join` or `start` first")]
     Stopped,
     /// The request was redirected too often.
-    #[error("{0} also redirects, after {MAX_HOPS} redirects: all these masters are busy; trying again may help")]
+    #[error("all these masters are busy: still redirected by {0} after {MAX_HOPS} redirects; try again later")]
     Redirected(Address),
     /// The job finished with a status other than OK.
     #[error("{}", job_line(.0))]

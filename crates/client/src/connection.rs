@@ -56,7 +56,7 @@ pub enum ConnectionError {
     #[error("cannot resolve the host of {0}: {1}")]
     UnknownHost(Address, io::Error),
     /// The connection was refused.
-    #[error("nobody listens at {0}{hint}", hint = start_hint(.0))]
+    #[error("nothing is listening at {0}{hint}", hint = start_hint(.0))]
     NobodyListens(Address),
     /// No connection within the time limit.
     #[error("no connection to {0} within {seconds} s", seconds = .1.as_secs_f64())]
@@ -602,7 +602,7 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let free = Address::of(free);
         let error = client(&free).ask("x").unwrap_err().to_string();
-        assert_eq!(error, format!("nobody listens at {free} (`node up` starts a master)"));
+        assert_eq!(error, format!("nothing is listening at {free} (`node up` starts a master)"));
 
         let closes = peer(|mut stream| drop(stream.read_line(&mut String::new())));
         let error = client(&closes).ask("x").unwrap_err().to_string();

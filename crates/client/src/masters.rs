@@ -277,7 +277,7 @@ impl Connection {
         if self.masters().is_older_than(super::connection::LIVENESS_INTERVAL)
             && let Err(error) = self.discover()
         {
-            log::debug!("cannot learn the other masters: {error}");
+            log::debug!("cannot list the other masters: {error}");
         }
     }
 

@@ -59,8 +59,7 @@ pub fn retry(
     };
     let mut retry = RetryRequest { job: job.clone(), options: options.clone(), files: None, tree: false };
     let upload = || {
-        let record =
-            before.as_ref().ok_or_else(|| io::Error::other("the master does not tell the inputs of the job"))?;
+        let record = before.as_ref().ok_or_else(|| io::Error::other("the master did not report the job's inputs"))?;
         amend(master, inputs, exclusions, [(record, &mut retry)].into_iter())
     };
     let _hold = (!inputs.is_empty()).then(upload).transpose().map_err(AskError::Files)?;

@@ -67,7 +67,8 @@ impl BundleCache {
         };
         let _: io::Result<()> =
             File::options().write(true).open(&path).and_then(|file| file.set_modified(SystemTime::now()));
-        let damaged = |_| io::Error::other(format!("its solved list {} is damaged; add --solve-again", path.display()));
+        let damaged =
+            |_| io::Error::other(format!("the cached package list {} is damaged; add --solve-again", path.display()));
         serde_json::from_slice(&text).map_err(damaged)
     }
 

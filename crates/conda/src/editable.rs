@@ -83,7 +83,7 @@ impl EditableProject {
                 None => unclear.extend(module.split_once('/').map(|(package, _)| package.to_owned())),
             }
         }
-        let what = "gets only the files that its build selects for these packages, whose directories are unclear";
+        let what = "gets only the built files of these packages, because their source directories were not found";
         found.report(reporter, "warning", what, &unclear);
         found.files = found.current_files(sources)?;
         found.files.retain(|name, (path, _)| sums.get(name).is_some_and(|sum| Some(*sum) == sum_of(path)));

@@ -83,7 +83,9 @@ impl EnvironmentFile {
             found.specs.push("pip".into());
         }
         if found.specs.is_empty() && found.archives.is_empty() {
-            return Err(io::Error::other("it names no package; expected `dependencies:`, or a package on each line"));
+            return Err(io::Error::other(
+                "the file lists no packages; expected `dependencies:`, or a package on each line",
+            ));
         }
         found.specs.extend(python.map(|version| format!("python={version}").into()));
         let real = path.canonicalize().unwrap_or(path);
@@ -95,7 +97,7 @@ impl EnvironmentFile {
     /// Returns the lines of the `pip:` section.
     fn read_yaml(&mut self, text: &str) -> io::Result<Vec<String>> {
         if text.matches(['[', '{']).count() > MAX_BRACKETS {
-            return Err(io::Error::other(format!("it has more than {MAX_BRACKETS} opening brackets")));
+            return Err(io::Error::other(format!("the file has more than {MAX_BRACKETS} opening brackets")));
         }
         let sections: Sections = yaml_serde::from_str(text).map_err(io::Error::other)?;
         self.variables = sections.variables.unwrap_or_default();
@@ -154,7 +156,7 @@ pub(super) fn package_name(spec: &str) -> String {
 pub(super) fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
+        return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     Ok(String::from_utf8_lossy(&to_utf8(bytes)).replace("\r\n", "\n"))
 }

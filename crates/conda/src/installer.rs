@@ -9,7 +9,7 @@ use super::CondaReporter;
 /// The libraries that every machine with glibc has.
 const COMMON_LIBRARIES: &str = "libc libm libdl librt libresolv libpthread libutil libgcc_s";
 
-const ADVICE: &str = "name a self-contained build in MAMBA_EXE, such as that of conda-forge";
+const ADVICE: &str = "set MAMBA_EXE to a self-contained build, such as conda-forge's";
 
 /// The shared libraries that a program needs beyond the common ones, and whether each is found on this machine.
 fn libraries(program: &Path) -> Vec<(String, bool)> {

@@ -79,7 +79,9 @@ pub fn prepare(
     let fill = |list| build_bundle(&staging, list, &environment, &mamba, &cache);
     let list = match cached_list()? {
         Some(list) => fill(list).map_err(|error| {
-            io::Error::other(format!("{error}\nThe packages were chosen earlier; --solve-again chooses them anew"))
+            io::Error::other(format!(
+                "{error}\nThe package versions come from an earlier run; add --solve-again to choose them again"
+            ))
         })?,
         None => fill(SolvedList { packages: mamba.solve(&environment)?, ..SolvedList::default() })?,
     };

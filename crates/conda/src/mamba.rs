@@ -83,7 +83,8 @@ impl Micromamba {
     pub(super) fn find(scratch: &Path, reporter: CondaReporter) -> io::Result<Micromamba> {
         let program = std::path::absolute(program().ok_or_else(|| io::Error::other(MISSING))?)?;
         let info = reporter.run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
-        let invalid = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
+        let invalid =
+            |_| io::Error::other(format!("unexpected output from {}; check that it is micromamba", program.display()));
         let mut info: MicromambaInfo = parse(&info).map_err(invalid)?;
         let variables = ["HOME", "CONDARC", "MAMBARC", "MAMBA_ROOT_PREFIX", "CONDA_PREFIX", "XDG_CONFIG_HOME"];
         let known = Vec::from_iter(variables.into_iter().filter_map(|name| env::var(name).ok()));

@@ -49,7 +49,7 @@ impl PipRequirements {
 
     fn add(&mut self, text: &str, dir: &Path, constrains: bool, depth: usize) -> io::Result<()> {
         if depth > MAX_DEPTH {
-            return Err(io::Error::other("its files of requirements include each other"));
+            return Err(io::Error::other("the requirements files include each other"));
         }
         self.text += text;
         for line in lines(&text.replace("\\\n", " ")) {

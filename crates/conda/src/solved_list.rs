@@ -48,8 +48,9 @@ impl Package {
     pub(super) fn parse_line(line: &str) -> io::Result<Package> {
         let (url, hash) = line.split_once('#').unwrap_or((line, ""));
         let file = percent_decode_str(url.rsplit(['/', '\\']).next().unwrap_or(url)).decode_utf8_lossy().into_owned();
-        let wrong =
-            || io::Error::other(format!("{file:?} is no archive; expected NAME-VERSION-BUILD.conda or .tar.bz2"));
+        let wrong = || {
+            io::Error::other(format!("{file:?} is not a conda package; expected NAME-VERSION-BUILD.conda or .tar.bz2"))
+        };
         let [name, version, build] = parse_archive_name(&file).ok_or_else(wrong)?.map(str::to_owned);
         let mut package = Package { name, version, build, file, url: url.to_owned(), ..Package::default() };
         let hash = hash.rsplit(':').next().unwrap_or(hash).to_lowercase();
@@ -84,8 +85,10 @@ impl SolvedList {
         let Some(wanted) = python else { return Ok(()) };
         match self.packages.iter().find(|package| package.name == "python") {
             Some(found) if format!("{}.", found.version).starts_with(&format!("{wanted}.")) => Ok(()),
-            Some(found) => Err(io::Error::other(format!("it has Python {}; expected {wanted}", found.version))),
-            None => Err(io::Error::other(format!("it has no Python; expected Python {wanted}"))),
+            Some(found) => {
+                Err(io::Error::other(format!("the environment has Python {}; expected {wanted}", found.version)))
+            }
+            None => Err(io::Error::other(format!("the environment has no Python; expected Python {wanted}"))),
         }
     }
 }

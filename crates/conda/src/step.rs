@@ -57,7 +57,7 @@ impl CondaReporter {
         });
         match output {
             Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            Ok(output) => Err(io::Error::other(format!("{what} has failed:\n{}", error_output(&output)))),
+            Ok(output) => Err(io::Error::other(format!("{what} failed:\n{}", error_output(&output)))),
             Err(error) => Err(io::Error::other(format!("cannot run {}: {error}", command.get_program().display()))),
         }
     }

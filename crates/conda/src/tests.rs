@@ -100,7 +100,7 @@ fn the_cache_keeps_what_was_used_last_or_may_be_in_use() {
 fn a_huge_or_deeply_nested_file_is_refused_before_it_is_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let error = |text: String| read(dir.path(), text).unwrap_err().to_string();
-    assert_eq!(error("a".repeat(17 << 20)), "it is larger than 16 MiB");
+    assert_eq!(error("a".repeat(17 << 20)), "the file is larger than 16 MiB");
     assert!(error(format!("dependencies: {}", "[".repeat(100_000))).contains("brackets"));
 }
 

@@ -101,12 +101,12 @@ impl DependencyLayout {
     /// Adds the next dependency, whose outputs are already stored or being written to the store.
     pub fn add(&mut self, header: &DependencyHeader, outputs: &Tree) -> io::Result<()> {
         let DependencyHeader { name, number, job_id, row, params, result, .. } = header;
-        let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("a predecessor has a wrong name"));
+        let path = |text: String| TreePath::parse(text).ok_or_else(|| refused("a dependency has an invalid name"));
         let folder = format!("{DIRECTORY}/{name}/{number}");
         let outputs = &outputs.without_links()?;
         self.count += outputs.len();
         if self.count > MAX_OUTPUTS {
-            return Err(refused(format!("the predecessors have written more than {MAX_OUTPUTS} files")));
+            return Err(refused(format!("the job's dependencies wrote more than {MAX_OUTPUTS} files")));
         }
         let json = Json::new(result.as_str()).unwrap_or_else(Json::null);
         let internal = internal_outputs(outputs, &json);
@@ -147,8 +147,8 @@ impl DependencyLayout {
             Some(TreeNode::File(file)) => SummaryPiece::Stored(file.content, 0),
             _ if fields["STDOUT_LEFT_OUT"].as_u64() > Some(0) => {
                 return Err(refused(format!(
-                    "only the end of what its predecessor {job_id} has printed was kept; submit that job with --batch, \
-                     which keeps all of it"
+                    "only the end of the output of dependency {job_id} was kept; submit that job with --batch, which \
+                     keeps all of it"
                 )));
             }
             _ => {
@@ -189,7 +189,7 @@ impl DependencyLayout {
             let before = chosen.len();
             self.find(pattern, &mut chosen)?;
             if chosen.len() == before {
-                return Err(refused(format!("--take {pattern:?} matches no file that the predecessors have written")));
+                return Err(refused(format!("--take {pattern:?} matches no file that the dependencies wrote")));
             }
         }
         Ok(chosen)
@@ -208,7 +208,7 @@ impl DependencyLayout {
             let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
             if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
                 let advice = "let that job remove them, or name the needed files with --take";
-                return Err(refused(format!("its predecessor {job} has left {names} on its worker; {advice}")));
+                return Err(refused(format!("dependency {job} left {names} on its worker; {advice}")));
             }
         }
         Ok(())
@@ -310,7 +310,7 @@ pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[TreePath]) -> io::Re
             && tree.files().any(|(name, _)| pattern.matches(name))
         {
             return Err(refused(format!(
-                "several predecessors have written {path:?}, so {word} would miss it; give their files different names, or \
+                "several dependencies wrote {path:?}, so {word} would miss it; give their files different names, or \
                  read {DIRECTORY}/*/*/{word}"
             )));
         }
@@ -358,7 +358,7 @@ impl TakePattern {
         let invalid = |why: &dyn std::fmt::Display| refused(format!("--take {text:?}: {why}"));
         let pattern = text.trim_start_matches("./").trim_end_matches('/');
         if TreePath::parse(pattern).is_none() {
-            return Err(invalid(&"expected a path inside the directory of a predecessor"));
+            return Err(invalid(&"expected a path inside the directory of a dependency"));
         }
         let mut path = String::new();
         let mut chars = pattern.chars();

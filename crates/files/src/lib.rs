@@ -93,7 +93,7 @@ pub fn for_each_chunk<E>(
     let mut buffer = vec![0; from.limit().min(BUFFER_BYTES as u64) as usize];
     while from.limit() > 0 {
         match from.read(&mut buffer).map(|count| (count > 0).then(|| consume(&buffer[..count]))) {
-            Ok(None) => return Err(io::Error::other(format!("it ended {} bytes too early", from.limit()))),
+            Ok(None) => return Err(io::Error::other(format!("the data ended {} bytes too early", from.limit()))),
             Ok(Some(Err(error))) => return Ok(Err(error)),
             Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
             _ => {}

@@ -74,7 +74,7 @@ fn write_directory(mut entries: &[(&TreePath, &TreeNode)], dir: &TreePath, listi
 
 /// Parses a listing into its entries. Fails with `InvalidInput`.
 pub fn parse(listing: &[u8]) -> io::Result<Vec<(TreePath, ListingEntry)>> {
-    let invalid = || refused("a listing of files has a line that cannot be read");
+    let invalid = || refused("a file listing has an invalid line");
     let text = str::from_utf8(listing).map_err(|_| invalid())?;
     text.split_terminator('\n').map(|line| parse_line(line).ok_or_else(invalid)).collect()
 }
@@ -106,7 +106,7 @@ pub fn check_size(listing: Object) -> io::Result<()> {
 
 /// The error for a tree with more than `limit` entries.
 pub fn too_many_entries(limit: usize) -> io::Error {
-    refused(format!("there are more than {limit} files and directories; expected an archive instead"))
+    refused(format!("there are more than {limit} files and directories; pack them into an archive"))
 }
 
 /// Reads the tree with this root, which may have at most `limit` entries. `load_level` returns the bytes of some

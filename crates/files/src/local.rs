@@ -32,7 +32,7 @@ pub fn hash_file(path: &Path) -> io::Result<(Object, FileStamp)> {
             return Ok((object?, before));
         }
     }
-    Err(refused("it keeps changing while it is read; wait until it is complete, or leave it out"))
+    Err(refused("the file keeps changing while it is read; wait until it is complete, or leave it out"))
 }
 
 /// The location of an object's data on this machine.
@@ -71,7 +71,7 @@ impl LocalObjects {
             Some(ObjectOrigin::Path(path, _)) => (File::open(path).map_err(with_path(path))?, 0),
             Some(ObjectOrigin::TempFile(file, start)) => (file.try_clone()?, *start),
             None if object.size == 0 => return Ok(Box::new(io::empty())),
-            None => return Err(io::Error::other(format!("the master asks for {object}, which is none of the files"))),
+            None => return Err(io::Error::other(format!("the master requested an unknown file: {object}"))),
         };
         file.seek(SeekFrom::Start(start + from))?;
         Ok(Box::new(file))

@@ -90,9 +90,7 @@ impl InputScan {
             return Err(too_many_entries(MAX_ENTRIES));
         }
         match self.tree.get(&name) {
-            Some(other) if *other != node => {
-                Err(refused(format!("expected a name that no other input has, not {name:?}")))
-            }
+            Some(other) if *other != node => Err(refused(format!("two inputs are named {name:?}; rename one of them"))),
             _ => self.tree.insert(name, node),
         }
     }
@@ -178,7 +176,7 @@ impl InputWalker<'_> {
         if cfg!(unix) && TreeNode::parse_link_target(&text).is_some_and(|(ups, _)| ups <= depth) {
             return self.scan.insert(name, TreeNode::Link(text)).map_err(with_path(path));
         }
-        let dangling = |error| refused(format!("this link leads nowhere: {error}; leave it out with --exclude"));
+        let dangling = |error| refused(format!("broken symbolic link: {error}; leave it out with --exclude"));
         let target = path.metadata().map_err(dangling).map_err(with_path(path))?;
         if self.ignore_rules.excludes(within, path, &target) || self.skips_credential(path, &target) {
             return Ok(());

@@ -65,7 +65,9 @@ impl TreePath {
     /// Converts to a native relative path. Fails if this system would misinterpret a component.
     pub fn to_path(&self) -> io::Result<PathBuf> {
         let path = crate::local::path_from_bytes(self.to_bytes());
-        path.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidFilename, format!("this system cannot name {self:?}")))
+        path.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidFilename, format!("{self:?} is not a valid file name on this system"))
+        })
     }
 
     /// The components joined by `/`.
@@ -320,7 +322,7 @@ impl Tree {
     ) -> io::Result<()> {
         for (name, node) in self.descendants(from) {
             if copy.len() > self.len() + MAX_ENTRIES {
-                return Err(refused(format!("the links stand for more than {MAX_ENTRIES} files")));
+                return Err(refused(format!("the symbolic links expand to more than {MAX_ENTRIES} files")));
             }
             let place = to.join(&name.relative_to(from));
             let TreeNode::Link(_) = node else {

@@ -218,10 +218,10 @@ impl Metrics {
             .add(&[("kind", "local")], Gauge(workers.home))
             .add(&[("kind", "lent")], away(true))
             .add(&[("kind", "borrowed")], away(false));
-        page.scalar("workers_failed", "Workers that are silent or quarantined.", Gauge(workers.failed));
+        page.scalar("workers_failed", "Workers that are unresponsive or quarantined.", Gauge(workers.failed));
         page.scalar("worker_slots_free", "Jobs that the workers could start now.", Gauge(workers.available));
         page.scalar("worker_utilization_ratio", "Share of the workers' slots in use.", Ratio(workers.utilization));
-        let loans = page.metric("loans", "Steps of loans, as the owner or as the borrower.");
+        let loans = page.metric("loans", "Loan events, as the lender or as the borrower.");
         for (outcome, kind) in LOAN_OUTCOMES {
             loans.add(&[("outcome", outcome)], self.event_count(kind));
         }
@@ -262,7 +262,7 @@ fn add_node(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics,
     page.scalar("load_memory_ratio", "Memory use of the whole machine.", Ratio(load.memory));
     page.scalar("load_pending_jobs", "Jobs that wait for a worker.", Gauge(load.pending));
     page.scalar("load_running_jobs", "Jobs that run.", Gauge(load.running));
-    page.scalar("load_saturated", "1 if this node is saturated.", Gauge(load.saturated.into()));
+    page.scalar("load_saturated", "1 if this node is overloaded.", Gauge(load.saturated.into()));
     page.scalar("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
     let registry = node.registry(now);
     let peers = page.metric("peers", "Nodes in the registry.");
@@ -282,7 +282,7 @@ fn add_jobs(page: &mut MetricsPage, node: CoreView<'_>, statistics: &Statistics)
     for (counts, status) in all() {
         jobs.add(&labels(counts, status), Gauge(counts.current(status)));
     }
-    let ended = page.metric("jobs_ended", "Jobs that have ended.");
+    let ended = page.metric("jobs_ended", "Jobs that have finished.");
     for (counts, status) in all().filter(|(_, status)| status.is_ended()) {
         ended.add(&labels(counts, status), Counter(counts.finished(status)));
     }

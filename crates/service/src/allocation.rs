@@ -116,9 +116,9 @@ impl SlurmAllocation {
             .map_err(|error| format!("squeue: {error}"))?;
         match answer.lines().next().unwrap_or_default().trim() {
             "UNLIMITED" | "NOT_SET" => Ok(None),
-            text => {
-                parse_time(text).map(|left| Some(queried_at + left)).ok_or_else(|| format!("squeue answers `{text}`"))
-            }
+            text => parse_time(text)
+                .map(|left| Some(queried_at + left))
+                .ok_or_else(|| format!("unexpected output from squeue: `{text}`")),
         }
     }
 

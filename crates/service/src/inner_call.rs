@@ -48,7 +48,7 @@ pub(super) fn start(
     let count = |open: usize| (open < MAX_IN_FLIGHT).then_some(open + 1);
     if counts.open_calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_err() {
         return Err(Failure::broken(format!(
-            "{name} was not called: {MAX_IN_FLIGHT} calls of services wait here already"
+            "{name} was not called: {MAX_IN_FLIGHT} service calls are already waiting on this node"
         )));
     }
     let answer = move |result: Result<Json, Failure>| {

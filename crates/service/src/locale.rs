@@ -168,7 +168,7 @@ impl MissingLocale {
     pub(crate) fn warnings(&self) -> String {
         let line = |kind: &str, name: &str, effect: &str, remedy: &str| {
             let name = quote(name, MAX_QUOTE);
-            format!("[this worker lacks the {kind} {name}, so {effect} may differ; try --env {remedy}]\n")
+            format!("[this worker does not have the {kind} {name}, so {effect} may differ; try --env {remedy}]\n")
         };
         let zone = self.zone.iter().map(|zone| line("time zone", zone, "times", "TZ=UTC"));
         zone.chain(self.locale.iter().map(|it| line("locale", it, "sorting and numbers", "LC_ALL=C.UTF-8"))).collect()
@@ -192,7 +192,7 @@ mod tests {
             apply(&mut command, &spec, None);
             assert_eq!(command.get_envs().count(), 0, "{zone}");
             let text = warnings(&spec);
-            assert!(text.contains("lacks the time zone") && text.contains("xx_XX.UTF-8"), "{text}");
+            assert!(text.contains("does not have the time zone") && text.contains("xx_XX.UTF-8"), "{text}");
             spec.env = [("TZ".into(), "UTC".into()), ("LC_ALL".into(), "C".into())].into();
             assert_eq!(warnings(&spec), "");
         }

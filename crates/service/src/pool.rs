@@ -63,7 +63,7 @@ impl ServicePool {
     pub(super) fn run(&self, job: PoolTask) -> Result<(), String> {
         let mut state = self.0.state();
         if state.is_shut_down {
-            return Err("this node stops".to_owned());
+            return Err("this node is shutting down".to_owned());
         }
         if state.waiting.len() >= MAX_WAITING {
             return Err(format!("{MAX_WAITING} other runs are already waiting for a thread"));
@@ -223,6 +223,6 @@ mod tests {
     fn nothing_starts_after_shutdown() {
         let pool = ServicePool::new(1);
         pool.shut_down();
-        assert_eq!(pool.run(Box::new(|| panic!("it ran"))), Err("this node stops".to_owned()));
+        assert_eq!(pool.run(Box::new(|| panic!("it ran"))), Err("this node is shutting down".to_owned()));
     }
 }

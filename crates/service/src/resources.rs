@@ -40,7 +40,7 @@ pub fn check_devices(resources: &WorkerResources) -> Result<(), String> {
         resources.named.all().iter().find(|(name, _)| name.as_str() == GPU).map(|(_, count)| count.unwrap_or(1));
     match claimed.zip(visible_devices().map(|devices| devices.len())) {
         Some((claimed, visible)) if claimed as usize > visible => {
-            Err(format!("{claimed} of `{GPU}` are more than the {visible} devices that {DEVICES} names"))
+            Err(format!("cannot offer {claimed} of `{GPU}`, because {DEVICES} lists only {visible} devices"))
         }
         _ => Ok(()),
     }

@@ -57,7 +57,8 @@ impl CapturedStream {
 
     fn write(&mut self, workspace: &Workspace, more: &[u8]) -> io::Result<()> {
         if self.bytes > workspace.max_bytes {
-            let detail = format!("it has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
+            let detail =
+                format!("the output has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
             return Err(io::Error::other(detail));
         }
         match &mut self.file {

@@ -109,7 +109,7 @@ impl Transfers<'_> {
                 let Some(stored) = transfers.files.apps.sets.get_mut(&set) else { continue };
                 stored.is_complete = result.is_ok();
                 if let Some(error) = result.err().filter(|_| !mem::replace(&mut stored.has_warned, true)) {
-                    log::warn!(target: crate::LOG, "the files of an app are missing here, and are asked for again: {error}");
+                    log::warn!(target: crate::LOG, "an app's files are missing; requesting them again: {error}");
                 }
             }
         });
@@ -121,7 +121,11 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<RemoteFolder>) -> io::Re
     let name = archive_name(1);
     let fetch = |mut remote: RemoteFolder| {
         remote.timeout = CONNECT_TIMEOUT;
-        let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
+        let bytes = remote
+            .list()?
+            .files
+            .remove(&name)
+            .ok_or_else(|| io::Error::other("no other master has the app's files"))?;
         let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
         remote.read(&name, 0, |from| {
             mutirao_files::for_each_chunk(io::Read::take(from, bytes), |piece| upload.append(piece))?
@@ -154,7 +158,10 @@ impl Transfers<'_> {
                 let listing = remote.list()?;
                 if listing.files.is_empty() {
                     let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };
-                    return Err(io::Error::new(kind, "its master lacks them; send them again with --update --input"));
+                    return Err(io::Error::new(
+                        kind,
+                        "the master does not have the app's files; send them again with --update --input",
+                    ));
                 }
                 check_out_app_inputs(&shared, &remote, &listing, &set, &path)
             };

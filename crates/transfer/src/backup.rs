@@ -45,7 +45,9 @@ impl BackupSource {
         };
         let mut to = BufWriter::new(to);
         to.write_all(HEAD)?;
-        snapshot.write(&mut to).inspect_err(|error| log::warn!(target: crate::LOG, "a backup was cut: {error}"))?;
+        snapshot
+            .write(&mut to)
+            .inspect_err(|error| log::warn!(target: crate::LOG, "a backup was interrupted: {error}"))?;
         log::info!(target: crate::LOG, "a backup of this master was sent");
         Ok(None)
     }

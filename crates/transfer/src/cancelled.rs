@@ -83,7 +83,7 @@ impl Transfers<'_> {
         match job.status {
             JobStatus::Cancelled => {}
             JobStatus::Running if !view.is_running(&attempt) => {
-                return Err(io::Error::new(ErrorKind::ResourceBusy, "the end of the job is not stored yet"));
+                return Err(io::Error::new(ErrorKind::ResourceBusy, "the job's final status is not stored yet"));
             }
             _ => return Err(unwanted()),
         }

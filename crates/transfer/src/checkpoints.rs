@@ -124,11 +124,11 @@ impl Transfers<'_> {
     ) -> io::Result<TransferGrant> {
         let job = &attempt.job_id;
         if self.status_with_checkpoint(job).is_none() {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "the job of this pass needs no checkpoint"));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "the job does not need a checkpoint"));
         }
         let running = self.host.view().running_attempt(job).map(|(running, _)| running);
         if running.is_some_and(|running| running < attempt.attempt) {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "an older attempt of the job goes on"));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "an older attempt of the job is still running"));
         }
         let is_newest = running == Some(attempt.attempt);
         if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {
@@ -139,7 +139,7 @@ impl Transfers<'_> {
         self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::Uploading));
         if let Some(why) = &request.unsaved {
             let why = mutirao_wire::text::one_line(&quote(why, 300));
-            log::warn!(target: crate::LOG, "attempt {} of job {job} has not saved its checkpoint: {why}", attempt.attempt);
+            log::warn!(target: crate::LOG, "attempt {} of job {job} saved no checkpoint: {why}", attempt.attempt);
         }
         let folders = match (request.checkpoint, &request.folders[..]) {
             (None, []) => return Ok(TransferGrant::Nothing { wait: false }),

@@ -150,7 +150,7 @@ impl SharedFiles {
     fn pack(&self, tree: &Tree, folder_kind: FolderKind) -> io::Result<PackedTree> {
         // An archive assembled here may slightly exceed the master's upload size limit.
         let packed = PackedTree::new(tree, folder_kind, Some(self.sets.max_bytes.saturating_add(8192)))?;
-        let detail = "these files are too many for the routes of plain files";
+        let detail = "these files are too many or too large to transfer over plain HTTP";
         if packed.omitted.is_empty() { Ok(packed) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
     }
 
@@ -301,9 +301,7 @@ impl SharedFiles {
                 && self.is_lost(location)?
             {
                 let job = &header.job_id;
-                return Err(refused(format!(
-                    "the master has lost outputs of its predecessor {job}; run that job again"
-                )));
+                return Err(refused(format!("the master lost outputs of dependency {job}; run that job again")));
             }
             let outputs = location.map(|location| self.outputs(&location, &mut writer, keepalive)).transpose()?;
             layout.add(&header, &outputs.unwrap_or_default())?;

@@ -118,7 +118,7 @@ impl Transfers<'_> {
                 Some(TransferToken::Guest(folder, borrower, token)) => {
                     self.grant_to_guest(&folder, &borrower, token, request)
                 }
-                _ => Err(forbidden("the pass is not from this master")),
+                _ => Err(forbidden("the file transfer token was not issued by this master")),
             };
         }
         self.host
@@ -228,7 +228,7 @@ impl Transfers<'_> {
         lender: Option<String>,
         request: &LinkRequest,
     ) -> io::Result<TransferGrant> {
-        let ended = || forbidden("the job of this pass has ended");
+        let ended = || forbidden("cannot transfer files for a job that has finished");
         let mut attempt = attempt_of(&folder).ok_or_else(ended)?;
         let (set, mut job) = self.host.view().files_of(&attempt.job_id, self.now).ok_or_else(ended)?;
         // The job may have had further attempts since the one that the speculative attempt duplicates.
@@ -272,7 +272,7 @@ impl Transfers<'_> {
             self.host.notify_core(CoreInput::Files(Box::new(attempt.clone()), FileEvent::RequestsStart));
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
-            let not_now = || io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt");
+            let not_now = || io::Error::new(ErrorKind::ResourceBusy, "this attempt of the job is not running");
             return self.host.view().is_running(&attempt).then_some(TransferGrant::Start).ok_or_else(not_now);
         }
         if !request.next {
@@ -326,7 +326,8 @@ impl Transfers<'_> {
         let is_saving = request.action == LinkAction::Put && request.saving.or(request.stopped).is_some();
         let guest =
             guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
-        let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;
+        let (_, borrower) =
+            guest.ok_or_else(|| forbidden("cannot transfer files for a job that no longer runs here"))?;
         let not_connected = || io::Error::new(ErrorKind::ResourceBusy, "the master of the job is not connected");
         self.upstream(&borrower, token).map(TransferGrant::Relay).ok_or_else(not_connected)
     }

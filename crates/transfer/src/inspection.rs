@@ -63,7 +63,7 @@ impl Transfers<'_> {
             rights.require(Permission::Read).map_err(to_io_error)?;
         }
         let view = self.host.view();
-        let denied = || forbidden("only the user of a job or an admin may look into it");
+        let denied = || forbidden("only the job's owner or an administrator may view its files");
         let id = request.job_id.as_deref().and_then(JobId::new).ok_or_else(denied)?;
         let named = JobRef::Id(id.clone());
         if !rights.has_all_methods() && view.owner_of(&named) != rights.owner() {
@@ -112,7 +112,7 @@ impl Transfers<'_> {
             TransferToken::Guest(folder, borrower, _) => self.pool_of(&folder, Some(&borrower)),
             _ => None,
         };
-        pool.map(TransferGrant::Park).ok_or_else(|| forbidden("the job of this pass does not run here"))
+        pool.map(TransferGrant::Park).ok_or_else(|| forbidden("the job is not running here"))
     }
 
     pub(crate) fn grant_peek(&mut self, rights: &Rights, request: &LinkRequest) -> io::Result<TransferGrant> {

@@ -286,7 +286,7 @@ impl ReadableTrees {
             object.size == 0 || closures.iter().any(|all| all.contains(object)) || is_inherited()
         };
         if !stored.iter().all(is_offered) || request.objects.iter().any(|(object, from)| *from > object.size) {
-            return Err(io::Error::new(ErrorKind::PermissionDenied, "an object is not among the files of this job"));
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "the requested file does not belong to this job"));
         }
         shared.store.check_presence(&stored)?;
         stored.first().filter(|_| request.verify).map_or(Ok(()), |first| shared.store.verify(*first))

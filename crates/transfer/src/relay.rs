@@ -167,7 +167,7 @@ fn park(shared: &SharedFiles, threads: &Mutex<ParkingThreads>, lender: &RelayEnd
         if opened.elapsed() > STALL_TIMEOUT / 30 {
             backoff = new_backoff();
         } else if let Err(error) = served {
-            log::debug!(target: crate::LOG, "a link for files to {} has ended: {error}", lender.address);
+            log::debug!(target: crate::LOG, "a file transfer connection to {} closed: {error}", lender.address);
         }
         std::thread::sleep(backoff.fail());
     }

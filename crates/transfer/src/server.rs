@@ -91,7 +91,7 @@ impl Transfers<'_> {
         if self.files.active_requests >= MAX_PLAIN_REQUESTS {
             return Err(Response::error(
                 ErrorCode::Busy,
-                format!("this master transfers {MAX_PLAIN_REQUESTS} files already"),
+                format!("this master is already transferring {MAX_PLAIN_REQUESTS} files"),
             ));
         }
         Ok(None)
@@ -132,14 +132,15 @@ impl Transfers<'_> {
             }
             transfers.files.released.extend(released);
             if let Err(error) = result {
-                log::debug!(target: crate::LOG, "a transfer of a file was cut: {error}");
+                log::debug!(target: crate::LOG, "a file transfer was interrupted: {error}");
             }
         });
     }
 
     /// Checks the transfer token or ticket with which a link is opened. Returns the pool if the link is to be parked.
     fn admit_link(&mut self, token: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<LinkPool>>, Response> {
-        let wrong = || Response::from(unauthorized("the pass or the ticket is not from this master, or is too old"));
+        let wrong =
+            || Response::from(unauthorized("the file transfer token has expired, or was not issued by this master"));
         let secret = self.host.authority().secret.as_ref();
         let is_valid = |ticket| {
             secret.is_none_or(|secret| secret.ticket_allows(ticket, OBJECTS, "*", false, wall_clock().as_secs()))
@@ -158,7 +159,7 @@ impl Transfers<'_> {
                 .ok_or_else(wrong),
             _ if self.files.shared.links.load(Relaxed) >= MAX_SERVED => Err(Response::error(
                 ErrorCode::Busy,
-                format!("this master serves {MAX_SERVED} links for files already"),
+                format!("this master is at its limit of {MAX_SERVED} file transfer connections"),
             )),
             _ => Ok(None),
         }
@@ -330,7 +331,10 @@ fn begin_upload<'a>(
 ) -> io::Result<FileUpload<'a>> {
     let FileRequest { set, folder, name, .. } = transfer;
     if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
-        return Err(io::Error::new(ErrorKind::AlreadyExists, "this set was made over a link, and cannot change"));
+        return Err(io::Error::new(
+            ErrorKind::AlreadyExists,
+            "this file set was uploaded as a whole, and cannot be changed",
+        ));
     }
     let write = || shared.sets.write(set, folder, name, from, total);
     let upload = write().or_else(|error| match error.kind() {
@@ -386,7 +390,9 @@ fn receive(mut upload: FileUpload<'_>, body: Length, from: impl Read) -> io::Res
     while !decoder.is_done() {
         let mut input = match from.fill_buf() {
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            Ok([]) | Err(_) => return Ok(Response::refusal(408, "the body was cut; what has arrived is kept")),
+            Ok([]) | Err(_) => {
+                return Ok(Response::refusal(408, "the upload was interrupted; the data received so far is kept"));
+            }
             Ok(input) => input,
         };
         let count = input.len();

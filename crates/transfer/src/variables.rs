@@ -24,14 +24,17 @@ impl Transfers<'_> {
     pub(crate) fn grant_fetch_variables(&self, attempt: &Attempt, is_lent: bool) -> io::Result<TransferGrant> {
         let view = self.host.view();
         match view.job_options(&attempt.job_id).and_then(|options| options.variables.as_ref()) {
-            _ if is_lent => Err(io::Error::new(ErrorKind::PermissionDenied, "variables never go to a lender")),
+            _ if is_lent => Err(io::Error::new(
+                ErrorKind::PermissionDenied,
+                "the variables of --inherit-env are never sent to a lender",
+            )),
             // After a restart, the worker may not have reclaimed the attempt yet. If the attempt was revoked, the
             // worker is told to stop.
             _ if !view.is_running(attempt) => {
-                Err(io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt"))
+                Err(io::Error::new(ErrorKind::ResourceBusy, "this attempt of the job is not running"))
             }
             Some(set) => Ok(TransferGrant::FetchVariables(set.to_string())),
-            None => Err(io::Error::new(ErrorKind::NotFound, "the master has none for this job")),
+            None => Err(io::Error::new(ErrorKind::NotFound, "the master has no stored variables for this job")),
         }
     }
 }

@@ -168,7 +168,8 @@ fn watch(shared: &Weak<SharedToken>) {
         {
             file.warn_unusable(&reason);
         }
-        let source = file.0.path.as_ref().map_or("which follows no token file".into(), |path| path.to_string_lossy());
+        let source =
+            file.0.path.as_ref().map_or("which has no token file to reload".into(), |path| path.to_string_lossy());
         if let Some(lifetime) = file.lifetime() {
             warned.warn_if_due(&lifetime.with_holder(&format!("this process ({source})")), wall_clock().as_secs());
         }

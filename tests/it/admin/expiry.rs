@@ -109,7 +109,7 @@ fn a_worker_whose_token_has_expired_says_so_and_comes_back() {
     old_token(&site, "token", "worker", 0);
     let worker = site.node(&format!("worker --master {} --token-file token", master.address()));
     wait_for_stderr(&worker.process, "the token of this process (token) expired at");
-    wait_for_stderr(&worker.process, "it refuses this node");
+    wait_for_stderr(&worker.process, "the other node refused the connection");
     site.token("token", "--role worker");
     site.ok(&format!("submit --to {} {SECRET} --wait system.echo 1", master.address()));
 }

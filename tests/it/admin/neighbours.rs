@@ -218,7 +218,7 @@ fn beta_is_told_why_a_token_does_not_work() {
     let beta = alpha.invite("--ttl 3", SECRET, "");
     wait_for_stderr(&beta.master.process, "the token expired at");
     fs::write(alpha.site.path("beta.token"), beta.site.token("own", "--role neighbour")).unwrap();
-    wait_for_stderr(&beta.master.process, "did not prove that it has issued the token");
+    wait_for_stderr(&beta.master.process, "did not prove that it issued the token");
 
     beta.site.fails("worker --master 127.0.0.1:1 --token-file own", 2, "--neighbour");
     beta.site.fails("token --secret-file secret --role client --slots 1", 2, "only for --role neighbour");

@@ -72,7 +72,7 @@ fn an_answer_that_cannot_be_read_fails_its_call_at_once_and_is_quoted() {
         ("python", "json.dumps", "'RESULT': True"),
         ("nameless", "it has no `ID`", "{\"RESULT\": 5}"),
         ("stranger", "`ID` is \"a1\"", "{\"ID\": \"a1\""),
-        ("cut", "its end is missing", "{\"a\": 1}"),
+        ("cut", "the JSON is incomplete", "{\"a\": 1}"),
         ("latin", "it is in Latin-1 or Windows-1252; expected UTF-8", "São"),
     ] {
         let run = harness.begin("b.run", json!(case), Duration::from_secs(600));

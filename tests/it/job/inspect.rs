@@ -62,7 +62,7 @@ fn a_reproduced_job_prints_the_same_and_names_what_it_lacks() {
     let shown = run("node job show --key k 2>&1");
     assert_contains(&shown, "machine: w");
     assert_contains(&shown, "input: 5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03 it's");
-    assert!(!shown.contains("predecessors"), "{shown}");
+    assert!(!shown.contains("dependencies"), "{shown}");
     run(
         "node job show --key k --reproduce r; cd r; sha256sum -c inputs.sha256; test ! -e files/made; ! grep -r swordfish .",
     );
@@ -70,5 +70,5 @@ fn a_reproduced_job_prints_the_same_and_names_what_it_lacks() {
     assert_contains(&run("cat errors"), "--inherit-env are missing");
     assert_contains(&run("! node job show --key k --reproduce r 2>&1"), "new or empty");
     run("node each --batch b --update 'echo {}' ::: 2");
-    assert_contains(&run("node job show --key k --reproduce later 2>&1"), "predecessors have changed");
+    assert_contains(&run("node job show --key k --reproduce later 2>&1"), "dependencies have changed");
 }

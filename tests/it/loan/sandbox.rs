@@ -159,13 +159,13 @@ fn a_guest_is_stopped_above_each_limit() {
         let fixture = SandboxFixture::start(mode, landlock, "--guest-limit memory=30M,disk=1M,processes=8");
         for (line, why) in [
             ("python3 -c 'x = b\"x\" * (60 << 20); import signal; signal.pause()'", "of memory"),
-            ("head -c 2M /dev/urandom >big", "on the disk"),
-            ("exec >big; rm big; head -c 2M /dev/urandom", "on the disk"),
-            ("head -c 2M /dev/urandom >/dev/shm/big", "on the disk"),
+            ("head -c 2M /dev/urandom >big", "of disk space"),
+            ("exec >big; rm big; head -c 2M /dev/urandom", "of disk space"),
+            ("head -c 2M /dev/urandom >/dev/shm/big", "of disk space"),
             if mode == "plain" {
                 ("mkdir -m 300 hidden", "cannot be measured")
             } else {
-                ("mkdir -m 300 /tmp/hidden; head -c 2M /dev/urandom >/tmp/hidden/big", "on the disk")
+                ("mkdir -m 300 /tmp/hidden; head -c 2M /dev/urandom >/tmp/hidden/big", "of disk space")
             },
             ("for n in $(seq 9); do sleep 1000 & done", "more than 8 processes"),
         ] {

@@ -264,11 +264,13 @@ fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
         exits(0, site.command(&words).args([line, ":::", "a"])).1
     };
     let output = run("--checkpoint typo");
-    for words in ["may be incomplete: rows", "standard output may be incomplete", "typo has never appeared"] {
+    for words in
+        ["may be incomplete: rows", "standard output may be incomplete", "without ever writing its --checkpoint typo"]
+    {
         assert!(output.contains(words), "{output}");
     }
     let output = run("--checkpoint rows");
-    assert!(!output.contains("incomplete: rows") && !output.contains("never appeared"), "{output}");
+    assert!(!output.contains("incomplete: rows") && !output.contains("without ever writing"), "{output}");
     assert_eq!(fs::read_to_string(site.path("rows")).unwrap(), "1\n2\n");
 }
 

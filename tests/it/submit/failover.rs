@@ -131,7 +131,7 @@ fn commands_and_the_library_fail_over_to_another_master() {
     for line in ["status", "loans", "workers", "submit --copies 1 --wait system.echo 1"] {
         succeeds(site.command(line).env("NODE_TO", &both));
     }
-    site.fails(&format!("leave --to {both}"), 1, "nobody listens");
+    site.fails(&format!("leave --to {both}"), 1, "nothing is listening");
     assert_eq!(site.ok(&format!("result {job} --to {} --to {}", first.address(), second.address())), "7\n");
 }
 

@@ -60,11 +60,11 @@ fn an_output_of_an_earlier_run_does_not_count_as_written() {
     let fixture = UserFilesFixture::new();
     fixture.ok("echo 1 > a");
     for _ in 0..2 {
-        fixture.assert_stderr("node each --input . --output {}.out true ::: a", 1, "NOK: the command has not written");
+        fixture.assert_stderr("node each --input . --output {}.out true ::: a", 1, "NOK: the command did not write");
         fixture.ok("node each --input . --output {}.out 'cp -p {} {}.out' ::: a");
     }
     fixture.ok("node each --input . --output {} true ::: a; node each --input {}.out --output {}.out true ::: a");
-    fixture.assert_stderr("node each --input {} --output {} rm ::: a", 1, "has not written");
+    fixture.assert_stderr("node each --input {} --output {} rm ::: a", 1, "did not write");
     assert_eq!(fixture.ok("cat a a.out"), "1\n1\n");
 }
 

@@ -94,8 +94,8 @@ fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
     for (inputs, expected) in [
         ("large", "--max-file-bytes"),
         ("loop", "loop/self: this link leads to a directory that contains it"),
-        ("dangling", "dangling/link: this link leads nowhere"),
-        ("loop/a --input dangling/a", "no other input has"),
+        ("dangling", "dangling/link: broken symbolic link"),
+        ("loop/a --input dangling/a", "two inputs are named"),
     ] {
         site.fails(&format!("submit --to {} shell.run --input {inputs} -- true", master.address()), 1, expected);
     }

@@ -290,8 +290,8 @@ impl BatchComparison {
             JobStatus::Nok | JobStatus::Buried => "failed before",
             JobStatus::Cancelled => "cancelled before",
             _ if job.is_lost => "with lost outputs",
-            _ if job.is_undecided => "with unfinished predecessors",
-            _ if job.is_outdated => "with changed predecessors",
+            _ if job.is_undecided => "with unfinished dependencies",
+            _ if job.is_outdated => "with changed dependencies",
             _ if old.settings != new.settings => "with changed options",
             _ => "unchanged",
         };

@@ -88,7 +88,7 @@ impl BatchSummary {
         if is_lab && let Some(other) = others.iter().find(is_owner) {
             if !self.all_views().any(|batch| batch.owners.contains(other)) {
                 let why = format!(
-                    "nothing was changed: batch `{name}` has jobs of {other} at a master of an earlier release"
+                    "nothing was changed: batch `{name}` has jobs of {other} on a master that runs an earlier release"
                 );
                 return Err(self.refusal(ErrorCode::WrongState, why + "; upgrade that master, or choose another name"));
             }

@@ -86,8 +86,8 @@ impl Rescheduling {
     pub(crate) fn note(&self) -> Option<String> {
         (self.not_raised > 0).then(|| {
             format!(
-                "note: {} of the running jobs cannot get the higher limits now, because the worker is away, lacks free \
-                 memory or needs an upgrade. They keep running, and start again if they reach an old limit",
+                "note: {} of the running jobs cannot get the higher limits now, because the worker is disconnected, \
+                 is low on memory or needs an upgrade. They keep running, and start again if they reach an old limit",
                 self.not_raised
             )
         })

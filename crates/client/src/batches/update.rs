@@ -165,7 +165,7 @@ impl BatchUpdate {
         };
         if found != expected {
             let detail = format!(
-                "batch `{name}` has {found} jobs instead of {expected}, so something else has changed it meanwhile; it \
+                "batch `{name}` has {found} jobs instead of {expected}, so another command changed it meanwhile; it \
                  counts as incomplete until it is updated again"
             );
             return Err(self.summary.refusal(ErrorCode::WrongState, detail));

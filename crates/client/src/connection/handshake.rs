@@ -132,7 +132,7 @@ impl Connection {
             // A third-party program without token support may still serve the request.
             _ => !are_several,
         };
-        if is_known { Ok(()) } else { Err(self.untrusted_error("it is not a master of the same cluster")) }
+        if is_known { Ok(()) } else { Err(self.untrusted_error("the node is not a master of the same cluster")) }
     }
 
     /// Challenges the node to prove that it has the token's secret. Returns false if neither it nor the rest of the
@@ -154,7 +154,7 @@ impl Connection {
             }
             Some(Body::AuthProof(_)) => Err(self.untrusted_error(OtherSecret)),
             _ if self.masters.is_protected() => {
-                Err(self.untrusted_error("it has not proved the secret of the cluster"))
+                Err(self.untrusted_error("the node did not prove that it has the cluster's secret"))
             }
             _ => Ok(false),
         }

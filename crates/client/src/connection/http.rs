@@ -82,7 +82,10 @@ impl Connection {
         head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
         stream.deadline = None;
         if let Some((login, token)) = self.credentials.login.as_ref().zip(token) {
-            login.record_outcome(&token, if head.status == 401 { Err("it is not valid there") } else { Ok(()) });
+            login.record_outcome(
+                &token,
+                if head.status == 401 { Err("the token is not valid on that node") } else { Ok(()) },
+            );
         }
         if !head.keep_alive {
             self.disconnect();

@@ -59,8 +59,8 @@ impl BatchRun {
         let retry = RetryRequest { job: job.clone(), options, files: None, tree: false };
         ask_about(&mut holder, &job, &Body::Retry(Box::new(retry)))?;
         (self.plan.show)(EngineEvent::Explanation(&format!(
-            "note: the checkpoint of job {id} cannot pass to a new job, so it goes on itself, and takes only a new \
-             --job-timeout, --memory or --slots; --again starts from nothing"
+            "note: job {id} is resumed, because a new job cannot use its checkpoint; only changes to --job-timeout, \
+             --memory or --slots apply. Use --again to start over"
         )));
         Ok(Some(id))
     }
@@ -83,8 +83,8 @@ impl CheckpointWarnings {
         if !unsaved.files.is_empty() || unsaved.has_more {
             let more = if unsaved.has_more { " and more" } else { "" };
             warn(format!(
-                "went on from its checkpoint without these files of an earlier attempt, so they may be incomplete: {}{more}. \
-                 To keep a file, name it with another --checkpoint, and close it after each write",
+                "resumed from its checkpoint without these files of an earlier attempt, so they may be incomplete: \
+                 {}{more}. To keep a file, name it with another --checkpoint, and close it after each write",
                 unsaved.files.join(", ")
             ));
         }
@@ -92,7 +92,7 @@ impl CheckpointWarnings {
         let streams = Vec::from_iter(streams.into_iter().flatten()).join(" and ");
         if !streams.is_empty() {
             warn(format!(
-                "went on from its checkpoint without what an earlier attempt had printed, so its {streams} may be \
+                "resumed from its checkpoint without what an earlier attempt had printed, so its {streams} may be \
                  incomplete. To keep that, append it to a file, and name the file with another --checkpoint"
             ));
         }
@@ -100,7 +100,7 @@ impl CheckpointWarnings {
             && let Some(paths) = result_field::<Vec<String>>(result, NEVER_SEEN)
         {
             self.reported_missing_path = true;
-            warn(format!("has ended, and its --checkpoint {} has never appeared; check the path", paths.join(", ")));
+            warn(format!("finished without ever writing its --checkpoint {}; check the path", paths.join(", ")));
         }
     }
 }

@@ -70,7 +70,7 @@ impl CommandOptions<'_> {
 /// Adds the capabilities that a setup requires to `needs`. For `once`, see [`SetupSpec::once`].
 pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
     let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
-    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - names.len());
+    let too_many = || format!("a job with --setup can have at most {} resources in --needs", MAX_NEEDED - names.len());
     names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
 }
 
@@ -103,7 +103,7 @@ impl CommandBuilder<'_> {
         }
         self.spec.inherited = Some(inherited.digest.clone());
         self.options.local = true;
-        self.add_need(terminal::NEED, "--inherit-env leaves no room for so many --needs")?;
+        self.add_need(terminal::NEED, "too many --needs for a job with --inherit-env")?;
         self.write_params("--inherit-env")
     }
 
@@ -120,7 +120,7 @@ impl CommandBuilder<'_> {
     }
 
     fn add_checkpoints(&mut self, paths: &[String]) -> Result<(), String> {
-        self.add_need(checkpoint::NEED_PATHS, "the job needs too many names for a second --checkpoint")?;
+        self.add_need(checkpoint::NEED_PATHS, "too many --needs for a job with a second --checkpoint")?;
         self.expect_object("--checkpoint")?;
         self.spec.checkpoints = paths.to_vec();
         // Skip the size check: the master enforces and reports a lower limit for jobs with a checkpoint.
@@ -133,7 +133,7 @@ impl CommandBuilder<'_> {
             return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
         }
         datasets.add_to_spec(&mut self.spec);
-        self.add_need(datasets::NEED, "--dataset leaves no room for so many --needs")?;
+        self.add_need(datasets::NEED, "too many --needs for a job with --dataset")?;
         self.write_params("--dataset")
     }
 
@@ -159,7 +159,7 @@ impl CommandBuilder<'_> {
         let named = named.map(|(name, count)| count.map_or(name.to_string(), |count| format!("{name}={count}")));
         options.needs = options.needs.clone().with_named(named)?;
         for name in &bundle.needs {
-            self.add_need(name, "--conda leaves no room for so many --needs")?;
+            self.add_need(name, "too many --needs for a job with --conda")?;
         }
         self.write_params("--conda")
     }

@@ -119,7 +119,7 @@ impl fmt::Display for EngineEvent<'_> {
                 "note: batch `{batch}` already has jobs, and this command adds to them; --update would replace them"
             ),
             EngineEvent::MarkOpenFailed(why) => {
-                write!(f, "warning: others may take the batch for complete before all its jobs are there: {why}")
+                write!(f, "warning: the batch may appear complete before all its jobs are submitted: {why}")
             }
             EngineEvent::CloseFailed(why) => {
                 write!(f, "warning: the batch counts as incomplete until `{PROGRAM} batch close`: {why}")
@@ -128,7 +128,7 @@ impl fmt::Display for EngineEvent<'_> {
                 write!(f, "note: {master} does not answer, so it is not known whether it has a job with this key")
             }
             EngineEvent::AwaitsDependencies => {
-                write!(f, "waiting for the predecessors, to see whether their outputs change")
+                write!(f, "waiting for the dependencies, to see whether their outputs change")
             }
             EngineEvent::Compared(batch, report) => write!(f, "{batch}: {report}"),
             EngineEvent::Changed(files) => {
@@ -158,13 +158,16 @@ pub enum Error {
     #[error("--input: {0}")]
     OwnInputs(io::Error),
     /// A master that may have unrecorded jobs of the interrupted run is unavailable. Continuing would duplicate them.
-    #[error("{0}; the interrupted run has sent jobs there, so try again when it is back, or add --again to send all")]
+    #[error(
+        "{0}; the interrupted run sent jobs to that master, so try again when it is back, or add --again to resubmit \
+         all jobs"
+    )]
     EarlierMasterUnavailable(ConnectionError),
     /// An update cannot mark its batch as open.
     #[error("{0}; the batch is unchanged")]
     MarkOpenFailed(Box<AskError>),
     /// The master did not report the key of a job that an update keeps.
-    #[error("cannot read the kept job {0}; run the command again")]
+    #[error("cannot read the existing job {0}; run the command again")]
     KeptJobUnreadable(JobId),
     /// The command reads a file that two runs of this dependency write.
     #[error(

@@ -177,7 +177,7 @@ pub fn collect_results<T>(
                     break;
                 }
                 _ => {
-                    exchange.on_lost(format!("{} answered before the job had ended", exchange.address()));
+                    exchange.on_lost(format!("{} answered before the job had finished", exchange.address()));
                     break;
                 }
             };

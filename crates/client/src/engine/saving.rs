@@ -80,7 +80,7 @@ pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &SavedOutputs)
             {
                 Ok(())
             }
-            None => Err(with_path(path)(io::Error::other("the job has not written this output"))),
+            None => Err(with_path(path)(io::Error::other("the job did not write this output"))),
         }
     };
     paths.iter().map(save).fold(Ok(()), Result::and)
@@ -186,8 +186,8 @@ pub fn left_behind_message(outputs: &JobOutputs) -> Option<String> {
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "paths and links that lead out, special files and what the master does not take (too large, or more than \
-         {MAX_ENTRIES} files) cannot be outputs, so these were left behind: {names}"
+        "these outputs were left behind, because they point outside the job's directory, are special files, are too \
+         large, or exceed the limit of {MAX_ENTRIES} files: {names}"
     ))
 }
 
@@ -209,7 +209,7 @@ pub fn copy_stream(outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) ->
     let why = match is_truncated.then(|| outputs.internal_output(name)) {
         None => return out.write_all(&end),
         Some(Ok(Some(file))) => return outputs.copy(&file, out),
-        Some(Ok(None)) => "the worker has not kept the rest".to_owned(),
+        Some(Ok(None)) => "the worker did not keep the rest".to_owned(),
         Some(Err(error)) => error.to_string(),
     };
     out.write_all(&end)?;

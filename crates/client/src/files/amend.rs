@@ -44,7 +44,10 @@ pub fn amend<'a>(
         let answer = TransferPeer::new(&pool, Some(&connect), request, &|| Ok(()))
             .amend()
             .map_err(transfer_error("the inputs", master))?;
-        retry.files = Some(ServiceName::new(answer.set).ok_or_else(|| io::Error::other("the master names no set"))?);
+        retry.files = Some(
+            ServiceName::new(answer.set)
+                .ok_or_else(|| io::Error::other("the master's response has no valid ID for the input files"))?,
+        );
         retry.tree = job.options.tree || uploaded.tree;
         added.extend(answer.added);
     }

@@ -36,7 +36,7 @@ impl AppArchive {
         let mut file = tempfile::tempfile()?;
         io::copy(&mut archive.open(&scan.local), &mut file)?;
         if let Some(path) = scan.local.find_changed() {
-            return Err(io::Error::other(format!("{} has changed while it was read; try again", path.display())));
+            return Err(io::Error::other(format!("{} changed while it was being read; try again", path.display())));
         }
         file.rewind()?;
         let hash = mutirao_files::Object::from_reader(&file, archive.bytes)?.to_string();

@@ -80,7 +80,9 @@ pub fn packages_of(master: &Connection, job: &JobId) -> io::Result<Vec<String>> 
     let mut answer = Vec::new();
     super::remote(master, "/inputs".to_owned()).download(job.as_str(), 0, &mut answer)?;
     let answer: Value = serde_json::from_slice(&answer)?;
-    let paths = answer[MEMBER].as_array().ok_or_else(|| io::Error::other("the master does not list them"))?;
+    let paths = answer[MEMBER]
+        .as_array()
+        .ok_or_else(|| io::Error::other("the master did not list the job's conda packages"))?;
     Ok(paths.iter().filter_map(|path| package_at(path.as_str()?)).collect())
 }
 

@@ -87,7 +87,7 @@ impl JobDirectory {
                 Ok(answer) if !answer.wait => return Ok(Some(answer)),
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
                     Err(io::Error::other(
-                        "the master runs an older version, which shows files only after the job has ended",
+                        "the master runs an older version, which shows files only after the job has finished",
                     ))
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
@@ -195,7 +195,7 @@ impl JobDirectory {
                 |path: PathBuf| replace_as_of(Some(i64::MIN), &path, "live", &saved, |out| self.copy(&name, out));
             match prepare_path(dir, &name, &any_file, &saved).and_then(save) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    note(&format!("{name:?} is skipped, because it is gone"))
+                    note(&format!("{name:?} is skipped, because it no longer exists"))
                 }
                 copied => outcome = outcome.and(copied),
             }

@@ -79,7 +79,7 @@ impl JobOutputs {
             let mut master = self.master.duplicate();
             if has_failed {
                 master.switch_to(
-                    &relocate(&self.master, &self.job).ok_or_else(|| disconnect_error("it does not answer"))?,
+                    &relocate(&self.master, &self.job).ok_or_else(|| disconnect_error("the master does not answer"))?,
                 );
             }
             let mut link = open_link(&master)?;
@@ -314,9 +314,9 @@ impl JobOutputs {
                         Ok(path) if *node == TreeNode::Directory || is_cache(&path) => Ok(()),
                         _ => Err(io::Error::other(format!("{name:?} would change your Git repository"))),
                     },
-                    _ if may_clash && has_case_clash(dir, &name) => {
-                        Err(io::Error::other(format!("this disk cannot tell {name:?} from a name in another case")))
-                    }
+                    _ if may_clash && has_case_clash(dir, &name) => Err(io::Error::other(format!(
+                        "{name:?} differs from another name only in case, which this file system ignores"
+                    ))),
                     TreeNode::File(file) => prepare_path(dir, &name, node, saved).map(|path| files.push((path, *file))),
                     _ => prepare_path(dir, &name, node, saved).map(drop),
                 };

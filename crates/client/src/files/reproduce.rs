@@ -57,7 +57,7 @@ impl Reproduction<'_> {
             Some(spec) if spec.resident.is_none() => spec,
             None if self.provenance.is_command => {
                 return Err(io::Error::other(
-                    "the master does not keep a command of more than 4 KiB after its job is OK",
+                    "the master does not keep a command of more than 4 KiB after its job has succeeded",
                 ));
             }
             _ => return Err(io::Error::other("only commands can be reproduced, not calls of services or from Python")),

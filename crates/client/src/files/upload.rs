@@ -159,7 +159,7 @@ impl SharedInputs {
         if let Some((name, _)) =
             own.scan.tree.iter().find(|(name, node)| shared.get(name).is_some_and(|it| differs(it, node)))
         {
-            return Err(refused(format!("expected a name that no other input has, not {name:?}")));
+            return Err(refused(format!("two inputs are named {name:?}; rename one of them")));
         }
         if shared.len() + own.scan.tree.len() > MAX_ENTRIES {
             return Err(listing::too_many_entries(MAX_ENTRIES));
@@ -213,7 +213,7 @@ impl SharedInputs {
             match self.send(&mut unsent) {
                 Err(error) if error.kind() == ErrorKind::StorageFull => {
                     if !std::mem::replace(&mut has_reported, true) {
-                        note(&format!("{error}; waiting until there is room"));
+                        note(&format!("{error}; waiting for free disk space"));
                     }
                     thread::sleep(DISK_FULL_DELAY);
                 }
@@ -257,7 +257,7 @@ impl InputSources<'_> {
     fn check_unchanged(self) -> io::Result<()> {
         let changed = self.0.iter().find_map(|inputs| inputs.scan.local.find_changed());
         changed.map_or(Ok(()), |path| {
-            Err(with_path(path)(refused("it has changed while it was sent; run the command again")))
+            Err(with_path(path)(refused("the file changed while it was being sent; run the command again")))
         })
     }
 }
@@ -316,7 +316,7 @@ impl InputUploader {
         match (has.max_bytes, packed.omitted.first()) {
             (None, Some(_)) => {
                 let detail =
-                    "the master is of an older version, which takes only plain files as inputs and no directories";
+                    "the master runs an older version, which takes only plain files as inputs and no directories";
                 return Err(io::Error::other(format!("{detail}; nothing was sent")));
             }
             (Some(_), Some(_)) if tree.len() > MAX_TREE_ENTRIES => {
@@ -324,7 +324,7 @@ impl InputUploader {
             }
             (Some(max_bytes), Some(name)) => return Err(too_large(format!("with its name, {name:?}"), max_bytes)),
             (None, None) if packed.has_executables => {
-                note("the master is of an older version, so no input is executable on the worker")
+                note("the master runs an older version, so no input is executable on the worker")
             }
             _ => {}
         }

@@ -376,7 +376,10 @@ impl UserFiles {
         check_outside_trash(path)?;
         let before = FileStamp::of(&path.symlink_metadata()?);
         let backup_error = |error: io::Error| {
-            io::Error::new(error.kind(), format!("it is unchanged, because its old version cannot be kept: {error}"))
+            io::Error::new(
+                error.kind(),
+                format!("the file was left unchanged, because it cannot be backed up: {error}"),
+            )
         };
         let mut recorder = locked(&self.recorder);
         let attempt = |recorder: &mut UndoRecorder, kept: PathBuf| {
@@ -466,7 +469,7 @@ impl UndoRecorder {
 /// Fails if the file is write-protected, just as `> path` would in a shell.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     if is_write_protected(path) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "it is write-protected, and stays as it is"));
+        return Err(io::Error::new(ErrorKind::PermissionDenied, "the file is write-protected, and was left unchanged"));
     }
     Ok(())
 }
@@ -480,7 +483,7 @@ fn check_outside_trash(path: &Path) -> io::Result<()> {
     };
     static HOME: LazyLock<Option<PathBuf>> = LazyLock::new(|| trash::home().ok().map(|home| canonical(&home)));
     if path.iter().any(is_trash) || HOME.as_ref().is_some_and(|home| path.starts_with(home)) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "nothing is saved in a trash"));
+        return Err(io::Error::new(ErrorKind::PermissionDenied, "cannot save outputs in a trash directory"));
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ impl DatasetSpec {
     pub fn take(name: &TreePath, inputs: &mut Tree) -> io::Result<DatasetSpec> {
         let top = inputs.get(name).filter(|node| !matches!(node, TreeNode::Link(_)));
         let top =
-            top.ok_or_else(|| refused(format!("the dataset {name:?} is no file or directory among the inputs")))?;
+            top.ok_or_else(|| refused(format!("the dataset {name:?} is not a file or directory among the inputs")))?;
         let mut tree = Tree::default();
         for (path, node) in [(name, top)].into_iter().chain(inputs.descendants(name)) {
             tree.insert(path.clone(), node.clone())?;

@@ -110,7 +110,9 @@ impl FrameDecoder {
             let header = u32::from_be_bytes(header);
             let length = (header & !COMPRESSED) as usize;
             if !(1..=limit).contains(&length) {
-                return Err(io::Error::other(format!("a frame has {length} bytes; expected 1 to {limit}")));
+                return Err(io::Error::other(format!(
+                    "file transfer failed: invalid block size {length}; expected 1 to {limit} bytes"
+                )));
             }
             self.unread = length;
             self.compressed.resize(if header & COMPRESSED == 0 { 0 } else { length }, 0);

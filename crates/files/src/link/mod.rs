@@ -67,7 +67,7 @@ pub fn disconnect_error(error: impl ToString) -> io::Error {
 
 fn socket_error(error: io::Error) -> io::Error {
     match mutirao_transport::blocking::is_timeout(&error) {
-        true => disconnect_error("the other side has been silent for too long"),
+        true => disconnect_error("the file transfer timed out"),
         false => disconnect_error(error),
     }
 }
@@ -197,13 +197,14 @@ impl TransferLink {
         match head {
             Ok(ResponseInfo { status: 101, .. }) => Ok(()),
             Ok(ResponseInfo { status: 404, .. }) | Err(_) => {
-                Err(io::Error::new(ErrorKind::Unsupported, "the master is of an earlier release"))
+                Err(io::Error::new(ErrorKind::Unsupported, "the master runs an earlier release"))
             }
             Ok(head) => {
                 let mut body = Vec::new();
                 head.read_body(&mut self.stream, 1 << 16, &mut body).map_err(socket_error)?;
                 let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-                let detail = printable(error["detail"].as_str().unwrap_or("the master refuses files")).to_string();
+                let detail =
+                    printable(error["detail"].as_str().unwrap_or("the master refused the file transfer")).to_string();
                 Err(io::Error::new(if head.status == 503 { ErrorKind::ResourceBusy } else { ErrorKind::Other }, detail))
             }
         }
@@ -340,7 +341,7 @@ impl TransferLink {
             if relayed.is_none() && !line.trim_ascii().is_empty() {
                 self.remaining = Some(0);
                 return serde_json::from_slice(&line)
-                    .map_err(|error| crate::refused(format!("a line is wrong: {error}")));
+                    .map_err(|error| crate::refused(format!("invalid file transfer message: {error}")));
             }
             on_keepalive(relayed.unwrap_or(0))?;
         }

@@ -242,7 +242,7 @@ impl<'a> TransferPeer<'a> {
                 };
                 for part in request.objects {
                     if link.next_object()? != Some(part) {
-                        return Err(io::Error::other("the master has sent something else than it was asked for"));
+                        return Err(io::Error::other("the master sent a different file from the one requested"));
                     }
                     match sink
                         .receive(part, &mut CountingReader(KeepaliveReader(&mut *link, self.keepalive), &progress))
@@ -373,7 +373,7 @@ impl<'a> TransferPeer<'a> {
                 }
                 repeats += usize::from(missing == parts);
                 if repeats > 2 {
-                    return Err(io::Error::other("the master does not keep the files that it is sent"));
+                    return Err(io::Error::other("the master keeps requesting files that were already sent"));
                 }
                 is_new = parts_size(&missing) != last_missing;
                 if is_new {

@@ -133,7 +133,9 @@ impl LinkPool {
             if state.in_use > 0 {
                 since = Instant::now();
             } else if since.elapsed() > PARK_TIMEOUT {
-                return Err(disconnect_error("it has opened no connection for files"));
+                return Err(disconnect_error(
+                    "timed out waiting for the other master to open a file transfer connection",
+                ));
             }
             drop(self.changed.wait_timeout(state, POLL_INTERVAL));
             keepalive()?;

@@ -33,7 +33,12 @@ fn symlinks_inside_an_input_are_preserved_and_others_are_followed() {
     let expected = "in/.#a>ana@desk.7 in/lib/a in/lib/up>../lib64/a in/lib64>lib in/out/b in/out/c>b";
     assert_eq!(scanned_paths(dir.path(), "in", &Exclusions::default()).unwrap(), expected);
     symlink("/nowhere", dir.path().join("far/lost")).unwrap();
-    assert!(scanned_paths(dir.path(), "in", &Exclusions::default()).unwrap_err().to_string().contains("leads nowhere"));
+    assert!(
+        scanned_paths(dir.path(), "in", &Exclusions::default())
+            .unwrap_err()
+            .to_string()
+            .contains("broken symbolic link")
+    );
 }
 
 #[test]

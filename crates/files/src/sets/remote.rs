@@ -242,7 +242,7 @@ impl RemoteFolder {
             match ResponseInfo::read(&mut link)? {
                 Ok(ResponseInfo { status: 200, length: None, .. }) => Ok(link),
                 Ok(ResponseInfo { status: 404, .. }) => {
-                    Err(RemoteFailure::Permanent(io::Error::other("it is of an older version")))
+                    Err(RemoteFailure::Permanent(io::Error::other("the master runs an older version")))
                 }
                 Ok(ResponseInfo { status, length: Some(Length::Fixed(length)), .. }) => {
                     Err(read_error_response(&mut link, status, length))
@@ -276,7 +276,7 @@ impl RemoteFolder {
             let outcome = if has_master {
                 request()
             } else {
-                Err(RemoteFailure::Disconnected(io::Error::other("it does not answer")))
+                Err(RemoteFailure::Disconnected(io::Error::other("the master does not answer")))
             };
             match outcome {
                 Ok(done) => return Ok(done),
@@ -344,5 +344,5 @@ fn read_body(link: &mut HttpStream, length: u64) -> io::Result<Vec<u8>> {
 }
 
 fn unexpected_response() -> RemoteFailure {
-    RemoteFailure::Permanent(io::Error::other("its answer is not that of a master that stores files"))
+    RemoteFailure::Permanent(io::Error::other("unexpected response; the server is not a master that stores files"))
 }

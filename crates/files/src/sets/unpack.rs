@@ -52,7 +52,8 @@ impl Unpacker {
         if is_archive(name) {
             return self.unpack(bytes, store_file);
         }
-        let path = |name: &str| TreePath::parse(name).ok_or_else(|| refused(format!("{name:?} is no name of a file")));
+        let path =
+            |name: &str| TreePath::parse(name).ok_or_else(|| refused(format!("{name:?} is not a valid file name")));
         if name == PARAMS_FILE && self.folder_kind == FolderKind::Inputs {
             self.tree.insert(path(PARAMS_MARK)?, TreeNode::File(FileEntry::plain(Object::of(&[]))))?;
         }

@@ -144,7 +144,7 @@ impl StoreIndex {
                 },
             };
             if contents.is_none() {
-                log::warn!("a file among the stored files of jobs is damaged; what it held has to be sent again");
+                log::warn!("a job's stored file is damaged, and has to be sent again");
             }
             // A corrupt file is indexed as empty, and is eventually evicted like any other cached file.
             let id = index.add(name, scope, bytes, contents.unwrap_or_default());
@@ -268,7 +268,9 @@ impl StoreIndex {
     pub(super) fn renew(&mut self, Folder { set, folder, roots }: &Folder) -> io::Result<bool> {
         let Some(record) = self.records.get_mut(&(set.clone(), folder.clone())) else { return Ok(false) };
         if record.roots != *roots {
-            return Err(crate::refused(format!("the set `{set}` has other files already, and cannot change")));
+            return Err(crate::refused(format!(
+                "the file set `{set}` already has different files, and cannot be changed"
+            )));
         }
         record.written = Instant::now();
         record.grace_until = record.written + GRACE_PERIOD;

@@ -328,10 +328,13 @@ impl Checkout {
             };
             let made = made.and_then(|()| path.symlink_metadata()).map_err(|error| match error.kind() {
                 ErrorKind::AlreadyExists => io::Error::other(format!(
-                    "the disk of the worker cannot tell the input {name:?} from another one; it may ignore the case of names"
+                    "the input {name:?} collides with another input on the worker, whose file system may ignore the \
+                     case of names"
                 )),
                 // Another worker may not have this limit, so the error must not be permanent.
-                ErrorKind::InvalidInput | ErrorKind::FileTooLarge => io::Error::other(format!("the input {name:?}: {error}")),
+                ErrorKind::InvalidInput | ErrorKind::FileTooLarge => {
+                    io::Error::other(format!("the input {name:?}: {error}"))
+                }
                 kind => io::Error::new(kind, format!("the worker cannot write the input {name:?}: {error}")),
             });
             self.record_input((*name).clone(), (*node).clone(), &made?);

@@ -199,7 +199,7 @@ impl RunOutputs {
         let mut left = self.left_behind.iter().filter_map(|left| TreePath::parse(left.trim_end_matches('/')));
         left.any(|left| *name == left || name.is_below(&left)).then(|| {
             format!(
-                "the output {name:?} is lost: it is no regular file, or the job has more than {MAX_ENTRIES} outputs"
+                "the output {name:?} is lost: it is not a regular file, or the job has more than {MAX_ENTRIES} outputs"
             )
         })
     }

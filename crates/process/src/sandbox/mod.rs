@@ -80,7 +80,7 @@ impl SandboxPolicy {
             self.lends_unsandboxed = false;
         }
         match support.unavailable_reason() {
-            Some(why) if self.applies_to_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
+            Some(why) if self.applies_to_all => Err(format!("--confine: this worker cannot sandbox commands: {why}")),
             reason => Ok(reason.map(str::to_owned)),
         }
     }

@@ -67,14 +67,15 @@ impl fmt::Display for SandboxSupport {
             }
             SandboxSupport::WithoutNamespaces(why) => write!(
                 f,
-                "confined commands have no /tmp, loopback or sessions of their own on this machine, because this \
-                 account gets no namespaces ({why}); a neighbour's jobs that need them run at home"
+                "sandboxed commands have no /tmp, loopback or sessions of their own on this machine, because this \
+                 account cannot create namespaces ({why}); a neighbour's jobs that need them run in their own lab"
             ),
             SandboxSupport::Unsupported(why) => write!(
                 f,
-                "this machine cannot confine commands: {why}; those of neighbours run here only with --lend-unconfined"
+                "this machine cannot sandbox commands: {why}; neighbours' commands run here only with \
+                 --lend-unconfined"
             ),
-            SandboxSupport::Broken(why) => write!(f, "this machine runs no confined commands, because {why}"),
+            SandboxSupport::Broken(why) => write!(f, "this machine cannot run sandboxed commands, because {why}"),
         }
     }
 }
@@ -123,7 +124,7 @@ fn run_test_command(has_namespaces: bool) -> io::Result<()> {
     match waiter.join().map_err(|_| io::ErrorKind::Other)?.map(|end| end.status) {
         Ok(Some(status)) if status.success() => Ok(()),
         Ok(Some(status)) => Err(io::Error::other(status.to_string())),
-        Ok(None) => Err(io::Error::other("its guard was lost")),
+        Ok(None) => Err(io::Error::other("the command's supervisor process was lost")),
         // A minimal container has no shell. This error occurs only after all restrictions are in place, so the sandbox
         // works.
         Err(error) if error.kind() == io::ErrorKind::NotFound && !fs::exists(SHELL)? => Ok(()),

@@ -3,7 +3,7 @@
 use std::io;
 
 fn unsupported() -> io::Error {
-    io::Error::other("that needs Linux on x86-64 or ARM64")
+    io::Error::other("the sandbox needs Linux on x86-64 or ARM64")
 }
 
 pub(super) fn check() -> io::Result<()> {

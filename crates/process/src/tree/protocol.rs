@@ -144,7 +144,7 @@ impl WatchdogLink {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
         let mut extra = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() && !extra.push(SendAncillaryMessage::ScmRights(descriptors)) {
-            return Err(io::Error::other("the descriptors do not fit into a message"));
+            return Err(io::Error::other("too many file descriptors to pass to the command"));
         }
         let sent = retry_on_intr(|| sendmsg(&self.socket, &[IoSlice::new(&line)], &mut extra, SendFlags::empty()))?;
         (&*self.socket).write_all(&line[sent..])

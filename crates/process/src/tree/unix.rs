@@ -59,7 +59,7 @@ impl WatchdogHandle {
         let link = WatchdogLink::new(ours);
         let Some(mut command) = self_command(mode_for(sandbox)) else {
             if sandbox.is_some() {
-                return Err(io::Error::other("only a guard process can confine it"));
+                return Err(io::Error::other("the sandbox needs a supervisor process"));
             }
             thread::Builder::new().name("guard".to_owned()).spawn(move || watchdog::serve(theirs, None))?;
             return Ok(WatchdogHandle { link, process: None });
@@ -75,7 +75,8 @@ impl WatchdogHandle {
             command.process_group(0);
         }
         let started = children::start_watchdog(&mut command);
-        let process = started.map_err(|error| io::Error::other(format!("cannot start a guard process: {error}")))?;
+        let process = started
+            .map_err(|error| io::Error::other(format!("cannot start the command's supervisor process: {error}")))?;
         Ok(WatchdogHandle { link, process: Some(process) })
     }
 }
@@ -400,7 +401,7 @@ impl TreeWaiter {
                     doubts: violations,
                 } => {
                     if !survivors.is_empty() {
-                        log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
+                        log::warn!("these processes cannot be stopped and are still running: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
                     let evicted_bytes = self.shared.state().evicted_bytes;

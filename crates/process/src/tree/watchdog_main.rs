@@ -74,7 +74,9 @@ fn run_as_watchdog(work: impl FnOnce(UnixStream) -> io::Result<()>) -> Option<i3
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
     socket.local_addr().ok()?;
     let served = work(socket);
-    Some(i32::from(served.inspect_err(|error| eprintln!("error: the guard of a process has failed: {error}")).is_err()))
+    Some(i32::from(
+        served.inspect_err(|error| eprintln!("error: a command's supervisor process failed: {error}")).is_err(),
+    ))
 }
 
 fn serve(socket: UnixStream) -> io::Result<()> {

@@ -63,7 +63,7 @@ impl LabBatchNames {
             Body::SubmitWith(with) => {
                 resolve_job(&resolver, &mut with.options)?;
                 if let Some(rival) = node.conflicting_key_owner(with) {
-                    let detail = format!("a job of {rival} has this key, and may be other work; choose another key");
+                    let detail = format!("a job of {rival} already has this key; choose another key");
                     return Err(ErrorAnswer::new("SUBMIT", ErrorCode::WrongState, detail));
                 }
             }
@@ -175,7 +175,7 @@ fn resolve_write_target(
 
 fn full_name_unavailable(name: &BatchName) -> ErrorAnswer {
     let detail =
-        format!("somebody else has a batch `{name}`, and with its owner in front that name is too long or taken");
+        format!("another user has a batch `{name}`, and the name is too long or taken when prefixed with its owner");
     ErrorAnswer::new("", ErrorCode::BadField, detail + "; choose another name")
 }
 

@@ -32,7 +32,8 @@ use crate::sockets::connection::ConnectionPhase;
 /// How long the node that accepted a connection has to send its proof.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(5);
 
-const MISSING_PROOF: &str = "it did not prove the secret; give it the same --secret-file, or name it in --allow-open";
+const MISSING_PROOF: &str =
+    "the other node did not prove that it has the secret; give it the same --secret-file, or list it in --allow-open";
 
 const WRONG_SECRET: &str = "it was made with a secret that the node does not have";
 
@@ -229,7 +230,7 @@ impl AccessGate<'_> {
                 }
                 return HandshakeStep::Failed(match neighbour {
                     Some(_) => self.rejection_reason(slot, Some(error)),
-                    None => format!("it refuses this node: {detail}"),
+                    None => format!("the other node refused the connection: {detail}"),
                 });
             }
             (AuthHandshake::Challenged(_, Some(_), _), Some(Body::AuthProof(_))) => {
@@ -267,7 +268,7 @@ impl AccessGate<'_> {
         let own = [local.map(canonical).map(Address::of), self.core.view().config().advertise.clone()];
         if let Some(to) = to.first().filter(|_| !own.iter().flatten().any(|own| to.contains(own))) {
             return Err(unauthorized(format!(
-                "{to} is not its address; if that port is forwarded, it needs --advertise"
+                "{to} is not this node's address; if that port is forwarded, start the node with --advertise"
             )));
         }
         let authority = &self.access.authority;
@@ -299,7 +300,7 @@ impl AccessGate<'_> {
                 self.grant(slot, rights, secret);
                 Ok(Some(answer))
             }
-            _ => Err(unauthorized("the proof does not fit the last CHALLENGE of this connection")),
+            _ => Err(unauthorized("the proof does not match the last CHALLENGE of this connection")),
         }
     }
 }

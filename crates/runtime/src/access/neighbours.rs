@@ -17,8 +17,8 @@ use super::AccessControl;
 use crate::event_loop::subjects::AccessGate;
 
 /// The disconnect reason when a neighbour's proof is wrong or missing.
-const MISSING_PROOF: &str = "it did not prove that it has issued the token; check the address, and ask that cluster \
-                        for a token from its current secret";
+const MISSING_PROOF: &str = "the neighbour did not prove that it issued the token; check the address, and ask that \
+    cluster for a token from its current secret";
 
 /// The credentials with which a master connects to one neighbour.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl AccessGate<'_> {
                 && connection.outbound.as_ref().is_some_and(|it| it.address == *address)
         });
         for slot in open.map(|(slot, _)| slot).collect::<Vec<_>>() {
-            self.writer().disconnect_later(slot, "this master no longer calls it there");
+            self.writer().disconnect_later(slot, "the settings for this neighbour changed");
         }
         self.access.neighbours.retain(|known| known.address != *address);
         self.access.neighbours.extend(login);
@@ -77,9 +77,9 @@ impl AccessGate<'_> {
         let is_plain = self.sockets.connections.get(slot).is_some_and(|it| !it.stream.is_encrypted());
         match error.map(|error| quote(&error.detail, 200)) {
             Some(_) if is_plain && error.is_some_and(for_display::demands_tls) => {
-                "it demands TLS; add ca=FILE to --neighbour".to_owned()
+                "the neighbour requires TLS; add ca=FILE to --neighbour".to_owned()
             }
-            Some(detail) => format!("it refuses this master: {detail}"),
+            Some(detail) => format!("the neighbour refused this master: {detail}"),
             None => MISSING_PROOF.to_owned(),
         }
     }

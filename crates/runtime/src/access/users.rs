@@ -152,7 +152,9 @@ pub(super) fn authorise(
         }
         Body::LeaseQuestion { after, .. } => {
             let page = node.own_leases(after.as_deref(), &|name| user.may_use_lease(name));
-            let no_group = || ErrorAnswer::new("", ErrorCode::NoGroup, "this node has no group; ask another master");
+            let no_group = || {
+                ErrorAnswer::new("", ErrorCode::NoGroup, "this node is not in a consensus group; ask another master")
+            };
             return Ok(Some(Body::LeasesAnswer(Box::new(page.ok_or_else(no_group)?))));
         }
         _ => rights.require(permission)?,
@@ -172,7 +174,7 @@ fn authorise_job(
     }
     if let Some(queue) = queue.as_ref().filter(|queue| !is_common_queue(queue)) {
         return Err(forbidden(format!(
-            "the queue `{queue}` may be that of a user's batch; choose a name without `__`"
+            "the queue name `{queue}` is reserved for users' batches; choose a name without `__`"
         )));
     }
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
@@ -248,7 +250,9 @@ fn check_quota(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 }
 
 fn quota_error(code: ErrorCode, what: &str) -> ErrorAnswer {
-    let detail = format!("the {what} of this user take as much room as is left for all others; nothing was added");
+    let detail = format!(
+        "quota reached: this user's {what} take as much space as is left for all other users; nothing was added"
+    );
     ErrorAnswer::new("", code, detail)
 }
 

@@ -155,12 +155,12 @@ impl ClassConnection<'_> {
             return self.serve(&mut socket, first, false);
         }
         let invalid = |cause| io::Error::new(ErrorKind::InvalidData, cause);
-        let plain = || invalid("it uses TLS, but the supervisor has no --tls-cert");
+        let plain = || invalid("the sender uses TLS, but the supervisor has no --tls-cert");
         let mut stream = self.server.certificates.as_ref().ok_or_else(plain)?.accept_one_way(socket, &first)?;
         let first = self.read_prefix(&mut stream).map_err(|error| {
             let gave_up = stream.is_handshaking() && error.kind() != ErrorKind::InvalidData;
             if gave_up {
-                invalid("it gave up the TLS handshake; perhaps it does not trust the certificate")
+                invalid("the sender aborted the TLS handshake; perhaps it does not trust the certificate")
             } else {
                 error
             }

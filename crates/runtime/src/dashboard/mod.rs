@@ -76,9 +76,10 @@ impl DashboardPublisher<'_> {
     pub(crate) fn add_viewer(&mut self, slot: usize, link: LinkId, streams: bool) {
         let dashboard = self.dashboard.get_or_insert_default();
         if dashboard.viewers.len() >= MAX_VIEWERS {
-            return self
-                .http()
-                .respond(link, Response::error(ErrorCode::Busy, format!("{MAX_VIEWERS} viewers are here already")));
+            return self.http().respond(
+                link,
+                Response::error(ErrorCode::Busy, format!("the dashboard is at its limit of {MAX_VIEWERS} viewers")),
+            );
         }
         dashboard.last_viewed = self.scheduler.now;
         dashboard.viewers.insert(link, Viewer { streams, version: None });

@@ -117,7 +117,8 @@ impl NodeStores {
     /// Records that a restored master has caught up with its group.
     pub(crate) fn record_caught_up(&self) {
         if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::mark_caught_up) {
-            log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
+            log::warn!(target: crate::LOG, "cannot record that this master is up to date, so its next start will \
+                wait for the other masters: {error}");
         }
     }
 

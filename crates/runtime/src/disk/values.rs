@@ -53,7 +53,9 @@ impl ValueSaver {
                 writer.flush();
                 return None;
             }
-            Some(Err(error)) => Err(format!("cannot start the thread that writes: {error}; restart this node")),
+            Some(Err(error)) => {
+                Err(format!("cannot start the thread that stores shared values: {error}; restart this node"))
+            }
             None => Ok(()),
         };
         Some(self.on_stored(result, false))

@@ -110,7 +110,7 @@ impl Reactor {
         let revoked = self.access.authority.revoked.iter().map(|(id, _)| id.clone()).collect();
         let refusal = match self.web.lab.as_ref().map(|lab| lab.try_send(LabRequest { link, body, revoked })) {
             Some(Ok(())) => return,
-            Some(Err(_)) => Response::error(ErrorCode::Busy, "too many requests wait; try again"),
+            Some(Err(_)) => Response::error(ErrorCode::Busy, "too many requests are waiting; try again"),
             None => {
                 Response::error(ErrorCode::WrongState, "only a master that `node up` has started takes invitations")
             }

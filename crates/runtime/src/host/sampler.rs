@@ -50,7 +50,8 @@ impl Sampler {
                     && let Some(fault) = disk_warning(free, &mut warn_threshold)
                 {
                     let dir = dir.components().as_path().display();
-                    log::warn!(target: crate::LOG, "the disk of {dir} is {fault}: {} KiB are free; free space there, and the node goes on by itself", free >> 10);
+                    log::warn!(target: crate::LOG, "the disk of {dir} is {fault}: {} KiB are free; free space \
+                        there, and the node resumes automatically", free >> 10);
                 }
             }
         })?;

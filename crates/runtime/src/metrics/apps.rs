@@ -6,7 +6,7 @@ use super::page::MetricValue::{Counter, Gauge};
 use super::page::MetricsPage;
 
 const METRICS: [(&str, &str); 5] = [
-    ("service_instances_wanted", "Instances that shall run."),
+    ("service_instances_wanted", "Instances that should be running."),
     ("service_instances_ready", "Instances that get requests."),
     ("service_restarts", "Failures of instances while this master was leader."),
     ("service_moves", "Moves of instances to another worker while this master was leader."),

@@ -45,7 +45,7 @@ pub(crate) fn reserve_descriptors(settings: &Settings) -> usize {
 
 impl AcceptGate {
     pub(super) fn new(listener: Listener, max_accepted: usize, registry: &Registry) -> io::Result<AcceptGate> {
-        let detail = format!("this node serves {max_accepted} connections already; try again later");
+        let detail = format!("this node is at its limit of {max_accepted} connections; try again later");
         let refusal = ErrorAnswer::new("", ErrorCode::Busy, detail);
         let mut busy_answer = Vec::new();
         encode(&Message::plain(Body::Error(Box::new(refusal))), &mut busy_answer);

@@ -203,10 +203,10 @@ impl SocketConnection {
         self.timer_at = Time::FAR;
         if self.phase != ConnectionPhase::Open {
             if self.deadline() <= now {
-                return Overdue::Stuck("the other side did not close it in time");
+                return Overdue::Stuck("the other side did not close the connection in time");
             }
         } else if self.write_deadline() <= now {
-            return Overdue::Stuck("accepted no output for too long");
+            return Overdue::Stuck("timed out waiting for the other side to read");
         } else if self.proof_deadline() <= now {
             return Overdue::Proof;
         } else if self.idle_deadline() <= now {

@@ -257,7 +257,7 @@ fn is_connected(stream: &TcpStream) -> io::Result<bool> {
 
 fn describe_error(address: SocketAddr, error: &io::Error) -> String {
     let why = match error.kind() {
-        ErrorKind::ConnectionRefused => "connection refused; nobody listens there".to_owned(),
+        ErrorKind::ConnectionRefused => "connection refused; nothing is listening there".to_owned(),
         ErrorKind::HostUnreachable => "no route to the host".to_owned(),
         ErrorKind::NetworkUnreachable => "no route to the network".to_owned(),
         ErrorKind::TimedOut => "no answer".to_owned(),
@@ -385,7 +385,7 @@ mod tests {
             test_loop.open(7, &format!("127.0.0.1:{port}"), LONG_TIMEOUT).unwrap_or_else(|| test_loop.result());
         let DialResult::Refused { link, reason, .. } = result else { panic!("connected") };
         assert_eq!(link, LinkId(7));
-        assert_eq!(reason, format!("127.0.0.1:{port}: connection refused; nobody listens there"));
+        assert_eq!(reason, format!("127.0.0.1:{port}: connection refused; nothing is listening there"));
         assert_eq!(test_loop.timers.next(), None);
     }
 

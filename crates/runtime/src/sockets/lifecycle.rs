@@ -88,7 +88,7 @@ impl Sockets {
         let mut connection = SocketConnection::new(stream, link, session, now);
         connection.outbound =
             Some(Box::new(OutboundState { address, dialect: None, sent_heartbeat: false, has_received: false }));
-        let full = || io::Error::other("this node has no room for another connection");
+        let full = || io::Error::other("this node is at its connection limit");
         let slot = self.connections.vacant().ok_or_else(full)?;
         // Switch the socket's poll token from the connection attempt to the connection.
         registry.reregister(connection.stream.socket(), tokens::connection(slot), READ_WRITE)?;

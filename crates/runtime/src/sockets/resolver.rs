@@ -44,7 +44,7 @@ impl Resolver {
                 Err(error) => log::debug!(target: crate::LOG, "cannot start another look-up thread: {error}"),
             }
         }
-        self.names.send(name.to_owned()).map_err(|_| io::Error::other("look-up threads are gone"))
+        self.names.send(name.to_owned()).map_err(|_| io::Error::other("the DNS lookup threads have stopped"))
     }
 }
 

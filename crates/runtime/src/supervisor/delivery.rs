@@ -48,8 +48,8 @@ impl ReportSender {
         close_gracefully(stream);
         match status {
             Ok(Ok(200..300)) => Ok(()),
-            Ok(Ok(status)) => Err(format!("it answered POST {path} with the status {status}")),
-            _ => Err("it sent no HTTP answer in time; for plain TCP, leave out http://".to_owned()),
+            Ok(Ok(status)) => Err(format!("the supervisor answered POST {path} with the status {status}")),
+            _ => Err("the supervisor sent no HTTP answer in time; for plain TCP, leave out http://".to_owned()),
         }
     }
 
@@ -101,7 +101,7 @@ impl ReportSender {
 
 /// Connects to the first address that accepts. Each gets an equal share of the time.
 fn connect(addresses: &[IpAddr], port: u16, deadline: Instant) -> Result<TcpStream, String> {
-    let mut failure = "it has no address".to_owned();
+    let mut failure = "the host name has no address".to_owned();
     for (nth, ip) in addresses.iter().enumerate() {
         let rest = u32::try_from(addresses.len() - nth).unwrap_or(u32::MAX);
         let socket = SocketAddr::new(*ip, port);
@@ -121,10 +121,10 @@ fn time_left(deadline: Instant) -> Duration {
 pub(super) fn send_error(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-            "it accepted the connection, but did not accept the whole report in time".to_owned()
+            "the supervisor accepted the connection, but did not accept the whole report in time".to_owned()
         }
         ErrorKind::WriteZero | ErrorKind::UnexpectedEof => {
-            "it closed the connection before it had received the report".to_owned()
+            "the supervisor closed the connection before it had received the report".to_owned()
         }
         _ => format!("sending the report failed: {error}"),
     }
@@ -163,7 +163,7 @@ mod tests {
         let begun = Instant::now();
         // The report is larger than the socket buffers on both sides.
         let reason = report_sender(&listener).deliver_within(&vec![b'x'; 64 << 20], SHORT).unwrap_err();
-        assert_eq!(reason, "it accepted the connection, but did not accept the whole report in time");
+        assert_eq!(reason, "the supervisor accepted the connection, but did not accept the whole report in time");
         assert!(begun.elapsed() < DEADLINE, "{:?}", begun.elapsed());
         // A report that fits into the buffers is accepted.
         assert_eq!(report_sender(&listener).deliver_within(b"{}\n", DEADLINE), Ok(()));
@@ -218,6 +218,6 @@ mod tests {
         let addresses = [IpAddr::from([127, 0, 0, 77]), IpAddr::from([127, 0, 0, 1])];
         let stream = connect(&addresses, port, Instant::now() + Duration::from_secs(20)).unwrap();
         assert_eq!(stream.peer_addr().unwrap(), taken.local_addr().unwrap());
-        assert_eq!(connect(&[], port, Instant::now()).unwrap_err(), "it has no address");
+        assert_eq!(connect(&[], port, Instant::now()).unwrap_err(), "the host name has no address");
     }
 }

@@ -91,7 +91,7 @@ fn handshake_error(error: &io::Error) -> String {
     match inner {
         Some(error) => explain(error, "--supervisor-ca FILE"),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "it closed the connection during the TLS handshake".to_owned()
+            "the supervisor closed the connection during the TLS handshake".to_owned()
         }
         None => send_error(error),
     }
@@ -110,7 +110,7 @@ mod tests {
         let refusal = || Tls::new(Some(&path)).unwrap_err().to_string();
         assert!(refusal().contains("ca.pem") && refusal().contains("expected certificates in PEM form"));
         fs::write(&path, "certainly none").unwrap();
-        assert!(refusal().contains("it contains no certificate"), "{}", refusal());
+        assert!(refusal().contains("the file contains no certificate"), "{}", refusal());
         fs::write(&path, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
         assert!(refusal().contains("ca.pem"), "{}", refusal());
         let key = rcgen::generate_simple_self_signed(vec!["lab".to_owned()]).unwrap();

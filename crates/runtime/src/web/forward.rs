@@ -58,7 +58,8 @@ impl HttpServer<'_> {
             return self.respond(client, request.redirect);
         };
         if self.web.forwarded >= MAX_CONCURRENT {
-            let detail = format!("this worker passes {MAX_CONCURRENT} requests on already; try again, or ask a master");
+            let detail =
+                format!("this worker is already forwarding {MAX_CONCURRENT} requests; try again, or ask a master");
             return self.respond(client, Response::error(ErrorCode::Busy, detail));
         }
         self.web.forwarded += 1;
@@ -69,7 +70,7 @@ impl HttpServer<'_> {
         };
         self.scheduler.in_background(step, move |reactor, response| {
             let lost = |error: io::Error| {
-                let cause = if is_timeout(&error) { "it took too long".to_owned() } else { error.to_string() };
+                let cause = if is_timeout(&error) { "timed out".to_owned() } else { error.to_string() };
                 let detail =
                     format!("the master {master} did not answer: {cause}; the request may have been carried out");
                 Response::error(ErrorCode::Lost, detail)

@@ -36,7 +36,7 @@ impl QueryRelay<'_> {
     pub(crate) fn start_peer_poll(&mut self, client: LinkId, poll: Box<NodeListing>) -> Option<u64> {
         let polls = &mut self.queries.peer_polls;
         if polls.open.len() >= MAX_PEER_POLLS {
-            let detail = "too many lists of all nodes are being made; try again later";
+            let detail = "too many cluster-wide listings are in progress; try again later";
             self.http().respond(client, Response::error(ErrorCode::Busy, detail));
             return None;
         }

@@ -91,13 +91,13 @@ impl MasterQueries {
         self.requests.fail(
             OutboundRequest::new(Message::plain(body), purpose),
             RequestFailure::Failed,
-            "there is no link",
+            "there is no connection",
         );
     }
 
     /// Fails all queries pending on a link that has closed.
     pub(crate) fn on_link_closed(&mut self, link: LinkId, now: Time) {
-        self.requests.on_closed(link, "the link has ended", now);
+        self.requests.on_closed(link, "the connection was closed", now);
     }
 
     /// Takes the completed queries, each with its response or failure reason.
@@ -154,7 +154,8 @@ impl QueryRelay<'_> {
         let link = self.core.view().link_to(master).ok_or_else(unknown)?;
         if let Some(option) = request.newer_option() {
             let detail = format!(
-                "a job with {option} is not passed on, because an older master would ignore that; submit it to that master directly"
+                "a job with {option} is not forwarded, because an older master would ignore that; submit it to that \
+                 master directly"
             );
             return Err(ErrorAnswer::new("", ErrorCode::BadField, detail));
         }

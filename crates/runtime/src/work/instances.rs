@@ -109,8 +109,9 @@ impl InstanceProcesses {
             }
             (ProcessCommand::Stop(_), None) => {
                 let waiting = self.waiting.remove(&process);
-                return waiting
-                    .map(|_| ProcessEvent::Ended(Cause::Other, "it was still waiting for its input files".to_owned()));
+                return waiting.map(|_| {
+                    ProcessEvent::Ended(Cause::Other, "the instance was still waiting for its input files".to_owned())
+                });
             }
             (ProcessCommand::Check(..), None) | (ProcessCommand::Start(_), _) => {}
         }
@@ -174,7 +175,7 @@ impl InstanceProcesses {
             |port: &u16| TcpListener::bind((launch.host, *port)).is_err_and(|it| it.kind() == ErrorKind::AddrInUse);
         if let Some(port) = fixed.filter(is_taken) {
             return Err(io::Error::other(format!(
-                "port {port} is in use by another program; end that, or change --port"
+                "port {port} is in use by another program; stop that program, or change --port"
             )));
         }
         let free = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?.local_addr().map(|address| address.port());

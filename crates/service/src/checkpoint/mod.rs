@@ -96,7 +96,7 @@ fn open_without_links(path: &Path) -> io::Result<File> {
     use rustix::fs::{Mode, OFlags, open};
     let file = open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
     match fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))) {
-        Ok(real) if real != path => Err(io::Error::other("it was replaced while it was copied")),
+        Ok(real) if real != path => Err(io::Error::other("the checkpoint was replaced while it was being copied")),
         // A missing `/proc` is harmless, because no command can be sandboxed without it.
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(file.into()),
@@ -317,7 +317,7 @@ impl Checkpoint {
             Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
                 snapshot_of(&self.backup_dir, &self.paths)
             }
-            _ => Err(io::Error::other("the command may have been writing it when it ended")),
+            _ => Err(io::Error::other("the command may have been writing the checkpoint when it exited")),
         }
     }
 }
@@ -337,7 +337,7 @@ fn snapshot_of(dir: &Path, names: &[PathBuf]) -> io::Result<CheckpointSnapshot> 
     for name in names {
         match dir.join(name).canonicalize() {
             Ok(top) if top.starts_with(dir.canonicalize()?) => open.push((name.clone(), top)),
-            Ok(_) => return Err(io::Error::other("it is a link that leads out of the directory of the job")),
+            Ok(_) => return Err(io::Error::other("the checkpoint is a link that leads out of the job's directory")),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

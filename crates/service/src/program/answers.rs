@@ -91,7 +91,7 @@ impl AnswerParser {
     /// Gives up waiting for the rest of an incomplete object.
     pub(super) fn flush(&mut self) -> Vec<ParsedOutput> {
         let lines = std::mem::take(self).partial;
-        match unreadable(&lines.join("\n"), || "its end is missing".to_owned()) {
+        match unreadable(&lines.join("\n"), || "the JSON is incomplete".to_owned()) {
             Some(answer) => vec![answer],
             None => lines.into_iter().map(ParsedOutput::Other).collect(),
         }
@@ -220,7 +220,7 @@ fn unreadable(text: &str, why: impl Fn() -> String) -> Option<ParsedOutput> {
 
 /// Explains why an object is not valid JSON, with special messages for common mistakes.
 fn explain_json_error(text: &str) -> String {
-    let Err(error) = serde_json::from_str::<&RawValue>(text) else { return "it is no object".to_owned() };
+    let Err(error) = serde_json::from_str::<&RawValue>(text) else { return "it is not a JSON object".to_owned() };
     let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
     // The parser reports the position of the first invalid byte, or the one after it.
     let at_error = line.get(error.column().saturating_sub(2)..).unwrap_or_default().trim_start_matches([':', ' ', '-']);
@@ -447,7 +447,7 @@ mod tests {
         assert!(answers.has_partial());
         let parsed = answers.flush();
         let [ParsedOutput::Unreadable { id: Some(7), detail, .. }] = parsed.as_slice() else { panic!("{parsed:?}") };
-        assert!(detail.contains("its end is missing") && !answers.has_partial(), "{detail}");
+        assert!(detail.contains("the JSON is incomplete") && !answers.has_partial(), "{detail}");
         assert_eq!(parse_line(&mut answers, "{"), []);
         let long = format!("\"x\": \"{}\",", "y".repeat(6000));
         assert_eq!(parse_line(&mut answers, &long), []);

@@ -92,7 +92,7 @@ impl ProgramManifest {
         let is_name = "a name of 1 to 64 letters, digits, _ and -";
         let name =
             keys.take("name", is_name, |value| ServiceName::new(value.as_str()?))?.ok_or(missing("name", is_name))?;
-        let is_command = "a list of texts, the program first";
+        let is_command = "a list of strings, starting with the program";
         let command = keys.take("command", is_command, texts)?.ok_or(missing("command", is_command))?;
         if command.first().is_none_or(String::is_empty) || command.iter().any(|word| word.contains('\0')) {
             return Err(format!("`command` is {command:?}; expected {is_command}"));
@@ -129,7 +129,7 @@ impl ProgramManifest {
         let health = keys.take("health", is_health, |value| ServiceName::new(value.as_str()?))?;
         let health = health.filter(|method| method.as_str() != "none");
         let dir = keys.take("dir", "a directory", |value| Some(base.join(value.as_str()?)))?;
-        let env = keys.take("env", "a table of texts", variables)?.unwrap_or_default();
+        let env = keys.take("env", "a table of strings", variables)?.unwrap_or_default();
         let is_cache = "a table of names from `methods`, each with a time from 1 ms to 24 h, such as \"30s\"";
         let cached = |(name, value): (&String, &Value)| {
             Some((ServiceName::new(name).filter(|name| methods.contains(name))?, time(value, ms, MAX_CACHE_TIME)?))
@@ -316,7 +316,7 @@ mod tests {
             ("version = 1.5", "`version` is 1.5; expected a text in quotes"),
             ("description = \"a\\tb\"", "expected a text in quotes, of one line and at most 200 characters"),
             ("dir = 1", "`dir` is 1; expected a directory"),
-            ("env = { A = 1 }", "`env` is { A = 1 }; expected a table of texts"),
+            ("env = { A = 1 }", "`env` is { A = 1 }; expected a table of strings"),
             ("metods = []", "unknown key `metods`; expected name, command"),
             ("x = [", "line 4 is not valid TOML: "),
         ] {
@@ -326,7 +326,7 @@ mod tests {
         for (from, to, part) in [
             ("name = \"n\"\n", "", "`name` is missing; expected a name"),
             ("\"n\"", "\"a b\"", "`name` is \"a b\"; expected a name"),
-            ("[\"./run\"]", "[]", "`command` is []; expected a list of texts"),
+            ("[\"./run\"]", "[]", "`command` is []; expected a list of strings"),
             ("[\"./run\"]", "\"./run\"", "`command` is \"./run\"; expected a list"),
             ("[\"a\", \"b\"]", "[]", "`methods` has 0 names; expected a list of 1 to 64"),
             ("[\"a\", \"b\"]", "[\"\"]", "`methods` is [\"\"]; expected"),

@@ -233,7 +233,7 @@ impl ProgramRunner {
     fn advance(&mut self, now: Instant) -> Option<Instant> {
         if self.process.is_none() {
             if self.shutdown_deadline.is_some() || (self.is_retiring && self.waiting.is_empty()) {
-                self.refuse_waiting(&Failure::broken("this node stops"));
+                self.refuse_waiting(&Failure::broken("this node is shutting down"));
                 return None;
             }
             if let Some(manifest) = self.pending_manifest.take() {
@@ -373,7 +373,7 @@ impl ProgramRunner {
                 let reason = format!("no answer to its health check within {}", human_duration(self.health_timeout()));
                 self.mark_unhealthy(reason, now);
             } else {
-                self.terminate("another request had no result in time".to_owned(), self.restart_timing(), now);
+                self.terminate("another request timed out".to_owned(), self.restart_timing(), now);
             }
             return;
         }
@@ -423,8 +423,7 @@ impl ProgramRunner {
             call.map_err(Failure::refused).and_then(|RequestedCall { request, method, params, timeout }| {
                 let Some(ProgramRequest { running: Some(running), open_calls, .. }) = self.in_flight.get_mut(&request)
                 else {
-                    let detail =
-                        format!("request {request} is answered or stopped, or is a health check; it cannot call");
+                    let detail = format!("request {request} cannot call services: it finished or is a health check");
                     return Err(Failure::refused(detail));
                 };
                 let sender = self.call_answers.0.clone();
@@ -536,7 +535,7 @@ impl ProgramRunner {
             RunnerCommand::Retire => self.is_retiring = true,
             RunnerCommand::Shutdown(by) => {
                 self.shutdown_deadline = Some(by);
-                self.refuse_waiting(&Failure::broken("this node stops"));
+                self.refuse_waiting(&Failure::broken("this node is shutting down"));
                 match &mut self.phase {
                     ProgramPhase::Serving => self.stop_gracefully(now),
                     ProgramPhase::Stopping { kill_at, .. } => *kill_at = by.min(*kill_at),
@@ -572,7 +571,7 @@ impl ProgramRunner {
             return self.runs.finish(run, running.stop_failure(why).into());
         }
         let reason = match why {
-            RunStopReason::TimedOut => "another request had no result in time",
+            RunStopReason::TimedOut => "another request timed out",
             RunStopReason::Stopped => "its request was stopped",
         };
         self.terminate(format!("the program was ended: {reason}"), self.restart_timing(), now);

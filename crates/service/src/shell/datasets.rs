@@ -104,7 +104,7 @@ impl ShellService {
                 Ok(_) => "the names, sizes or times of its files differ".to_owned(),
                 // Hide the error, which would reveal the owner's files to a guest.
                 Err(_) if policy.is_some() => {
-                    "it is missing, or not shared with confined commands (--share)".to_owned()
+                    "it is missing, or not shared with sandboxed commands (--share)".to_owned()
                 }
                 Err(error) => error.to_string(),
             };

@@ -83,9 +83,10 @@ impl Service for ShellService {
         {
             log::warn!("{broken}");
         } else if let Some(why) = &self.sandbox_error {
-            let what = if takes_guests { "run unconfined, because of" } else { "do not run here without" };
+            let what = if takes_guests { "run without a sandbox, because of" } else { "do not run here without" };
             log::info!(
-                "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
+                "this worker cannot sandbox commands: {why}; neighbours' commands that need a sandbox {what} \
+                 --lend-unconfined"
             );
         }
         let methods: &[&str] = match self.policy_for(GUEST_METHOD) {
@@ -264,7 +265,7 @@ fn exceeded_limit(end: &TreeExit, sandbox: Option<&SandboxSpec>, context: &Conte
     if let Some((used, limit)) = end.excess_memory.zip(context.memory_limit()) {
         let used = bytes_text(used);
         let limit = bytes_text(limit);
-        return Some(format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory"));
+        return Some(format!("killed at {used} of memory, because the job requested only {limit}; raise --memory"));
     }
     exceeded_guest_limit(end, sandbox)
 }
@@ -273,7 +274,7 @@ fn exceeded_guest_limit(end: &TreeExit, sandbox: Option<&SandboxSpec>) -> Option
     let excess = end
         .excess_memory
         .and(sandbox)
-        .map(|sandbox| format!("it has more than {} of memory", bytes_text(sandbox.memory)));
+        .map(|sandbox| format!("the command uses more than {} of memory", bytes_text(sandbox.memory)));
     excess
         .as_ref()
         .or(end.exceeded_limit.as_ref())
@@ -385,7 +386,7 @@ mod tests {
     #[test]
     fn a_missing_directory_is_named() {
         let error = build_command(&json!({"line": "ls", "dir": "/nowhere/at/all"}).into()).unwrap_err();
-        assert!(error.contains("lacks the directory /nowhere/at/all"), "{error}");
+        assert!(error.contains("cannot find or access the directory /nowhere/at/all"), "{error}");
         assert!(build_command(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": "."}).into()).is_ok());
     }
 

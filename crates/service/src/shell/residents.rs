@@ -488,7 +488,7 @@ impl ResidentProcess {
                 return Ok(ResidentReply { answer: None, failure, is_last });
             }
             if length > MAX_INLINE_BYTES || !FRAME_TYPES.as_bytes().contains(&kind) {
-                return Err(io::Error::new(ErrorKind::InvalidData, "it has written something that is no frame"));
+                return Err(io::Error::new(ErrorKind::InvalidData, "the process wrote an invalid response"));
             }
             let mut bytes = vec![0; length as usize];
             self.frames.read_exact(&mut bytes)?;
@@ -511,11 +511,11 @@ impl ResidentProcess {
         let workspace = context.0.workspace.as_ref().ok_or(ErrorKind::InvalidInput)?;
         if length > workspace.max_bytes {
             let detail =
-                format!("its answer has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
+                format!("the result has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
             return Err(io::Error::other(detail));
         }
         if self.prepared.sandbox().is_some_and(|sandbox| length > sandbox.disk) {
-            return Err(io::Error::other("its answer is larger than the worker's --guest-limit allows"));
+            return Err(io::Error::other("the result is larger than the worker's --guest-limit allows"));
         }
         let copied = io::copy(&mut (&mut self.frames).take(length), &mut workspace.create_spill_file(OUTPUT_FILE)?)?;
         if copied == length { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
@@ -555,7 +555,7 @@ impl ResidentProcess {
                 (None, None, Some(why), _) => oom_failure(why, context),
                 _ if !has_ended => Failure::refused(format!("the process was stopped: {error}")),
                 (.., Some(status)) => exit_failure(status, context),
-                (.., None) => Failure::refused("the process has ended without an answer"),
+                (.., None) => Failure::refused("the process exited without a result"),
             };
 
         (

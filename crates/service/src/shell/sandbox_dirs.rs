@@ -38,7 +38,7 @@ impl SandboxDirs {
             // In any other directory, a command such as `ls` would succeed with a wrong result.
             Some(dir) => {
                 let advice = "send it with `--input . --output .`, or use `--workdir .` if it needs none";
-                return Err(io::Error::other(format!("its directory {} is not shared; {advice}", dir.display())));
+                return Err(io::Error::other(format!("the job's directory {} is not shared; {advice}", dir.display())));
             }
         }
         dirs.spec.writable.splice(..0, files);
@@ -68,7 +68,7 @@ impl SandboxDirs {
         let memory = run.memory_limit().unwrap_or(for_slots(policy.limits.default_memory));
         if memory > for_slots(policy.limits.memory) {
             let limit = bytes_text(for_slots(policy.limits.memory));
-            return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
+            return Err(io::Error::other(format!("the job requests more memory than {limit} (--guest-limit)")));
         }
         run.0.cap_memory(for_slots(policy.limits.memory));
         let home = private_dir_in(&homes_dir())?;

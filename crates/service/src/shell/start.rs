@@ -77,7 +77,7 @@ impl ShellService {
         let sandbox_dirs =
             self.policy_for(method).map(|policy| SandboxDirs::new(policy, method, &mut command, context)).transpose();
         let mut sandbox_dirs =
-            sandbox_dirs.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
+            sandbox_dirs.map_err(|why| Failure::refused(format!("the command cannot run in the sandbox: {why}")))?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
             if command.get_current_dir().is_none() {
@@ -155,7 +155,7 @@ pub(super) fn build_command(spec: &CommandSpec) -> Result<Command, String> {
         Some(dir) if can_enter(dir) => _ = command.current_dir(dir),
         Some(dir) if !spec.terminal.as_ref().is_some_and(|terminal| terminal.runs_anywhere) => {
             return Err(format!(
-                "the worker lacks the directory {}, or access to it; {SEND_DIRECTORY}",
+                "the worker cannot find or access the directory {}; {SEND_DIRECTORY}",
                 quote(dir, 200)
             ));
         }

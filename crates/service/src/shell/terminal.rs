@@ -45,7 +45,7 @@ pub(super) fn inherit(
     for (name, kind) in ENVIRONMENTS {
         if variables.0.get(name).is_some_and(|dir| !is_usable(dir.as_ref())) {
             let advice = "deactivate it, and install the packages with --setup or --conda";
-            return Err(environment_failure(context, format!("the worker lacks your active {kind}; {advice}")));
+            return Err(environment_failure(context, format!("the worker does not have your active {kind}; {advice}")));
         }
     }
     for name in INTERPRETER_VARIABLES.split(' ') {
@@ -88,7 +88,8 @@ impl PreparedCommand {
         if !missing.is_empty() {
             let inherit = if missing.iter().all(|name| is_inherited(name)) { "--inherit-env, or " } else { "" };
             let detail = format!(
-                "the worker lacks ${}, which your terminal exports; add {inherit}--env {} if others may see the value",
+                "the worker does not have ${}, which your terminal exports; add {inherit}--env {} if others may see \
+                 the value",
                 missing.join(", $"),
                 missing.join(" --env ")
             );
@@ -101,7 +102,7 @@ impl PreparedCommand {
         {
             return Err(environment_failure(
                 context,
-                format!("the worker lacks the program {}", mutirao_wire::quote(name, 64)),
+                format!("the worker does not have the program {}", mutirao_wire::quote(name, 64)),
             ));
         }
         self.differences.optional = reportable_names(terminal.optional.iter().filter(is_missing));

@@ -28,7 +28,7 @@ pub(super) fn setup_failure(why: impl std::fmt::Display) -> Failure {
 }
 
 pub(super) fn unusable_dir(error: io::Error) -> Failure {
-    setup_failure(format!("cannot use its directory: {error}"))
+    setup_failure(format!("cannot use the setup directory: {error}"))
 }
 
 impl ShellService {
@@ -116,8 +116,8 @@ impl ShellService {
             let is_sandboxed = self.policy_for(method).is_some();
             if access.installed().is_some_and(|installed| !installed.products.is_intact(is_sandboxed)) {
                 return Err(setup_failure(
-                    "it has changed the conda environment, which other runs use too; install into $SETUP_DIR, or add \
-                     the package to the file of the environment",
+                    "the setup command changed the conda environment, which other runs use too; install into \
+                     $SETUP_DIR, or add the package to the environment file",
                 ));
             }
             self.check_datasets_in_place(method, spec)
@@ -182,7 +182,7 @@ impl ShellService {
             (None, Some(status)) => describe_exit(status),
             (None, None) if context.0.stop_reason() == Some(RunStopReason::TimedOut) => {
                 format!(
-                    "it has not ended within {}; raise --job-timeout above that",
+                    "timed out after {}; raise --job-timeout",
                     human_duration(max_setup_time(context.0.run.timeout))
                 )
             }
@@ -227,7 +227,7 @@ impl ShellService {
         let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
             true => setup_failure(format!("the worker has no Python {version}")),
             false => setup_failure(format!(
-                "confined commands cannot read the worker's Python {version}; its owner can --share it"
+                "sandboxed commands cannot read the worker's Python {version}; its owner can --share it"
             )),
         })?;
         let mut new = crate::child_command(python);

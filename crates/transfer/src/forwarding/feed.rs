@@ -290,7 +290,7 @@ impl<'a> ObjectFeed<'a> {
         let part = (self.parts[self.index].0, self.position);
         let link = upstream.link();
         let next = if std::mem::replace(&mut self.has_read_header, true) { Ok(Some(part)) } else { link.next_object() };
-        let wrong = || io::Error::other("the source has sent another object");
+        let wrong = || io::Error::other("the source sent a different file from the one requested");
         match next.and_then(|next| if next == Some(part) { link.read(buffer) } else { Err(wrong()) }) {
             Err(error) if error.kind() != ErrorKind::Interrupted && matches!(upstream, FeedSource::Worker(_)) => {
                 Ok(None)

@@ -150,7 +150,8 @@ impl CheckpointUploader {
             Err(error) => (unsent, Err(error)),
         };
         let until = Instant::now() + HOUR;
-        let in_time = &|| if Instant::now() < until { Ok(()) } else { Err(io::Error::other("it took over an hour")) };
+        let in_time =
+            &|| if Instant::now() < until { Ok(()) } else { Err(io::Error::other("timed out after an hour")) };
         let result = found.and(snapshot.map_or(Ok(()), |mut snapshot| self.send(&mut snapshot, in_time)));
         let unsaved = result.as_ref().err().map(ToString::to_string);
         self.run_files.report_saving(&LinkPool::default(), false, unsaved.clone());
@@ -218,7 +219,7 @@ impl CheckpointUploader {
         match self.checkpoint.validity(last.as_ref().unwrap_or(&CheckpointSnapshot::default())) {
             CheckpointValidity::Valid => self.snapshot(&last?, None, true),
             CheckpointValidity::Suspect if has_better => {
-                Err(io::Error::other("the command seems to have failed before it had written it"))
+                Err(io::Error::other("the command seems to have failed before it finished writing the checkpoint"))
             }
             CheckpointValidity::Suspect => self.snapshot(&last?, Some(WORKER_NONCE.clone()), true),
             CheckpointValidity::Invalid if self.count == 0 => Ok(None),
@@ -282,7 +283,7 @@ impl CheckpointUploader {
             if progress_at.get().elapsed() < RECONNECT_TIMEOUT {
                 proceed()
             } else {
-                Err(io::Error::other("its master is away"))
+                Err(io::Error::other("the job's master is unreachable"))
             }
         };
         // Use a separate link, so that the checkpoint does not wait behind other transfers.

@@ -58,7 +58,7 @@ impl RunInputs {
         if let Some(after) = after {
             if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != TreeNode::Directory) {
                 return Err(refused(format!(
-                    "an input is named `{DIRECTORY}`, like the directory for the predecessors"
+                    "the input name `{DIRECTORY}` is reserved for the files of the job's dependencies"
                 )));
             }
             tree.merge_missing(after);
@@ -160,9 +160,11 @@ pub(super) fn prepare(
             Ok((inputs, checkout))
         })?,
         None if run_files.instructions.checkpoint.is_some() => {
-            return Err(io::Error::other("its checkpoint cannot get here"));
+            return Err(io::Error::other("the job's checkpoint cannot be transferred to this worker"));
         }
-        None if !run_files.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
+        None if !run_files.datasets.is_empty() => {
+            return Err(io::Error::other("the job's datasets cannot be transferred to this worker"));
+        }
         None => fetch_legacy_inputs(run_files, root, outputs)?,
     };
     checkout.protect_read_only(super::outputs::is_merged(expected))?;

@@ -175,7 +175,7 @@ fn check_expected(expected: &[ExpectedOutput], checkout: &Checkout, outputs: &mu
         } else if !is_present(output, expected.len() == 1, checkout, outputs, result) {
             has_all = false;
             if output.is_required {
-                outputs.refusals.push(format!("the command has not written its output {name:?}"));
+                outputs.refusals.push(format!("the command did not write its output {name:?}"));
             }
         }
     }

@@ -34,7 +34,7 @@ pub fn read_short(mut from: BufReader<BlockingStream>) -> io::Result<(u16, Vec<u
     let head = match ResponseInfo::read(&mut from) {
         Ok(Ok(head)) => head,
         Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
-        _ => return Err(io::Error::other("it did not answer the health check with an HTTP response")),
+        _ => return Err(io::Error::other("the server did not answer the health check with an HTTP response")),
     };
     let mut body = Vec::new();
     // Return the status even if the body is truncated.

@@ -56,7 +56,7 @@ impl PemContents {
         let bad_key = file_error("key", key_path);
         let mut chain = certificates(&self.chain).map_err(expecting_pem).map_err(&bad_chain)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| {
-            let none = || "it contains no private key; expected one in PEM form, without a password".to_owned();
+            let none = || "the file contains no private key; expected one in PEM form, without a password".to_owned();
             bad_key(conversion_hint(&self.key, "pkey").unwrap_or_else(none))
         })?;
         let key = default_provider().key_provider.load_private_key(key);
@@ -149,9 +149,9 @@ pub fn read(path: &Path) -> Result<Vec<u8>, String> {
 /// The certificates in a file. There must be at least one.
 pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let found = found.map_err(|_| "it is incomplete or damaged")?;
+    let found = found.map_err(|_| "the file is incomplete or damaged")?;
     if found.is_empty() {
-        return Err(conversion_hint(pem, "x509").unwrap_or_else(|| "it contains no certificate".into()));
+        return Err(conversion_hint(pem, "x509").unwrap_or_else(|| "the file contains no certificate".into()));
     }
     Ok(found)
 }

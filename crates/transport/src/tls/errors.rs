@@ -13,14 +13,14 @@ pub fn explain(error: &Error, option: &str) -> String {
             untrusted + ". If an intermediate authority has signed it, append that one to the file of the certificate"
         }
         Error::InvalidCertificate(Fault::BadSignature) => {
-            untrusted + ". If that is done, an RSA key in its chain has fewer than 2048 bits and must be replaced"
+            untrusted + ". If you already did, an RSA key in its chain has fewer than 2048 bits and must be replaced"
         }
         _ if cause(error) == Some(&webpki::Error::CaUsedAsEndEntity) => format!(
             "its certificate is marked as an authority (CA:TRUE) and is not trusted here; name this very certificate \
              with {option}, or issue it again with basicConstraints=CA:FALSE"
         ),
         Error::InvalidCertificate(_) => format!("its certificate was rejected: {}", remedy(error)),
-        Error::InvalidMessage(error) => format!("it does not speak TLS ({error:?})"),
+        Error::InvalidMessage(error) => format!("the other side does not speak TLS ({error:?})"),
         Error::PeerIncompatible(_) | Error::AlertReceived(Alert::HandshakeFailure) => format!(
             "the TLS handshake failed: {error}; both sides need TLS 1.2 or 1.3, keys of type {SUPPORTED_KEYS}, and a \
              certificate if the other demands one"
@@ -86,7 +86,7 @@ pub(super) fn explain_for_node(error: &Error) -> String {
 /// Explains a failure on a master's connection to a neighbour.
 pub(super) fn explain_for_neighbour(error: &Error) -> String {
     let advice = match error {
-        Error::InvalidMessage(_) => "; ca=none in --neighbour calls it without TLS",
+        Error::InvalidMessage(_) => "; to connect without TLS, add ca=none to --neighbour",
         Error::AlertReceived(_) => "; give a certificate from its authority with ca=, cert= and key= in --neighbour",
         _ => "",
     };
@@ -101,12 +101,12 @@ pub(super) fn advice(error: &Error, options: &str) -> String {
         Alert::CertificateRequired => format!("; give a certificate with {options}cert and {options}key"),
         Alert::CertificateExpired => format!("; renew the certificate in {options}cert, or check the clocks"),
         Alert::UnknownCA | Alert::DecryptError => format!(
-            "; it does not trust the authority of the certificate in {options}cert, or that file lacks an \
-             intermediate certificate, or one in it is signed with SHA-1 or a small RSA key"
+            "; the other side does not trust the authority of the certificate in {options}cert, or that file lacks \
+             an intermediate certificate, or one in it is signed with SHA-1 or a small RSA key"
         ),
         Alert::BadCertificate | Alert::UnsupportedCertificate | Alert::CertificateUnknown => format!(
-            "; it rejects the certificate in {options}cert: check its subjectAltName, its extendedKeyUsage, and that \
-             it has CA:FALSE or is itself trusted there"
+            "; the other side rejects the certificate in {options}cert: check its subjectAltName, its \
+             extendedKeyUsage, and that it has CA:FALSE or is itself trusted there"
         ),
         _ => String::new(),
     }

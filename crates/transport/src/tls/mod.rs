@@ -222,7 +222,8 @@ impl Certificates {
     /// Like `connect`, for any socket.
     #[doc(hidden)]
     pub fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
-        let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
+        let config =
+            self.configs().client.ok_or_else(|| invalid("connecting to a node with TLS needs --tls-ca".into()))?;
         let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
         let mut stream = TlsStream::new(socket, connection.map_err(io::Error::other)?.into());
         stream.explain = self.0.explain;

@@ -61,7 +61,8 @@ impl<S: Read + Write> TlsStream<S> {
         self.decrypt(&scratch[..count])?;
         self.may_have_input |= self.ended || count == scratch.len();
         if self.ended && self.is_handshaking() {
-            let text = "it closed the connection during the TLS handshake; a node needs --tls-cert to speak TLS";
+            let text =
+                "the other side closed the connection during the TLS handshake; a node needs --tls-cert to speak TLS";
             return Err(io::Error::new(ErrorKind::UnexpectedEof, text));
         }
         Ok(())

@@ -121,9 +121,9 @@ fn a_file_that_cannot_be_used_is_named_with_the_reason() {
     fs::write(path("half.pem"), &fs::read(path("a.pem")).unwrap()[..200]).unwrap();
     for (certificate, key, authority, expected) in [
         ("a.pem", "b.key", "a.pem", "b.key: the key does not match"),
-        ("a.key", "a.pem", "a.pem", "a.key: it contains no certificate"),
-        ("a.pem", "a.pem", "a.pem", "a.pem: it contains no private key"),
-        ("a.pem", "a.key", "half.pem", "half.pem: it is incomplete"),
+        ("a.key", "a.pem", "a.pem", "a.key: the file contains no certificate"),
+        ("a.pem", "a.pem", "a.pem", "a.pem: the file contains no private key"),
+        ("a.pem", "a.key", "half.pem", "half.pem: the file is incomplete"),
         ("a.pem", "a.key", "none.pem", "none.pem: cannot read"),
     ] {
         let files = Certificates::files().identity(path(certificate), path(key)).authority(path(authority));

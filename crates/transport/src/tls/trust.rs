@@ -60,7 +60,7 @@ impl TrustStore {
     /// Adds the certificates in a file to the trusted ones. There must be at least one.
     pub fn add(&mut self, pem: &[u8]) -> Result<(), String> {
         for certificate in certificates(pem)? {
-            self.roots.add(certificate.clone()).map_err(|_| "a certificate in it is damaged")?;
+            self.roots.add(certificate.clone()).map_err(|_| "a certificate in the file is damaged")?;
             self.configured.push(certificate);
         }
         Ok(())

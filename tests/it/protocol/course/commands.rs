@@ -41,7 +41,7 @@ fn two_teams_exchange_manifests_and_one_works_for_the_other() {
     create(&theirs, 8, &format!("--port {b}"));
     fs::copy(theirs.path("grupo_08.json"), ours.path("theirs.json")).unwrap();
     ours.ok("manifest import --local theirs.json");
-    finds(&ours, "check --local --ask", &["grupo_08_master_01: nobody listens"]);
+    finds(&ours, "check --local --ask", &["grupo_08_master_01: nothing is listening"]);
 
     fs::write(theirs.path("node.toml"), "group-label = 8\ncollector = 'none'\ncpu-threshold = 0\nkeep = 0").unwrap();
     let lender =

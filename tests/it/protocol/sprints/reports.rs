@@ -280,7 +280,7 @@ fn invalid_supervisor_options_are_refused_at_the_start() {
     std::fs::write(&file, "no certificate").expect("the directory can be written");
     let file = file.to_str().expect("a plain name");
     for (options, told) in [
-        (vec!["--supervisor", "tls://lab:443", "--supervisor-ca", file], "it contains no certificate"),
+        (vec!["--supervisor", "tls://lab:443", "--supervisor-ca", file], "the file contains no certificate"),
         (vec!["--supervisor", "lab:443", "--supervisor-ca", "/nowhere/ca.pem"], "--supervisor-ca /nowhere/ca.pem"),
         (vec!["--supervisor", "lab:8000", "--supervisor-ca", file], "is only for a supervisor over TLS"),
         (vec!["--supervisor", "https://lab:443"], "expected HOST:PORT, tcp://HOST:PORT, tls://HOST:PORT"),

@@ -96,7 +96,7 @@ impl RelayUploads {
         let mut options = JobOptions::default();
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
         match upload.with.as_ref().map(|set| self.held.get_mut(set)) {
-            Some(None) => return Err(io::Error::other("`WITH` is no set that this bridge has made")),
+            Some(None) => return Err(io::Error::other("`WITH` is not a file set created by this bridge")),
             Some(Some((sharing, _))) => sharing.add(inputs, &mut options).and_then(|()| sharing.flush())?,
             None => {
                 let shared = SharedInputs::begin(inputs, &upload.run, master, &mut options)?;
@@ -177,7 +177,7 @@ fn upload(shared: &SharedRelay, request: &RelayUpload) -> io::Result<Option<Valu
 }
 
 fn job_id_of(text: &str) -> io::Result<JobId> {
-    JobId::new(text).ok_or_else(|| io::Error::other("`JOB_ID` is no id of a job"))
+    JobId::new(text).ok_or_else(|| io::Error::other("`JOB_ID` is not a valid job ID"))
 }
 
 /// Downloads a job's outputs, trying each connected master. Returns `None` while none is connected.

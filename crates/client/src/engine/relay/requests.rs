@@ -57,7 +57,7 @@ struct RelayAnswer {
 /// The reason why a request line is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BadRequest {
-    #[error("a request is wrong: {0}")]
+    #[error("invalid request: {0}")]
     Unreadable(#[from] serde_json::Error),
     #[error("a request has no `ID` of 1 to 128 bytes")]
     NoId,

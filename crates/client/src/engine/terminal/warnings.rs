@@ -64,8 +64,8 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
         format!("add {inherit}--env {name} if others may see the value")
     };
     let mut clauses = Vec::from_iter(found.optional.iter().map(|name| match exported_function_name(name) {
-        Some(function) => format!("lacks your shell function `{function}`; add --inherit-env"),
-        None => format!("lacks ${name}, which your terminal exports and the command may use; {}", advice(name)),
+        Some(function) => format!("does not have your shell function `{function}`; add --inherit-env"),
+        None => format!("does not have ${name}, which your terminal exports and the command may use; {}", advice(name)),
     }));
     let mut active = Vec::new();
     for name in &found.settings {
@@ -76,7 +76,8 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
         }
     }
     if active.is_empty() {
-        let clause = |name| format!("has another PATH, and does not run your terminal's `{name}`; add --inherit-env");
+        let clause =
+            |name| format!("has a different PATH, and does not run your terminal's `{name}`; add --inherit-env");
         clauses.extend(found.programs.iter().map(clause));
     } else {
         let advice = "add --inherit-env, or install the packages with --setup or --conda";
@@ -84,8 +85,8 @@ fn describe_differences(found: &TerminalDifferences) -> Vec<String> {
     }
     clauses.extend(found.locales.iter().map(|name| {
         format!(
-            "lacks the locale or time zone {name}, so its results may differ; install it there, or add \
-             --env LC_ALL=C.UTF-8 --env TZ=UTC"
+            "does not have the locale or time zone {name}, so its results may differ; install it there, or add --env \
+             LC_ALL=C.UTF-8 --env TZ=UTC"
         )
     }));
     clauses.extend(found.shares_slurm_id.then(|| SHARED_SLURM_ID.to_owned()));

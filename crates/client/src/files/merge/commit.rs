@@ -54,7 +54,7 @@ impl MergeCommit<'_> {
             return Err(match report.failed.first() {
                 Some((stuck, why)) => {
                     let detail =
-                        format!("{error}; the job is merged in part, because {stuck:?} cannot be restored: {why}");
+                        format!("{error}; the job was only partly merged, because {stuck:?} cannot be restored: {why}");
                     MergeAbort::Failed(with_path(&path)(io::Error::other(detail)))
                 }
                 None if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::DirectoryNotEmpty) => {

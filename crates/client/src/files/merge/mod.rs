@@ -165,7 +165,7 @@ impl OutputMerge {
                 let mut text = Vec::new();
                 job.outputs.copy(&file, &mut text)?;
                 let names: Option<_> = String::from_utf8_lossy(&text).lines().map(unescape).collect();
-                names.ok_or_else(|| io::Error::other("its list of deleted files is damaged"))
+                names.ok_or_else(|| io::Error::other("the job's list of deleted files is damaged"))
             }
             (None, _) => {
                 self.add_difference(MergeDifference::DeletionsUnknown, job.id.as_str().into());

@@ -73,7 +73,7 @@ impl MergeDifference {
                  command from the parent directory, as in 'cd code && ...'"
             ),
             MergeDifference::Protected => {
-                format!("jobs changed {names}, which you may not write to; `chmod u+w` lifts that protection")
+                format!("jobs changed {names}, which you cannot write to; run `chmod u+w` to allow that")
             }
             MergeDifference::Blocked => format!("a link, a directory or another file is in the way of {names}"),
             MergeDifference::NotSent => format!(

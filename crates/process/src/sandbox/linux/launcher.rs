@@ -30,7 +30,7 @@ pub(super) fn launch<T: Send + 'static>(
     let (sender, started) = mpsc::channel();
     // If no thread can be spawned, the closure is dropped, which closes the channel.
     let _ = launcher.send(Box::new(move || drop(sender.send(paths::enforce(rules).and_then(|()| spawn())))));
-    started.recv().map_err(|_| io::Error::other("the system has no thread left for it"))?
+    started.recv().map_err(|_| io::Error::other("cannot start a thread for the sandbox"))?
 }
 
 /// Makes a no-op system call that the broker intercepts, and waits for it to return.

@@ -52,7 +52,7 @@ pub(super) fn check_disk(sandbox: &SandboxSpec, members: &[i32]) -> Result<(), S
         let is_new = file.nlink() == 1 || seen.insert((file.dev(), file.ino()));
         bytes = bytes.saturating_add(if is_new { MIN_FILE_BYTES.max(file.blocks() * 512) } else { MIN_FILE_BYTES });
         if bytes > sandbox.disk {
-            Err(format!("it has more than {} on the disk", bytes_text(sandbox.disk)))
+            Err(format!("the command uses more than {} of disk space", bytes_text(sandbox.disk)))
         } else {
             Ok(())
         }
@@ -89,7 +89,7 @@ fn list_dir(dir: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
 fn ignore_missing<T>(found: io::Result<T>) -> Result<Option<T>, String> {
     match found {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
-        found => found.map(Some).map_err(|error| format!("its files cannot be measured: {error}")),
+        found => found.map(Some).map_err(|error| format!("the command's disk usage cannot be measured: {error}")),
     }
 }
 

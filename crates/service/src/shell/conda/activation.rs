@@ -27,7 +27,7 @@ const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIB
 pub(super) fn read_record(path: &Path) -> io::Result<String> {
     let found = path.symlink_metadata()?;
     if !found.is_file() || found.len() > MAX_RECORD_BYTES {
-        return Err(io::Error::other("its record is too large, or no file"));
+        return Err(io::Error::other("the activation record is too large, or is not a file"));
     }
     fs::read_to_string(path)
 }
@@ -49,7 +49,7 @@ pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     variables.extend(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
     if !variables.contains_key("CONDA_PREFIX") {
-        return Err(io::Error::other("a script of a package has ended it"));
+        return Err(io::Error::other("a package's activation script exited early"));
     }
     for (name, value) in file_variables {
         variables.insert(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));

@@ -50,7 +50,7 @@ step_link() {
         sed -n '/^    "files": \[$/,/^    \]/s/^ *"\([^\\]*\)",\{0,1\}$/\1/p' "$record" >"$HOME/files"
         while IFS= read -r file; do
             path=$prefix/$file
-            [[ -e $path || -L $path || $file == *.pyc ]] || fail "$(basename "$record" .json) lacks its file $file"
+            [[ -e $path || -L $path || $file == *.pyc ]] || fail "$(basename "$record" .json) is missing its file $file"
             if [[ $OSTYPE == linux* && -x $path && -f $path && ! -L $path ]]; then repair_shebang "$path"; fi
         done <"$HOME/files"
     done
@@ -96,8 +96,8 @@ step_post_link() (
     export -f command_not_found_handle
     PATH=$HOME/.wrappers:$PATH bash "$PREFIX/bin/.$PKG_NAME-post-link.sh" </dev/null
     status=$?
-    [ ! -e "$MUTIRAO_FAILED" ] || fail "$PKG_NAME needs the network to install, and its download has failed"
-    [ $status = 0 ] || fail "the post-link script of $PKG_NAME has ended with $status"
+    [ ! -e "$MUTIRAO_FAILED" ] || fail "$PKG_NAME needs the network to install, and its download failed"
+    [ $status = 0 ] || fail "the post-link script of $PKG_NAME exited with status $status"
 )
 
 install_wheels() {

@@ -114,8 +114,8 @@ impl ShellService {
         }
         if is_modified && lease.stop_sharing() {
             return Err(Failure::broken(format!(
-                "a job has changed the conda environment while several jobs used it{}; add what is missing to the file \
-                 of the environment",
+                "a job has changed the conda environment while several jobs used it{}; add what is missing to the \
+                 environment file",
                 lease.describe_change()
             )));
         }
@@ -148,7 +148,10 @@ impl ShellService {
         drop(job);
         // The bundle is missing if this attempt relied on an installation that has since changed. The next attempt
         // fetches it.
-        let bundle = environment.bundle.get().ok_or_else(|| Failure::broken("the job lacks its conda packages"))?;
+        let bundle = environment
+            .bundle
+            .get()
+            .ok_or_else(|| Failure::broken("the job's conda packages are missing on the worker"))?;
         self.install(lease, Arc::clone(bundle), download_variables, &environment.method, context)
             .inspect_err(blame_setup)
     }
@@ -232,7 +235,8 @@ impl CondaInstaller {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable_dir)?;
         if dir.join(PREFIX).as_os_str().len() > MAX_PREFIX_BYTES {
             return Err(install_failure(format!(
-                "its path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter --data-dir"
+                "the installation path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter \
+                 --data-dir"
             )));
         }
         log::info!("{} a conda environment in {}", if is_edit { "updating" } else { "installing" }, dir.display());
@@ -256,7 +260,7 @@ impl CondaInstaller {
             self.step(dir, "post_link", Some(archive))?;
         }
         self.step(dir, "finish", None)?;
-        activation::read(dir).map(drop).map_err(|error| install_failure(format!("its activation has failed: {error}")))
+        activation::read(dir).map(drop).map_err(|error| install_failure(format!("activation failed: {error}")))
     }
 
     /// Runs one step of `install.sh`. `archive` names the package of a post-link script.
@@ -288,14 +292,14 @@ impl CondaInstaller {
             _ => denial::explain(end.denied.as_deref(), &end.violations, false),
         };
         let why = match (exceeded.or(denial), end.status) {
-            _ if self.is_disk_full => "the disk of the worker has no room for it".to_owned(),
+            _ if self.is_disk_full => "the worker does not have enough disk space".to_owned(),
             (Some(why), _) => why,
-            _ if end.stopped => format!("it has not ended within {}", human_duration(self.time_limit)),
+            _ if end.stopped => format!("timed out after {}", human_duration(self.time_limit)),
             (None, Some(status)) if status.success() => return Ok(()),
-            (None, status) => status.map_or_else(|| "it was killed".to_owned(), describe_exit),
+            (None, status) => status.map_or_else(|| "the installer was killed".to_owned(), describe_exit),
         };
         let culprit = archive.and_then(|archive| archive.rsplitn(3, '-').last());
-        let culprit = culprit.map(|name| format!("the post-link script of {} has failed: ", quote(name, 100)));
+        let culprit = culprit.map(|name| format!("the post-link script of {} failed: ", quote(name, 100)));
         Err(install_failure(culprit.unwrap_or_default() + &why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
     }
 
